@@ -24,12 +24,12 @@ const ReloadInterval = time.Second
 // ExpiryWarning is how long before a certificate expires its node begins to warn.
 const ExpiryWarning = 30 * 24 * time.Hour
 
-// Files holds the last valid contents of some files.
+// Files holds the value that was parsed from the last valid contents of a set of files.
 type Files[T any] struct {
 	paths    []string
 	parse    func(contents [][]byte) (*T, error)
-	contents [][]byte // of current
-	previous [][]byte // of the last Reload
+	contents [][]byte // the file contents that current was parsed from
+	previous [][]byte // the file contents that the last Reload read
 	current  atomic.Pointer[T]
 }
 
@@ -56,7 +56,7 @@ func (f *Files[T]) Reload() (changed bool, err error) {
 		}
 	}
 
-	settled := f.previous == nil || slices.EqualFunc(contents, f.previous, bytes.Equal)
+	stable := f.previous == nil || slices.EqualFunc(contents, f.previous, bytes.Equal)
 	f.previous = contents
 	if slices.EqualFunc(contents, f.contents, bytes.Equal) {
 		return false, nil
@@ -66,7 +66,7 @@ func (f *Files[T]) Reload() (changed bool, err error) {
 	if err != nil {
 		return false, fmt.Errorf("%s: %w", strings.Join(f.paths, " and "), err)
 	}
-	if !settled {
+	if !stable {
 		return false, nil
 	}
 
@@ -127,7 +127,7 @@ func parsePair(cert, key []byte, usage x509.ExtKeyUsage) (*Pair, error) {
 // Bundle is a set of trusted certificate authorities.
 type Bundle struct {
 	Pool *x509.CertPool
-	// Expiry is when the first of them expires.
+	// Expiry is the earliest expiry of the authorities.
 	Expiry time.Time
 }
 

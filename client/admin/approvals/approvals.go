@@ -14,13 +14,13 @@ type (
 	Protection = pb.Protection
 )
 
-// Approvals is the API of protections and of requests for approval.
+// Approvals manages protections and approval requests. A protection makes changes to a flag or policy wait for a second person.
 type Approvals struct {
 	c   *conn.Conn
 	api pb.ApprovalsClient
 }
 
-// New is called by Client.Approvals.
+// New returns the approvals API for a connection. Applications use client.Client.Approvals instead.
 func New(c *conn.Conn) *Approvals { return &Approvals{c, pb.NewApprovalsClient(c)} }
 
 // Protect protects a name, or a prefix followed by *. kind is flag, policy, envoy or session-policy.
@@ -41,7 +41,7 @@ func (a *Approvals) Protections(ctx context.Context) ([]*Protection, error) {
 	return resp.GetProtections(), err
 }
 
-// List returns the requests in a state such as "pending", or all for "". They have no differences.
+// List returns the requests in a state such as "pending", or all requests if state is "". Their Differences are not set; see Get.
 func (a *Approvals) List(ctx context.Context, state string) ([]*Approval, error) {
 	resp, err := conn.Call(ctx, a.c, conn.ReadOnly, a.api.ListApprovals, &pb.ListApprovalsRequest{State: state})
 	return resp.GetApprovals(), err

@@ -24,7 +24,7 @@ type Log struct {
 	api pb.AuditClient
 }
 
-// New is called by Client.Audit.
+// New returns the audit log API for a connection. Applications use client.Client.Audit instead.
 func New(c *conn.Conn) *Log { return &Log{c, pb.NewAuditClient(c)} }
 
 // Records yields the records that match a filter, newest first. The filter may be nil.
@@ -43,7 +43,7 @@ func (l *Log) Retention(ctx context.Context) (*Retention, error) {
 	return conn.Call(ctx, l.c, conn.ReadOnly, l.api.GetRetention, &pb.GetRetentionRequest{})
 }
 
-// SetRetention sets how long records are kept, including existing ones.
+// SetRetention sets how many days records are kept. It also applies to existing records.
 func (l *Log) SetRetention(ctx context.Context, days uint32) (*Retention, error) {
 	return conn.Call(ctx, l.c, conn.Idempotent, l.api.SetRetention, &pb.SetRetentionRequest{Days: days})
 }

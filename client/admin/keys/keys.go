@@ -22,15 +22,15 @@ type (
 // Keys manages the keys of a cluster. It is safe for concurrent use.
 type Keys struct{ api pb.KeysClient }
 
-// New is for package client. Programs call client.Client.Keys.
+// New returns the keys API for a connection. Applications use client.Client.Keys instead.
 func New(c *conn.Conn) *Keys { return &Keys{pb.NewKeysClient(c)} }
 
-// Create creates a key and returns it with its secret. If the response is lost, Rotate gets another secret.
+// Create creates a key and returns it with its secret. If the response is lost, call Rotate to get a new secret.
 func (k *Keys) Create(ctx context.Context, req *CreateRequest) (*Key, error) {
 	return k.api.CreateKey(ctx, req)
 }
 
-// Rotate returns a key with a new secret. Earlier secrets stay valid during the overlap.
+// Rotate returns the key with a new secret. Earlier secrets stay valid for the grace period req.Overlap.
 func (k *Keys) Rotate(ctx context.Context, req *RotateRequest) (*Key, error) {
 	return k.api.RotateKey(ctx, req)
 }
@@ -73,7 +73,7 @@ func (k *Keys) WhoAmI(ctx context.Context) (*Identity, error) {
 	return k.api.WhoAmI(ctx, &pb.WhoAmIRequest{})
 }
 
-// Logins returns the logins of the console that the caller may see, newest first.
+// Logins returns the console logins that the caller may see, newest first.
 func (k *Keys) Logins(ctx context.Context) ([]*Login, error) {
 	list, err := k.api.ListLogins(ctx, &pb.ListLoginsRequest{})
 	return list.GetLogins(), err

@@ -21,7 +21,7 @@ var templates embed.FS
 func Section() page.Section {
 	return page.Section{
 		Title: "Access", Templates: templates, Search: searchKeys,
-		Funcs: template.FuncMap{"keyState": keyState, "keyURL": keyURL, "tone": tone, "base": path.Base, "words": strings.Fields},
+		Funcs: template.FuncMap{"keyState": keyState, "keyURL": keyURL, "tone": badgeClass, "base": path.Base, "words": strings.Fields},
 		Views: []page.View{
 			{Path: "keys", Title: "Keys", Template: "keys", Tab: true, Live: page.Catalog, Load: listKeys},
 			{Path: "key", Title: "Key", Template: "key", Live: page.Catalog, Load: showKey},
@@ -47,8 +47,8 @@ func Section() page.Section {
 	}
 }
 
-// tone returns the badge's CSS class for the state of a key or approval request, or for the outcome of a call.
-func tone(state string) string {
+// badgeClass returns the badge's CSS class for the state of a key or approval request, or for the outcome of a call.
+func badgeClass(state string) string {
 	switch state {
 	case "valid", "applied", "OK":
 		return "ok"
@@ -79,7 +79,7 @@ func command(r *page.Request, words []string, fields ...string) string {
 	return page.Command(append(words, flags(r, fields...)...)...)
 }
 
-// callOnce performs the RPC of a page that needs just one, and waits for the response.
+// callOnce makes the only RPC of a page and waits for the response.
 func callOnce[Q, R any](r *page.Request, call func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (none R, _ error) {
 	var resp R
 	r.Need(func(ctx context.Context) (err error) {

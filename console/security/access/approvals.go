@@ -33,7 +33,7 @@ func showApproval(r *page.Request) (any, error) {
 		r.Live = ""
 	}
 
-	lacks := slices.ContainsFunc(a.Needs, func(text string) bool {
+	lacksGrant := slices.ContainsFunc(a.Needs, func(text string) bool {
 		g, err := access.ParseGrant(text)
 		return err != nil || !r.Principal.Covers(g)
 	})
@@ -41,7 +41,7 @@ func showApproval(r *page.Request) (any, error) {
 	return struct {
 		*pb.Approval
 		Own, MayDecide bool
-	}{a, strings.EqualFold(a.Person, r.Principal.Person) || a.Principal == r.Principal.Name, !lacks}, nil
+	}{a, strings.EqualFold(a.Person, r.Principal.Person) || a.Principal == r.Principal.Name, !lacksGrant}, nil
 }
 
 func approve(r *page.Request) (page.Done, error) {
@@ -68,28 +68,29 @@ func listProtections(r *page.Request) (any, error) {
 	return callOnce(r, pb.NewApprovalsClient(r.Conn).ListProtections, &pb.ListProtectionsRequest{})
 }
 
-func protection(r *page.Request, verb string) (*pb.Protection, string) {
+// protectionFromForm returns the protection that the form describes, and the equivalent command line.
+func protectionFromForm(r *page.Request, verb string) (*pb.Protection, string) {
 	p := &pb.Protection{Kind: r.Get("kind"), Pattern: r.Get("pattern")}
 	return p, page.Command("approval", verb, p.Kind, p.Pattern)
 }
 
 func planProtect(r *page.Request) (page.Plan, error) {
-	p, line := protection(r, "protect")
+	p, commandLine := protectionFromForm(r, "protect")
 	return page.Plan{
-		Title: "Protect " + p.Kind + " " + p.Pattern, Command: line, Button: "Protect",
+		Title: "Protect " + p.Kind + " " + p.Pattern, Command: commandLine, Button: "Protect",
 		Steps: []string{"Changes to these names wait until a second person approves them.", "Removing the protection also needs a second person."},
 	}, nil
 }
 
 func protect(r *page.Request) (page.Done, error) {
-	p, line := protection(r, "protect")
+	p, commandLine := protectionFromForm(r, "protect")
 	_, err := pb.NewApprovalsClient(r.Conn).Protect(r.Context(), p)
-	return page.Done{Message: "Protected " + p.Kind + " " + p.Pattern + ".", Command: line}, err
+	return page.Done{Message: "Protected " + p.Kind + " " + p.Pattern + ".", Command: commandLine}, err
 }
 
 // unprotect has no message, because the removal always waits for approval.
 func unprotect(r *page.Request) (page.Done, error) {
-	p, line := protection(r, "unprotect")
+	p, commandLine := protectionFromForm(r, "unprotect")
 	_, err := pb.NewApprovalsClient(r.Conn).Unprotect(r.Context(), p)
-	return page.Done{Command: line}, err
+	return page.Done{Command: commandLine}, err
 }

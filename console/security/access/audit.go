@@ -29,11 +29,11 @@ func parsePastTime(r *page.Request, name string) (*timestamppb.Timestamp, error)
 	return timestamppb.New(r.Now.Add(-d)), nil
 }
 
-// listRecords is not live, because reading the log adds a record to it.
+// listRecords loads a page of the audit log. The page has no live updates, because reading the log adds a record to it.
 func listRecords(r *page.Request) (any, error) {
-	since, badSince := parsePastTime(r, "since")
-	until, badUntil := parsePastTime(r, "until")
-	if err := cmp.Or(badSince, badUntil); err != nil {
+	since, sinceErr := parsePastTime(r, "since")
+	until, untilErr := parsePastTime(r, "until")
+	if err := cmp.Or(sinceErr, untilErr); err != nil {
 		return nil, err
 	}
 

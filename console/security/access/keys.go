@@ -17,10 +17,11 @@ import (
 )
 
 const (
-	// usesWait is how long to wait for other nodes to report when keys were last used.
-	usesWait = 400 * time.Millisecond
-	soon     = 7 * 24 * time.Hour
-	maxHits  = 5
+	// listKeysTimeout is how long to wait for other nodes to report when keys were last used.
+	listKeysTimeout = 400 * time.Millisecond
+	// expiryWarningWindow is how long before its expiry a key is shown as "expires soon".
+	expiryWarningWindow = 7 * 24 * time.Hour
+	maxSearchHits       = 5
 )
 
 func keyState(k *pb.Key, now time.Time) string {
@@ -31,7 +32,7 @@ func keyState(k *pb.Key, now time.Time) string {
 		return "expired"
 	case k.OverlapEndsAt.AsTime().After(now):
 		return "rotating"
-	case k.ExpiresAt != nil && k.ExpiresAt.AsTime().Before(now.Add(soon)):
+	case k.ExpiresAt != nil && k.ExpiresAt.AsTime().Before(now.Add(expiryWarningWindow)):
 		return "expires soon"
 	}
 	return "valid"
@@ -46,28 +47,28 @@ func keyURL(k *pb.Key) string {
 
 func isCertificate(r *page.Request) bool { return r.Get("certificate") == "true" }
 
-func readsKeys(r *page.Request) bool { return r.Principal.MayAll(access.Read, access.Keys, "") }
+func canReadKeys(r *page.Request) bool { return r.Principal.MayAll(access.Read, access.Keys, "") }
 
-func keysWith(r *page.Request, prefix, cursor string) (*pb.ListKeysResponse, error) {
-	ctx, cancel := context.WithTimeout(r.Context(), usesWait)
+func listKeysByPrefix(r *page.Request, prefix, cursor string) (*pb.ListKeysResponse, error) {
+	ctx, cancel := context.WithTimeout(r.Context(), listKeysTimeout)
 	defer cancel()
 	return pb.NewKeysClient(r.Conn).ListKeys(ctx, &pb.ListKeysRequest{Prefix: prefix, PageToken: cursor})
 }
 
 func listKeys(r *page.Request) (any, error) {
-	if !readsKeys(r) { // the navigation links here for all users
+	if !canReadKeys(r) { // the navigation links here for all users
 		return nil, nil
 	}
-	return keysWith(r, r.Get("q"), r.Get("cursor"))
+	return listKeysByPrefix(r, r.Get("q"), r.Get("cursor"))
 }
 
 func searchKeys(r *page.Request, text string) (hits []page.Hit, _ error) {
-	if !readsKeys(r) {
+	if !canReadKeys(r) {
 		return nil, nil
 	}
 
-	list, err := keysWith(r, strings.TrimPrefix(text, "key:"), "")
-	for _, k := range list.GetKeys()[:min(len(list.GetKeys()), maxHits)] {
+	list, err := listKeysByPrefix(r, strings.TrimPrefix(text, "key:"), "")
+	for _, k := range list.GetKeys()[:min(len(list.GetKeys()), maxSearchHits)] {
 		hits = append(hits, page.Hit{Kind: "Key", Title: k.Name, URL: keyURL(k)})
 	}
 	return hits, err
@@ -76,7 +77,7 @@ func searchKeys(r *page.Request, text string) (hits []page.Hit, _ error) {
 // findKey returns the key that a request names.
 func findKey(r *page.Request) (*pb.Key, error) {
 	for name, cursor := r.Get("name"), ""; ; {
-		list, err := keysWith(r, name, cursor)
+		list, err := listKeysByPrefix(r, name, cursor)
 		if err != nil {
 			return nil, err
 		}
@@ -113,8 +114,8 @@ func showKey(r *page.Request) (any, error) {
 	}{key, principal, roles}, err
 }
 
-// expiry returns the time in the field expires-in, or nil.
-func expiry(r *page.Request) (*timestamppb.Timestamp, error) {
+// expiryFromForm returns the current time plus the duration in the field expires-in, or nil if the field is empty.
+func expiryFromForm(r *page.Request) (*timestamppb.Timestamp, error) {
 	d, err := r.Duration("expires-in")
 	if err != nil || r.Get("expires-in") == "" {
 		return nil, err
@@ -122,7 +123,8 @@ func expiry(r *page.Request) (*timestamppb.Timestamp, error) {
 	return timestamppb.New(r.Now.Add(d)), nil
 }
 
-func newKey(r *page.Request) (req *pb.CreateKeyRequest, line string, err error) {
+// createRequestFromForm returns the request that the form describes, and the equivalent command line.
+func createRequestFromForm(r *page.Request) (req *pb.CreateKeyRequest, commandLine string, err error) {
 	req = &pb.CreateKeyRequest{Name: r.Get("name"), Owner: r.Get("owner"), Certificate: isCertificate(r)}
 	words := []string{"key", "create", req.Name}
 	for grant := range strings.Lines(r.Text("grants")) {
@@ -131,13 +133,14 @@ func newKey(r *page.Request) (req *pb.CreateKeyRequest, line string, err error) 
 		}
 	}
 
-	req.ExpiresAt, err = expiry(r)
+	req.ExpiresAt, err = expiryFromForm(r)
 	return req, command(r, words, "owner", "expires-in", "certificate"), err
 }
 
-// planCreate treats a new key as dangerous, because it outlasts the login that creates it.
+// planCreate builds the confirmation page. Creating a key is a dangerous action, because the key outlives the login that creates
+// it.
 func planCreate(r *page.Request) (page.Plan, error) {
-	req, line, err := newKey(r)
+	req, commandLine, err := createRequestFromForm(r)
 	if err != nil {
 		return page.Plan{}, err
 	}
@@ -160,11 +163,11 @@ func planCreate(r *page.Request) (page.Plan, error) {
 		}
 		steps = append(steps, "It gets the grant "+g.String())
 	}
-	return page.Plan{Title: "Create the key " + req.Name, Steps: steps, Command: line, Button: "Create key", Name: req.Name}, nil
+	return page.Plan{Title: "Create the key " + req.Name, Steps: steps, Command: commandLine, Button: "Create key", Name: req.Name}, nil
 }
 
 func createKey(r *page.Request) (page.Done, error) {
-	req, line, err := newKey(r)
+	req, commandLine, err := createRequestFromForm(r)
 	if err != nil {
 		return page.Done{}, err
 	}
@@ -173,29 +176,30 @@ func createKey(r *page.Request) (page.Done, error) {
 	if err != nil {
 		return page.Done{}, err
 	}
-	return page.Done{Message: "Created the key " + key.Name + ".", Command: line, Secret: key.Secret, To: keyURL(key)}, nil
+	return page.Done{Message: "Created the key " + key.Name + ".", Command: commandLine, Secret: key.Secret, To: keyURL(key)}, nil
 }
 
-// secretVersion changes whenever a key gets a new secret.
+// secretVersion returns a value that changes whenever a key gets a new secret.
 func secretVersion(k *pb.Key) string {
 	return cmp.Or(k.RotatedAt, k.CreatedAt).AsTime().Format(time.RFC3339Nano)
 }
 
-func rotation(r *page.Request) (req *pb.RotateKeyRequest, line string, err error) {
+// rotateRequestFromForm returns the request that the form describes, and the equivalent command line.
+func rotateRequestFromForm(r *page.Request) (req *pb.RotateKeyRequest, commandLine string, err error) {
 	req = &pb.RotateKeyRequest{Name: r.Get("name")}
-	overlap, invalid := r.Duration("overlap")
+	overlap, formErr := r.Duration("overlap")
 	if r.Get("overlap") != "" {
 		req.Overlap = new(overlap.Seconds())
 	}
 
-	req.ExpiresAt, err = expiry(r)
-	return req, command(r, []string{"key", "rotate", req.Name}, "overlap", "expires-in"), cmp.Or(invalid, err)
+	req.ExpiresAt, err = expiryFromForm(r)
+	return req, command(r, []string{"key", "rotate", req.Name}, "overlap", "expires-in"), cmp.Or(formErr, err)
 }
 
 func planRotate(r *page.Request) (page.Plan, error) {
 	key, err := findKey(r)
-	req, line, invalid := rotation(r)
-	if err := cmp.Or(err, invalid); err != nil {
+	req, commandLine, formErr := rotateRequestFromForm(r)
+	if err := cmp.Or(err, formErr); err != nil {
 		return page.Plan{}, err
 	}
 
@@ -205,28 +209,29 @@ func planRotate(r *page.Request) (page.Plan, error) {
 	}
 
 	return page.Plan{
-		Title: "Rotate the key " + key.Name, Command: line, Button: "Rotate key", Name: key.Name, Values: url.Values{"version": {secretVersion(key)}},
-		Steps: withUse(r, key, "The key gets a new secret, which is shown once.", "Earlier secrets and their logins end "+when+"."),
+		Title: "Rotate the key " + key.Name, Command: commandLine, Button: "Rotate key", Name: key.Name, Values: url.Values{"version": {secretVersion(key)}},
+		Steps: appendUsageNote(r, key, "The key gets a new secret, which is shown once.", "Earlier secrets and their logins end "+when+"."),
 	}, nil
 }
 
 func rotateKey(r *page.Request) (page.Done, error) {
 	key, err := findKey(r)
-	req, line, invalid := rotation(r)
-	if err := cmp.Or(err, invalid); err != nil {
+	req, commandLine, formErr := rotateRequestFromForm(r)
+	if err := cmp.Or(err, formErr); err != nil {
 		return page.Done{}, err
 	}
 
-	if seen := r.Get("version"); seen != "" && seen != secretVersion(key) { // RotateKey ignores idempotency keys
+	// RotateKey ignores idempotency keys, so detect a resubmitted form by the version that it carries.
+	if seen := r.Get("version"); seen != "" && seen != secretVersion(key) {
 		return page.Done{}, serve.Errorf(serve.Conflict, "the key was rotated in the meantime: if that secret is lost, rotate it again")
 	}
 
 	key, err = pb.NewKeysClient(r.Conn).RotateKey(r.Context(), req)
-	return page.Done{Message: "Rotated the key " + req.Name + ".", Command: line, Secret: key.GetSecret()}, err
+	return page.Done{Message: "Rotated the key " + req.Name + ".", Command: commandLine, Secret: key.GetSecret()}, err
 }
 
-// withUse appends a step that says whether the key is in use.
-func withUse(r *page.Request, k *pb.Key, steps ...string) []string {
+// appendUsageNote appends a step that says whether the key is in use.
+func appendUsageNote(r *page.Request, k *pb.Key, steps ...string) []string {
 	switch {
 	case !k.Certificate && r.Principal.Name == "key:"+k.Name:
 		return append(steps, "You are logged in with this key.")
@@ -248,7 +253,7 @@ func planRevoke(r *page.Request) (page.Plan, error) {
 
 	return page.Plan{
 		Title: "Revoke the key " + key.Name, Command: revokeCommand(r), Button: "Revoke key", Name: key.Name,
-		Steps: withUse(r, key, "All nodes reject it at once, and its logins end. This cannot be undone.", "Keys that it has created stay valid."),
+		Steps: appendUsageNote(r, key, "All nodes reject it at once, and its logins end. This cannot be undone.", "Keys that it has created stay valid."),
 	}, nil
 }
 

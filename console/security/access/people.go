@@ -20,7 +20,8 @@ func endLogin(r *page.Request) (page.Done, error) {
 	}, err
 }
 
-// areaRoles has the patterns of names for which a principal may read, write and administer an area.
+// areaRoles is one row of the roles table. Patterns holds three lists: the name patterns that a principal may read, write and
+// administer in Area.
 type areaRoles struct {
 	Area     access.Area
 	Patterns [][]string
@@ -42,6 +43,7 @@ func rolesOf(types serve.Types, grants []string) (table []areaRoles, _ error) {
 	return table, nil
 }
 
+// patterns returns the name patterns for which p has role in area.
 func patterns(p *access.Principal, role access.Role, area access.Area) (list []string) {
 	if p.MayAll(role, area, "") {
 		return []string{"*"}

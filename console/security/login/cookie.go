@@ -13,8 +13,8 @@ import (
 type cookie string
 
 const (
-	loginCookie cookie = "holdfast"
-	flowCookie  cookie = "holdfast-flow"
+	loginCookie cookie = "holdfast"      // holds the login token
+	flowCookie  cookie = "holdfast-flow" // holds an oidcAttempt during an OIDC login
 )
 
 const hostPrefix = "__Host-"
@@ -22,9 +22,9 @@ const hostPrefix = "__Host-"
 // isSecure reports whether the browser uses HTTPS, which a proxy may terminate. The headers need not be trusted, because spoofing
 // them only yields a cookie that the browser rejects.
 func isSecure(r *http.Request) bool {
-	first, _, _ := strings.Cut(r.Header.Get("X-Forwarded-Proto"), ",")
-	own := "https://" + r.Host
-	return r.TLS != nil || strings.EqualFold(first, "https") || r.Header.Get("Origin") == own || strings.HasPrefix(r.Referer(), own+"/")
+	proto, _, _ := strings.Cut(r.Header.Get("X-Forwarded-Proto"), ",")
+	httpsOrigin := "https://" + r.Host
+	return r.TLS != nil || strings.EqualFold(proto, "https") || r.Header.Get("Origin") == httpsOrigin || strings.HasPrefix(r.Referer(), httpsOrigin+"/")
 }
 
 func isLoopback(r *http.Request) bool {
@@ -43,10 +43,10 @@ func (c cookie) read(r *http.Request) string {
 	return ""
 }
 
-// set sets the cookie. With a life of 0, it lasts until the browser closes.
-func (c cookie) set(h http.Header, value string, secure bool, life time.Duration) {
-	// SameSite=Strict would withhold it from links in alerts, and from the provider's redirect.
-	sent := http.Cookie{Name: string(c), Value: value, Path: "/", MaxAge: int(life.Seconds()), Secure: secure, HttpOnly: true, SameSite: http.SameSiteLaxMode}
+// set adds a Set-Cookie header. With a ttl of 0, the cookie lasts until the browser closes.
+func (c cookie) set(h http.Header, value string, secure bool, ttl time.Duration) {
+	// SameSite=Strict would withhold the cookie from links in alerts, and from the provider's redirect.
+	sent := http.Cookie{Name: string(c), Value: value, Path: "/", MaxAge: int(ttl.Seconds()), Secure: secure, HttpOnly: true, SameSite: http.SameSiteLaxMode}
 	if secure {
 		sent.Name = hostPrefix + sent.Name
 	}

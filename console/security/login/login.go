@@ -23,28 +23,28 @@ var templates embed.FS
 // stepUpWindow is how long after authentication a user can perform dangerous actions without step-up authentication.
 const stepUpWindow = 10 * time.Minute
 
-// Login identifies viewers.
+// Login authenticates the console's users. A logged-in user is called a viewer.
 type Login struct {
 	env    serve.ConsoleEnv
 	logins *keys.Logins
 }
 
-// New returns the login of a node.
+// New returns the console's authenticator for a node.
 func New(env serve.ConsoleEnv) (*Login, error) {
 	logins, err := keys.LoginsOf(env.Table)
 	return &Login{env, logins}, err
 }
 
-// Section returns the pages.
+// Section returns the login and logout pages.
 func (l *Login) Section() page.Section {
 	return page.Section{
 		Templates: templates,
 		Views: []page.View{
 			{Path: "login", Title: "Log in", Template: "login", Public: true, Load: l.show},
-			{Path: "login-provider", Title: "Log in", Template: "login", Public: true, Load: l.toProvider},
-			{Path: callbackPath, Title: "Log in", Template: "login", Public: true, Load: l.fromProvider},
+			{Path: "login-provider", Title: "Log in", Template: "login", Public: true, Load: l.redirectToProvider},
+			{Path: callbackPath, Title: "Log in", Template: "login", Public: true, Load: l.handleCallback},
 		},
-		Actions: []page.Action{{Path: "login", Public: true, Do: l.withKey}, {Path: "logout", Public: true, Do: l.logOut}},
+		Actions: []page.Action{{Path: "login", Public: true, Do: l.logInWithKey}, {Path: "logout", Public: true, Do: l.logOut}},
 	}
 }
 
@@ -75,14 +75,14 @@ func (l *Login) Identify(w http.ResponseWriter, r *http.Request) (*http.Request,
 		return r, err
 	}
 
-	known, identifyErr := l.env.IdentifyRequest(r)
+	identified, identifyErr := l.env.IdentifyRequest(r)
 	if identifyErr != nil { // the cookie stays, because a step-up in another tab may just have replaced it
 		return r, err
 	}
 	if serve.IsDenial(err) {
 		loginCookie.remove(w.Header(), r)
 	}
-	return known, nil
+	return identified, nil
 }
 
 // StepUp returns the URL at which the viewer must log in again before a dangerous action, or "".
@@ -94,13 +94,13 @@ func (*Login) StepUp(r *page.Request) string {
 	return ""
 }
 
-// form is the data of the template.
+// form is the data of the login template.
 type form struct {
-	Next     string
-	Again    bool
-	Provider string // its host
-	Exposed  bool   // the network can read what is sent
-	Problem  string
+	Next     string // the page to open after the login
+	Again    bool   // this is a step-up authentication
+	Provider string // the host of the OIDC provider, if any
+	Exposed  bool   // the connection is neither HTTPS nor loopback, so a key would be sent in plaintext
+	Problem  string // the error message of the last attempt
 }
 
 func (l *Login) form(r *page.Request, next string, again bool, problem error) form {
@@ -131,24 +131,24 @@ func (l *Login) browser(r *page.Request) keys.Browser {
 	return keys.Browser{Addr: addr, UserAgent: r.HTTP.UserAgent()}
 }
 
-func (l *Login) withKey(r *page.Request) (page.Done, error) {
+func (l *Login) logInWithKey(r *page.Request) (page.Done, error) {
 	token, err := l.logins.WithKey(r.Context(), r.Get("key"), l.browser(r))
 	if err != nil {
 		return page.Done{}, err
 	}
-	l.replace(r, token, isSecure(r.HTTP))
+	l.replaceLogin(r, token, isSecure(r.HTTP))
 	return page.Done{To: page.Local(r.Get("next"))}, nil
 }
 
-// replace revokes the browser's previous login and sets the cookie for the new one, so that a stolen cookie gains nothing from a
+// replaceLogin revokes the browser's previous login and sets the cookie for the new one, so that a stolen cookie gains nothing from a
 // step-up.
-func (l *Login) replace(r *page.Request, token string, secure bool) {
-	_ = l.end(r) // if this fails, the previous login expires by itself
+func (l *Login) replaceLogin(r *page.Request, token string, secure bool) {
+	_ = l.revokeLogin(r) // if this fails, the previous login expires by itself
 	loginCookie.set(r.Header, token, secure, 0)
 }
 
-// end revokes the browser's login, if it has one.
-func (l *Login) end(r *page.Request) error {
+// revokeLogin revokes the browser's login, if it has one.
+func (l *Login) revokeLogin(r *page.Request) error {
 	token := loginCookie.read(r.HTTP)
 	if token == "" {
 		return nil
@@ -170,7 +170,7 @@ func (l *Login) logOut(r *page.Request) (page.Done, error) {
 	}
 
 	loginCookie.remove(r.Header, r.HTTP)
-	if err := l.end(r); err != nil {
+	if err := l.revokeLogin(r); err != nil {
 		return page.Done{}, serve.Errorf(serve.Unavailable, "this browser has deleted its cookie, but the login did not end: %s", page.Message(err))
 	}
 	return page.Done{To: "login", Message: "You have logged out."}, nil

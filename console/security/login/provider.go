@@ -14,23 +14,23 @@ import (
 )
 
 const (
-	callbackPath = "login-callback"
-	flowLife     = 10 * time.Minute
-	maxCookie    = 2 << 10 // bytes
+	callbackPath   = "login-callback"
+	flowTTL        = 10 * time.Minute
+	maxCookieBytes = 2 << 10
 )
 
-// attempt is the content of flowCookie. It needs no signature, because tampering with it does not yield an authorization code.
-type attempt struct {
+// oidcAttempt is the content of flowCookie. It needs no signature, because tampering with it does not yield an authorization code.
+type oidcAttempt struct {
 	keys.Flow
 	Next string
 }
 
-func (a attempt) encode() string {
+func (a oidcAttempt) encode() string {
 	text, _ := json.Marshal(a) // cannot fail with these fields
 	return base64.RawURLEncoding.EncodeToString(text)
 }
 
-// callbackURL returns the URL of the callback as the browser sees it. The provider accepts only registered ones.
+// callbackURL returns the URL of the callback as the browser sees it. The provider accepts only registered callback URLs.
 func callbackURL(r *http.Request) string {
 	base := &url.URL{Scheme: "http", Host: r.Host, Path: r.URL.Path}
 	if isSecure(r) {
@@ -43,24 +43,25 @@ func callbackURL(r *http.Request) string {
 	return base.ResolveReference(&url.URL{Path: callbackPath}).String()
 }
 
-// toProvider redirects to the OIDC provider. It handles a link rather than a form, because the content security policy does not
+// redirectToProvider redirects to the OIDC provider. It handles a link rather than a form, because the content security policy does not
 // let forms navigate to another site.
-func (l *Login) toProvider(r *page.Request) (any, error) {
-	a := attempt{keys.NewFlow(callbackURL(r.HTTP), r.Get("again") != ""), page.Local(r.Get("next"))}
+func (l *Login) redirectToProvider(r *page.Request) (any, error) {
+	a := oidcAttempt{keys.NewFlow(callbackURL(r.HTTP), r.Get("again") != ""), page.Local(r.Get("next"))}
 	to, err := l.logins.ProviderURL(r.Context(), a.Flow)
 	if err != nil {
 		return l.form(r, a.Next, a.Again, err), nil
 	}
-	if len(a.encode()) > maxCookie {
+	if len(a.encode()) > maxCookieBytes {
 		a.Next = ""
 	}
 
-	flowCookie.set(r.Header, a.encode(), isSecure(r.HTTP), flowLife)
+	flowCookie.set(r.Header, a.encode(), isSecure(r.HTTP), flowTTL)
 	return page.Redirect(to), nil
 }
 
-func (l *Login) fromProvider(r *page.Request) (any, error) {
-	var a attempt
+// handleCallback completes an OIDC login. The state parameter must match the flow cookie, which prevents login CSRF.
+func (l *Login) handleCallback(r *page.Request) (any, error) {
+	var a oidcAttempt
 	text, err := base64.RawURLEncoding.DecodeString(flowCookie.read(r.HTTP))
 	if err != nil || json.Unmarshal(text, &a) != nil || subtle.ConstantTimeCompare([]byte(a.State()), []byte(r.Get("state"))) != 1 {
 		//nolint:nilerr // the form shows the error
@@ -77,6 +78,6 @@ func (l *Login) fromProvider(r *page.Request) (any, error) {
 		return l.form(r, a.Next, a.Again, err), nil
 	}
 
-	l.replace(r, token, isSecure(r.HTTP) || strings.HasPrefix(a.Callback, "https:"))
+	l.replaceLogin(r, token, isSecure(r.HTTP) || strings.HasPrefix(a.Callback, "https:"))
 	return page.Redirect(page.Local(a.Next)), nil
 }

@@ -1,4 +1,8 @@
-// Package approvals is the state machine of protections and of requests for approval. It runs in the catalog's Raft group.
+// Package approvals is the state machine for the two-person rule. It runs in the catalog's Raft group.
+//
+// A protection is a name pattern whose changes need approval. Such a change is stored as a Pending request, which becomes
+// Rejected, Expired or Applying. The approver's node executes an Applying request and reports the outcome: Applied, Failed,
+// Unknown, or Pending again after a retryable error. A request whose outcome is not reported in time becomes Unknown.
 package approvals
 
 import (
@@ -39,14 +43,14 @@ const (
 	Unknown  = "unknown"
 )
 
-// Changing any of these needs a new feature level. Times are in seconds.
+// Changing any of these needs a new feature level.
 const (
-	MaxProtections = 1000
-	MaxRequests    = 500
-	maxPending     = 50 // of one person
-	pendingTime    = 7 * 24 * 3600
-	keepTime       = 30 * 24 * 3600
-	applyTime      = 60 // longer than the commands of a request can wait
+	MaxProtections      = 1000
+	MaxRequests         = 500
+	maxPendingPerPerson = 50
+	pendingTTLSeconds   = 7 * 24 * 3600
+	retentionSeconds    = 30 * 24 * 3600
+	applyTimeoutSeconds = 60 // exceeds the timeout of the commands that apply a request
 )
 
 var (
@@ -56,7 +60,7 @@ var (
 	changes     = message.Table[pb.HeldChange, *pb.HeldChange]{Prefix: 'c'}
 )
 
-// keyOf orders requests newest first.
+// keyOf returns a request's row key. The id is inverted so that the newest request sorts first.
 func keyOf(id uint64) string { return string(binary.BigEndian.AppendUint64(nil, ^id)) }
 
 // Type returns the state machine.
@@ -72,7 +76,7 @@ func Type() fsm.Type {
 		}),
 		message.Query(OpGet, "get", get),
 		message.Scan(OpList, "list", func(v *fsm.View, _ *pb.ListApprovalsRequest) (*pb.ApprovalList, error) {
-			list, err := all(v)
+			list, err := allRequests(v)
 			return &pb.ApprovalList{Approvals: list}, err
 		}),
 	}}
@@ -81,14 +85,14 @@ func Type() fsm.Type {
 // Protections returns all protections.
 func Protections(r message.Reader) (*pb.Protections, error) { return protections.Get(r, "") }
 
-// others returns all protections except req.
-func others(tx *fsm.Tx, req *pb.Protection) ([]*pb.Protection, error) {
+// protectionsExcept returns all protections except req.
+func protectionsExcept(tx *fsm.Tx, req *pb.Protection) ([]*pb.Protection, error) {
 	row, err := protections.Get(tx, "")
 	return slices.DeleteFunc(row.GetProtections(), func(p *pb.Protection) bool { return p.Kind == req.Kind && p.Pattern == req.Pattern }), err
 }
 
 func protect(tx *fsm.Tx, req *pb.Protection) (*pb.Protection, error) {
-	list, err := others(tx, req)
+	list, err := protectionsExcept(tx, req)
 	if err != nil {
 		return nil, err
 	}
@@ -101,7 +105,7 @@ func protect(tx *fsm.Tx, req *pb.Protection) (*pb.Protection, error) {
 }
 
 func unprotect(tx *fsm.Tx, req *pb.Protection) (*pb.Protection, error) {
-	list, err := others(tx, req)
+	list, err := protectionsExcept(tx, req)
 	switch {
 	case err != nil:
 	case len(list) == 0:
@@ -114,14 +118,14 @@ func unprotect(tx *fsm.Tx, req *pb.Protection) (*pb.Protection, error) {
 
 func seconds(r message.Reader) int64 { return int64(r.Now() / 1000) }
 
-// aged applies the time-based state transitions to a: Pending to Expired, and Applying to Unknown.
-func aged(r message.Reader, a *pb.Approval) *pb.Approval { return agedAt(seconds(r), a) }
+// expire applies the time-based state transitions to a: Pending to Expired, and Applying to Unknown.
+func expire(r message.Reader, a *pb.Approval) *pb.Approval { return expireAt(seconds(r), a) }
 
-func agedAt(seconds int64, a *pb.Approval) *pb.Approval {
+func expireAt(seconds int64, a *pb.Approval) *pb.Approval {
 	switch {
 	case a.State == Pending && a.ExpiresAt.Seconds <= seconds:
 		a.State = Expired
-	case a.State == Applying && a.DecidedAt.Seconds+applyTime <= seconds:
+	case a.State == Applying && a.DecidedAt.Seconds+applyTimeoutSeconds <= seconds:
 		a.State = Unknown
 	}
 	return a
@@ -130,13 +134,13 @@ func agedAt(seconds int64, a *pb.Approval) *pb.Approval {
 // rewind implements fsm.Type.Rewind.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	return requests.Rewind(tx, key, func(a *pb.Approval) {
-		agedAt(int64(r.From/1000), a)
+		expireAt(int64(r.From/1000), a)
 		a.CreatedAt, a.DecidedAt = message.Moved(r.Past, a.CreatedAt), message.Moved(r.Past, a.DecidedAt)
 		a.ExpiresAt = message.Moved(r.Deadline, a.ExpiresAt)
 	})
 }
 
-// Find returns a request without its change.
+// Find returns a request's metadata, without the stored call, or an fsm.NotFound error.
 func Find(r message.Reader, id uint64) (*pb.Approval, error) {
 	a, err := requests.Get(r, keyOf(id))
 	if err != nil {
@@ -145,12 +149,12 @@ func Find(r message.Reader, id uint64) (*pb.Approval, error) {
 	if a == nil {
 		return nil, fsm.Errorf(fsm.NotFound, "no request for approval %d", id)
 	}
-	return aged(r, a), nil
+	return expire(r, a), nil
 }
 
 // Waiting returns the number of pending requests, which cannot be evicted to make space for new ones.
 func Waiting(r message.Reader) (n int64, _ error) {
-	list, err := all(r)
+	list, err := allRequests(r)
 	for _, a := range list {
 		if a.State == Pending {
 			n++
@@ -159,9 +163,9 @@ func Waiting(r message.Reader) (n int64, _ error) {
 	return n, err
 }
 
-func all(r message.Reader) (list []*pb.Approval, err error) {
+func allRequests(r message.Reader) (list []*pb.Approval, err error) {
 	err = requests.Each(r, "", func(_ string, a *pb.Approval) bool {
-		list = append(list, aged(r, a))
+		list = append(list, expire(r, a))
 		return true
 	})
 	return list, err
@@ -176,9 +180,10 @@ func get(v *fsm.View, req *pb.ApprovalRef) (*pb.StoredApproval, error) {
 	return &pb.StoredApproval{Approval: a, Change: change}, err
 }
 
-// request stores a request, unless its author already has the same one pending.
+// request stores a request, evicting the oldest closed one if the table is full. If its author already has an open request
+// with the same digest, request returns that id instead.
 func request(tx *fsm.Tx, req *pb.StoredApproval) (*pb.ApprovalRef, error) {
-	list, err := all(tx)
+	list, err := allRequests(tx)
 	if err != nil {
 		return nil, err
 	}
@@ -203,22 +208,22 @@ func request(tx *fsm.Tx, req *pb.StoredApproval) (*pb.ApprovalRef, error) {
 		}
 	}
 
-	if pending >= maxPending || (len(list) >= MaxRequests && oldestClosed == 0) {
+	if pending >= maxPendingPerPerson || (len(list) >= MaxRequests && oldestClosed == 0) {
 		return nil, fsm.Errorf(fsm.Exhausted, "too many requests wait for approval: approve or reject some first")
 	}
 	if len(list) >= MaxRequests {
 		deleteRequest(tx, keyOf(oldestClosed))
 	}
 
-	const stride = 1_000_000 // skip ids after a recovery: an approver may still hold the id of a lost request
-	a.Id = max(last.GetId(), tx.Recoveries()*stride) + 1
+	const recoveryIDGap = 1_000_000 // skip ids after a recovery: an approver may still hold the id of a lost request
+	a.Id = max(last.GetId(), tx.Recoveries()*recoveryIDGap) + 1
 	a.State = Pending
-	a.CreatedAt, a.ExpiresAt = &timestamppb.Timestamp{Seconds: seconds(tx)}, &timestamppb.Timestamp{Seconds: seconds(tx) + pendingTime}
+	a.CreatedAt, a.ExpiresAt = &timestamppb.Timestamp{Seconds: seconds(tx)}, &timestamppb.Timestamp{Seconds: seconds(tx) + pendingTTLSeconds}
 	ref := &pb.ApprovalRef{Id: a.Id}
 	lastID.Keep(tx, "", ref)
 	requests.Keep(tx, keyOf(a.Id), a)
 	changes.Keep(tx, keyOf(a.Id), req.Change)
-	tx.ExpireAt(append([]byte{requests.Prefix}, keyOf(a.Id)...), tx.Now()+keepTime*1000)
+	tx.ExpireAt(append([]byte{requests.Prefix}, keyOf(a.Id)...), tx.Now()+retentionSeconds*1000)
 	return ref, nil
 }
 
@@ -235,7 +240,7 @@ func sweep(tx *fsm.Tx, key []byte) error {
 // decide moves a pending request to Applying or Rejected. Only one request is applied at a time, so a protected target
 // cannot change between the check of its digest and the write.
 func decide(tx *fsm.Tx, req *pb.ApprovalStep) (*pb.Approval, error) {
-	list, err := all(tx)
+	list, err := allRequests(tx)
 	if err != nil {
 		return nil, err
 	}
@@ -280,7 +285,7 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	case lastID.Prefix:
 		_, err = lastID.Decode(value)
 	case requests.Prefix:
-		if a, bad := requests.Decode(value); bad == nil && a.ExpiresAt != nil && (a.State != Applying || a.DecidedAt != nil) {
+		if a, decodeErr := requests.Decode(value); decodeErr == nil && a.ExpiresAt != nil && (a.State != Applying || a.DecidedAt != nil) {
 			err = nil
 		}
 	case changes.Prefix:

@@ -9,56 +9,57 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
 )
 
-func ask(s *messagetest.Shard, person string, digest byte) error {
+func submit(s *messagetest.Shard, person string, digest byte) error {
 	_, err := messagetest.Do[pb.ApprovalRef](s, OpRequest, &pb.StoredApproval{
 		Approval: &pb.Approval{Person: person, Digest: []byte{digest}}, Change: &pb.HeldChange{Request: []byte{1}},
 	})
 	return err
 }
 
-func withRequests(t *testing.T, n byte) *messagetest.Shard {
+func newShardWithRequests(t *testing.T, n byte) *messagetest.Shard {
 	s := messagetest.New(t, Type())
 	for i := range n {
-		if err := ask(s, "ann", i); err != nil {
+		if err := submit(s, "ann", i); err != nil {
 			t.Fatal(err)
 		}
 	}
 	return s
 }
 
-func begins(s *messagetest.Shard, id uint64) bool {
+// tryApply reports whether the request could be moved to Applying.
+func tryApply(s *messagetest.Shard, id uint64) bool {
 	_, err := messagetest.Do[pb.Approval](s, OpDecide, &pb.ApprovalStep{Id: id, State: Applying})
 	return err == nil
 }
 
-func TestARequestExpiresAndIsDeleted(t *testing.T) {
-	s := withRequests(t, 1)
-	if s.Now += pendingTime * 1000; begins(s, 1) {
+func TestRequestExpiresAndIsDeleted(t *testing.T) {
+	s := newShardWithRequests(t, 1)
+	if s.Now += pendingTTLSeconds * 1000; tryApply(s, 1) {
 		t.Error("an expired request was approved")
 	}
 
-	s.Now += keepTime * 1000
+	s.Now += retentionSeconds * 1000
 	if s.Sweep(); s.Rows() != 1 {
 		t.Errorf("got %d rows, want only the last id", s.Rows())
 	}
 }
 
-func TestALostOutcomeDelaysOthersAndIsNeverAppliedAgain(t *testing.T) {
-	s := withRequests(t, 2)
-	if first, second := begins(s, 1), begins(s, 2); !first || second {
-		t.Errorf("got %t and %t, want only the first to begin", first, second)
+func TestApplyingRequestBlocksOthersUntilTimeoutAndIsNotRetried(t *testing.T) {
+	s := newShardWithRequests(t, 2)
+	if first, second := tryApply(s, 1), tryApply(s, 2); !first || second {
+		t.Errorf("tryApply(1), tryApply(2) = %t, %t; want true, false", first, second)
 	}
 
-	s.Now += applyTime * 1000
-	if first, second := begins(s, 1), begins(s, 2); first || !second {
-		t.Errorf("got %t and %t, want only the second to begin", first, second)
+	s.Now += applyTimeoutSeconds * 1000
+	if first, second := tryApply(s, 1), tryApply(s, 2); first || !second {
+		t.Errorf("after the timeout: tryApply(1), tryApply(2) = %t, %t; want false, true", first, second)
 	}
 }
 
-func TestOnePersonCannotExhaustTheRequestLimit(t *testing.T) {
-	s := withRequests(t, maxPending)
-	if own, other := ask(s, "ann", maxPending), ask(s, "bob", 0); own == nil || other != nil {
-		t.Errorf("got %v and %v, want an error only for the first", own, other)
+func TestPendingLimitIsPerPerson(t *testing.T) {
+	s := newShardWithRequests(t, maxPendingPerPerson)
+	if own, other := submit(s, "ann", maxPendingPerPerson), submit(s, "bob", 0); own == nil || other != nil {
+		t.Errorf("submit(ann) = %v, submit(bob) = %v; want an error only for ann", own, other)
 	}
 }
 

@@ -34,34 +34,34 @@ const (
 	Data   = "data"
 	Read   = "read"
 	Denial = "denial"
-	// Eviction says that records of a principal were deleted early. Only the state machine writes it.
+	// Eviction notes that a principal's records were evicted from a full partition. Only the state machine writes this kind.
 	Eviction = "eviction"
 )
 
 // Started is the placeholder outcome of a change until its real outcome is stored.
 const Started = "STARTED"
 
-// Changing any of these needs a new feature level. Times are in milliseconds.
+// Changing any of these needs a new feature level.
 const (
-	rejectedKind  = "refused" // the stored partition kind for changes that had no effect
-	defaultDays   = 365
-	day           = 24 * 3600 * 1000
-	sweepInterval = 3600 * 1000
-	maxTrimmed    = 1000 // records of a partition in one step
+	rejectedKind        = "refused" // the stored partition kind for changes that had no effect
+	defaultDays         = 365
+	dayMillis           = 24 * 3600 * 1000
+	sweepIntervalMillis = 3600 * 1000
+	maxDeletesPerStep   = 1000 // bounds the records that one write or sweep deletes from a partition
 )
 
 var (
-	maxBytes         = map[string]uint32{Config: 32 << 20, Data: 16 << 20, Read: 8 << 20, Denial: 1 << 20, Eviction: 1 << 20, rejectedKind: 1 << 20}
-	rejectionReasons = []string{"INVALID", "NOT_FOUND", "CONFLICT", "PERMISSION_DENIED", "UNAUTHENTICATED"}
+	partitionMaxBytes = map[string]uint32{Config: 32 << 20, Data: 16 << 20, Read: 8 << 20, Denial: 1 << 20, Eviction: 1 << 20, rejectedKind: 1 << 20}
+	rejectionReasons  = []string{"INVALID", "NOT_FOUND", "CONFLICT", "PERMISSION_DENIED", "UNAUTHENTICATED"}
 
 	heads   = message.Table[pb.LogHead, *pb.LogHead]{Prefix: 'h'} // one row
 	records = message.Table[pb.AuditRecord, *pb.AuditRecord]{Prefix: 'r'}
 )
 
-// recordKey orders records newest first.
+// recordKey returns a record's row key. The id is inverted so that the newest record sorts first.
 func recordKey(id uint64) string { return string(binary.BigEndian.AppendUint64(nil, ^id)) }
 
-// indexKey orders the ids of a partition oldest first.
+// indexKey returns a record's key in its partition's index, which sorts oldest first.
 func indexKey(p *pb.Partition, id uint64) []byte {
 	return binary.BigEndian.AppendUint64([]byte("i"+p.Kind+"/"+p.Area+"\x00"), id)
 }
@@ -76,6 +76,7 @@ func Type() fsm.Type {
 	}}
 }
 
+// readHead returns the head row, which holds the last id, the retention period and the totals of each partition.
 func readHead(r message.Reader) (*pb.LogHead, error) {
 	h, err := heads.Get(r, "")
 	if h == nil {
@@ -87,7 +88,7 @@ func readHead(r message.Reader) (*pb.LogHead, error) {
 func millis(t *timestamppb.Timestamp) int64 { return t.GetSeconds()*1000 + int64(t.GetNanos())/1e6 }
 
 func expired(h *pb.LogHead, r *pb.AuditRecord, now fsm.Time) bool {
-	return millis(r.At)+int64(h.Retention.Days)*day <= int64(now)
+	return millis(r.At)+int64(h.Retention.Days)*dayMillis <= int64(now)
 }
 
 // partitionOf returns the partition for a record, and adds it if it is new.
@@ -103,7 +104,7 @@ func partitionOf(h *pb.LogHead, r *pb.AuditRecord) *pb.Partition {
 		}
 	}
 
-	p := &pb.Partition{Kind: kind, Area: r.Area, MaxBytes: maxBytes[kind]}
+	p := &pb.Partition{Kind: kind, Area: r.Area, MaxBytes: partitionMaxBytes[kind]}
 	h.Retention.Partitions = append(h.Retention.Partitions, p)
 	return p
 }
@@ -114,8 +115,8 @@ func write(tx *fsm.Tx, req *pb.LogWrite) (*pb.LogWritten, error) {
 		return nil, err
 	}
 
-	const stride = 1_000_000_000 // skip ids after a recovery: readers may hold cursors from lost records
-	h.LastId = max(h.LastId, tx.Recoveries()*stride)
+	const recoveryIDGap = 1_000_000_000 // skip ids after a recovery: readers may hold cursors from lost records
+	h.LastId = max(h.LastId, tx.Recoveries()*recoveryIDGap)
 	written := &pb.LogWritten{}
 	for _, r := range req.Records {
 		if r.Id == 0 {
@@ -128,13 +129,15 @@ func write(tx *fsm.Tx, req *pb.LogWrite) (*pb.LogWritten, error) {
 
 	if !h.SweepScheduled {
 		h.SweepScheduled = true
-		tx.ExpireAt([]byte{heads.Prefix}, tx.Now()+sweepInterval)
+		tx.ExpireAt([]byte{heads.Prefix}, tx.Now()+sweepIntervalMillis)
 	}
 
 	heads.Keep(tx, "", h)
 	return written, nil
 }
 
+// put appends r if it has no id. Otherwise r replaces the STARTED record with that id, if there is one; a final outcome is never
+// overwritten. put then evicts records while the partition is over its limit.
 func put(tx *fsm.Tx, h *pb.LogHead, r *pb.AuditRecord) error {
 	if r.Id == 0 {
 		h.LastId++
@@ -157,11 +160,11 @@ func put(tx *fsm.Tx, h *pb.LogHead, r *pb.AuditRecord) error {
 	}
 
 	limit := p.MaxBytes
-	if r.Outcome == Started { // the change may still be rejected, and must then not have evicted anything
+	if r.Outcome == Started { // allow headroom, so that a change that is later rejected evicts nothing
 		limit += limit / 4
 	}
 
-	for n := 0; n < maxTrimmed && p.Bytes > limit; n++ {
+	for n := 0; n < maxDeletesPerStep && p.Bytes > limit; n++ {
 		if err := evict(tx, h, p); err != nil {
 			return err
 		}
@@ -185,7 +188,7 @@ func remove(tx *fsm.Tx, p *pb.Partition, r *pb.AuditRecord) error {
 
 // trim deletes expired records of a partition, and returns their number.
 func trim(tx *fsm.Tx, h *pb.LogHead, p *pb.Partition) (n int, _ error) {
-	for ; n < maxTrimmed && p.Records > 0; n++ {
+	for ; n < maxDeletesPerStep && p.Records > 0; n++ {
 		r, err := first(tx, indexKey(p, p.FirstId), indexKey(p, ^uint64(0)))
 		if err != nil || r == nil {
 			return n, err
@@ -229,14 +232,14 @@ func sweep(tx *fsm.Tx, key []byte) error {
 		return err
 	}
 
-	next := tx.Now() + sweepInterval
+	next := tx.Now() + sweepIntervalMillis
 	h.SweepScheduled = false
 	for _, p := range h.Retention.Partitions {
 		n, err := trim(tx, h, p)
 		if err != nil {
 			return err
 		}
-		if n == maxTrimmed {
+		if n == maxDeletesPerStep {
 			next = tx.Now() + 1000
 		}
 		h.SweepScheduled = h.SweepScheduled || p.Records > 0
@@ -266,7 +269,7 @@ func retention(v *fsm.View, _ *pb.GetRetentionRequest) (*pb.Retention, error) {
 	return h.Retention, err
 }
 
-// list returns a page of records. The subject of the request is a pseudonym.
+// list returns a page of records. req.Subject must already be pseudonymized.
 func list(v *fsm.View, req *pb.ListRecordsRequest) (*pb.ListRecordsResponse, error) {
 	const maxExamined, maxPageBytes = 20_000, 1 << 20
 	h, err := readHead(v)
@@ -302,13 +305,13 @@ func list(v *fsm.View, req *pb.ListRecordsRequest) (*pb.ListRecordsResponse, err
 }
 
 func matches(req *pb.ListRecordsRequest, r *pb.AuditRecord) bool {
-	is := func(want, got string) bool { return want == "" || want == got }
-	names := func(part string) bool {
+	matchesFilter := func(want, got string) bool { return want == "" || want == got }
+	targetContains := func(part string) bool {
 		return strings.Contains(r.Target, part) ||
 			slices.ContainsFunc(r.Differences, func(d *pb.AuditDifference) bool { return strings.Contains(d.Target, part) })
 	}
 
-	return is(req.Kind, r.Kind) && is(req.Area, r.Area) && is(req.Operation, r.Operation) && is(req.Outcome, r.Outcome) &&
-		(is(req.Who, r.Principal) || req.Who == r.Person) && (req.RecordedBefore == nil || millis(r.At) < millis(req.RecordedBefore)) &&
-		names(req.Target) && (names(req.Subject) || strings.Contains(r.Request, req.Subject))
+	return matchesFilter(req.Kind, r.Kind) && matchesFilter(req.Area, r.Area) && matchesFilter(req.Operation, r.Operation) && matchesFilter(req.Outcome, r.Outcome) &&
+		(matchesFilter(req.Who, r.Principal) || req.Who == r.Person) && (req.RecordedBefore == nil || millis(r.At) < millis(req.RecordedBefore)) &&
+		targetContains(req.Target) && (targetContains(req.Subject) || strings.Contains(r.Request, req.Subject))
 }

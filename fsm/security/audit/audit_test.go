@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
 )
 
-func store(t *testing.T, s *messagetest.Shard, r *pb.AuditRecord) uint64 {
+func writeRecord(t *testing.T, s *messagetest.Shard, r *pb.AuditRecord) uint64 {
 	t.Helper()
 	written, err := messagetest.Do[pb.LogWritten](s, OpWrite, &pb.LogWrite{Records: []*pb.AuditRecord{r}})
 	if err != nil {
@@ -19,7 +19,7 @@ func store(t *testing.T, s *messagetest.Shard, r *pb.AuditRecord) uint64 {
 	return written.LastId
 }
 
-func listed(t *testing.T, s *messagetest.Shard, outcome string) []*pb.AuditRecord {
+func listRecords(t *testing.T, s *messagetest.Shard, outcome string) []*pb.AuditRecord {
 	t.Helper()
 	page, err := messagetest.Do[pb.ListRecordsResponse](s, OpList, &pb.ListRecordsRequest{Outcome: outcome, PageSize: 100})
 	if err != nil {
@@ -28,34 +28,34 @@ func listed(t *testing.T, s *messagetest.Shard, outcome string) []*pb.AuditRecor
 	return page.Records
 }
 
-func TestFloodsEvictOnlyTheirOwnOldestRecords(t *testing.T) {
+func TestFloodEvictsOnlyFromOwnPartition(t *testing.T) {
 	s := messagetest.New(t, Type())
 	large := strings.Repeat("x", 200<<10)
-	store(t, s, &pb.AuditRecord{Kind: Config, Outcome: "OK"})
+	writeRecord(t, s, &pb.AuditRecord{Kind: Config, Outcome: "OK"})
 
 	var last uint64
 	for range 7 {
-		store(t, s, &pb.AuditRecord{Kind: Denial, Outcome: "PERMISSION_DENIED", Request: large})
-		last = store(t, s, &pb.AuditRecord{Kind: Config, Outcome: Started, Request: large})
-		store(t, s, &pb.AuditRecord{Id: last, Kind: Config, Outcome: "INVALID", Request: large})
+		writeRecord(t, s, &pb.AuditRecord{Kind: Denial, Outcome: "PERMISSION_DENIED", Request: large})
+		last = writeRecord(t, s, &pb.AuditRecord{Kind: Config, Outcome: Started, Request: large})
+		writeRecord(t, s, &pb.AuditRecord{Id: last, Kind: Config, Outcome: "INVALID", Request: large})
 	}
 
 	for outcome, want := range map[string]int{"OK": 1, "PERMISSION_DENIED": 5, "INVALID": 5, Started: 0} {
-		if got := len(listed(t, s, outcome)); got != want {
+		if got := len(listRecords(t, s, outcome)); got != want {
 			t.Errorf("%s: got %d records, want %d", outcome, got, want)
 		}
 	}
 
-	if got := listed(t, s, "")[0].Id; got != last {
+	if got := listRecords(t, s, "")[0].Id; got != last {
 		t.Errorf("the newest record is %d, want %d", got, last)
 	}
 }
 
-func TestAFloodSparesOtherPrincipalsAndLeavesARecord(t *testing.T) {
+func TestFloodSparesOtherPrincipalsAndRecordsEviction(t *testing.T) {
 	s := messagetest.New(t, Type())
 	deny := func(principal, outcome string) {
-		id := store(t, s, &pb.AuditRecord{Kind: Denial, Principal: principal, Outcome: outcome, Request: strings.Repeat("x", 100<<10)})
-		if got := listed(t, s, outcome)[0].Id; got != id {
+		id := writeRecord(t, s, &pb.AuditRecord{Kind: Denial, Principal: principal, Outcome: outcome, Request: strings.Repeat("x", 100<<10)})
+		if got := listRecords(t, s, outcome)[0].Id; got != id {
 			t.Fatalf("the write returned the id %d, want %d", id, got)
 		}
 	}
@@ -67,7 +67,7 @@ func TestAFloodSparesOtherPrincipalsAndLeavesARecord(t *testing.T) {
 		deny("key:eve", "flood")
 	}
 
-	if rare, flood := len(listed(t, s, "rare")), len(listed(t, s, "flood")); rare != 3 || flood != 7 {
+	if rare, flood := len(listRecords(t, s, "rare")), len(listRecords(t, s, "flood")); rare != 3 || flood != 7 {
 		t.Errorf("got %d records of ann and %d of eve, want 3 and 7", rare, flood)
 	}
 
@@ -76,40 +76,40 @@ func TestAFloodSparesOtherPrincipalsAndLeavesARecord(t *testing.T) {
 		t.Errorf("got %v, %v, want one eviction of eve's denials", got, err)
 	}
 
-	s.Now += (defaultDays + 1) * day
+	s.Now += (defaultDays + 1) * dayMillis
 	if s.Sweep(); s.Rows() != 1 {
 		t.Errorf("got %d rows after the retention, want only the head", s.Rows())
 	}
 }
 
-func TestAnOutcomeCannotBeReplaced(t *testing.T) {
+func TestFinalOutcomeCannotBeReplaced(t *testing.T) {
 	s := messagetest.New(t, Type())
-	id := store(t, s, &pb.AuditRecord{Kind: Config, Outcome: "OK"})
-	store(t, s, &pb.AuditRecord{Id: id, Kind: Config, Outcome: "INVALID"})
-	if got := listed(t, s, ""); len(got) != 1 || got[0].Outcome != "OK" {
+	id := writeRecord(t, s, &pb.AuditRecord{Kind: Config, Outcome: "OK"})
+	writeRecord(t, s, &pb.AuditRecord{Id: id, Kind: Config, Outcome: "INVALID"})
+	if got := listRecords(t, s, ""); len(got) != 1 || got[0].Outcome != "OK" {
 		t.Errorf("got %v, want the first outcome", got)
 	}
 }
 
 func TestRetentionAppliesToExistingRecords(t *testing.T) {
 	s := messagetest.New(t, Type())
-	store(t, s, &pb.AuditRecord{Kind: Config})
-	one := s.Rows()
-	s.Now += 8 * day
+	writeRecord(t, s, &pb.AuditRecord{Kind: Config})
+	rowsWithOneRecord := s.Rows()
+	s.Now += 8 * dayMillis
 	s.Sweep()
 
-	recent := store(t, s, &pb.AuditRecord{Kind: Config})
+	recent := writeRecord(t, s, &pb.AuditRecord{Kind: Config})
 	if _, err := messagetest.Do[pb.Retention](s, OpSetRetention, &pb.SetRetentionRequest{Days: 7}); err != nil {
 		t.Fatal(err)
 	}
 
-	if got := listed(t, s, ""); len(got) != 1 || got[0].Id != recent {
+	if got := listRecords(t, s, ""); len(got) != 1 || got[0].Id != recent {
 		t.Errorf("got %v, want only record %d", got, recent)
 	}
 
-	s.Now += 2 * sweepInterval
-	if s.Sweep(); s.Rows() != one {
-		t.Errorf("got %d rows, want %d", s.Rows(), one)
+	s.Now += 2 * sweepIntervalMillis
+	if s.Sweep(); s.Rows() != rowsWithOneRecord {
+		t.Errorf("got %d rows, want %d", s.Rows(), rowsWithOneRecord)
 	}
 }
 

@@ -11,10 +11,10 @@ import (
 )
 
 const (
-	// keyRestored stores the head row of the most recently restored log.
+	// keyRestored stores the head row of the most recently restored log, so that a retried restore does not renumber twice.
 	keyRestored = "b"
-	// maxMoved is the maximum number of existing records that a restore renumbers. Restoring into a larger log fails.
-	maxMoved = 10_000
+	// maxRenumbered is the maximum number of existing records that a restore renumbers. Restoring into a larger log fails.
+	maxRenumbered = 10_000
 )
 
 // load merges one row of a restored log into the live log, and rebuilds the indexes and totals for it.
@@ -35,10 +35,10 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	if err != nil {
 		return err
 	}
-	if r.Id == 0 || r.Id > h.LastId || string(key[1:]) != recordKey(r.Id) || maxBytes[r.Kind] == 0 {
+	if r.Id == 0 || r.Id > h.LastId || string(key[1:]) != recordKey(r.Id) || partitionMaxBytes[r.Kind] == 0 {
 		return fsm.ErrCorrupt
 	}
-	if old, err := records.Borrow(tx, recordKey(r.Id)); old != nil || err != nil { // from an earlier attempt
+	if old, err := records.Borrow(tx, recordKey(r.Id)); old != nil || err != nil { // already loaded by an earlier attempt
 		return err
 	}
 
@@ -48,8 +48,8 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 
 // renumberExisting renumbers the existing records so that they follow the restored ones, because listing relies on id order.
 func renumberExisting(tx *fsm.Tx, head []byte) error {
-	source, err := heads.Decode(head)
-	if err != nil || source.Retention.GetDays() == 0 || source.LastId > math.MaxInt64/2 {
+	restored, err := heads.Decode(head)
+	if err != nil || restored.Retention.GetDays() == 0 || restored.LastId > math.MaxInt64/2 {
 		return fsm.ErrCorrupt
 	}
 
@@ -62,32 +62,32 @@ func renumberExisting(tx *fsm.Tx, head []byte) error {
 		return err
 	}
 
-	var own []*pb.AuditRecord
+	var existing []*pb.AuditRecord
 	if err := records.Each(tx, "", func(_ string, r *pb.AuditRecord) bool {
-		own = append(own, r)
-		return len(own) <= maxMoved
+		existing = append(existing, r)
+		return len(existing) <= maxRenumbered
 	}); err != nil {
 		return err
 	}
 
-	if len(own) > maxMoved {
-		return fsm.Errorf(fsm.Conflict, "the audit log already has more than %d records: restore the other types with --type", maxMoved)
+	if len(existing) > maxRenumbered {
+		return fsm.Errorf(fsm.Conflict, "the audit log already has more than %d records: restore the other types with --type", maxRenumbered)
 	}
 
-	for _, r := range own { // newest first, so the new id is free
+	for _, r := range existing { // newest first, so the new id is free
 		p := partitionOf(h, r)
 		if err := remove(tx, p, r); err != nil {
 			return err
 		}
 
-		r.Id += source.LastId
+		r.Id += restored.LastId
 		if err := insert(tx, p, r); err != nil {
 			return err
 		}
 	}
 
-	if h.LastId += source.LastId; h.Retention.Days == defaultDays {
-		h.Retention.Days = source.Retention.Days
+	if h.LastId += restored.LastId; h.Retention.Days == defaultDays {
+		h.Retention.Days = restored.Retention.Days
 	}
 
 	heads.Keep(tx, "", h)

@@ -18,12 +18,13 @@ func shareKey(p *pb.Partition, principal string) string {
 	return string(binary.AppendUvarint([]byte(p.Kind+"/"+p.Area+"\x00"), uint64(len(principal)))) + principal
 }
 
-// ownKey orders the ids of a share oldest first.
-func ownKey(share string, id uint64) []byte {
+// shareIndexKey returns a record's key in its share's index, which sorts oldest first.
+func shareIndexKey(share string, id uint64) []byte {
 	return binary.BigEndian.AppendUint64([]byte("o"+share), id)
 }
 
-// sizeKey orders the shares of a partition largest first, by whole KiB.
+// sizeKey returns a share's key in its partition's size index, which sorts largest first. Sizes are rounded down to KiB, so that
+// most writes leave the key unchanged.
 func sizeKey(p *pb.Partition, size uint32, principal string) []byte {
 	return append(binary.BigEndian.AppendUint32([]byte("z"+p.Kind+"/"+p.Area+"\x00"), ^(size>>10)), principal...)
 }
@@ -37,8 +38,8 @@ func addToShare(tx *fsm.Tx, p *pb.Partition, r *pb.AuditRecord) error {
 
 	s = cmp.Or(s, &pb.LogShare{FirstId: r.Id})
 	s.FirstId = min(s.FirstId, r.Id)
-	tx.Set(ownKey(key, r.Id), []byte{0})
-	resize(tx, p, r.Principal, s, s.Bytes+uint32(r.SizeVT()))
+	tx.Set(shareIndexKey(key, r.Id), []byte{0})
+	resizeShare(tx, p, r.Principal, s, s.Bytes+uint32(r.SizeVT()))
 	return nil
 }
 
@@ -49,12 +50,13 @@ func removeFromShare(tx *fsm.Tx, p *pb.Partition, r *pb.AuditRecord) error {
 		return err
 	}
 
-	tx.Delete(ownKey(key, r.Id))
-	resize(tx, p, r.Principal, s, s.Bytes-min(s.Bytes, uint32(r.SizeVT())))
+	tx.Delete(shareIndexKey(key, r.Id))
+	resizeShare(tx, p, r.Principal, s, s.Bytes-min(s.Bytes, uint32(r.SizeVT())))
 	return nil
 }
 
-func resize(tx *fsm.Tx, p *pb.Partition, principal string, s *pb.LogShare, size uint32) {
+// resizeShare sets a share's size in bytes and updates the size index. A share of size 0 is deleted.
+func resizeShare(tx *fsm.Tx, p *pb.Partition, principal string, s *pb.LogShare, size uint32) {
 	from := sizeKey(p, s.Bytes, principal)
 	to := sizeKey(p, size, principal)
 
@@ -77,7 +79,7 @@ func resize(tx *fsm.Tx, p *pb.Partition, principal string, s *pb.LogShare, size 
 // cannot evict the evidence of itself.
 func evict(tx *fsm.Tx, h *pb.LogHead, p *pb.Partition) error {
 	lower := sizeKey(p, math.MaxUint32, "")
-	largest, err := firstKey(tx, lower, sizeKey(p, 0, "\xff")) // after all UTF-8
+	largest, err := firstKey(tx, lower, sizeKey(p, 0, "\xff")) // 0xff sorts after any valid UTF-8 name
 	if largest == nil {
 		return err
 	}
@@ -88,20 +90,20 @@ func evict(tx *fsm.Tx, h *pb.LogHead, p *pb.Partition) error {
 		return err
 	}
 
-	r, err := first(tx, ownKey(key, s.FirstId), ownKey(key, math.MaxUint64))
+	r, err := first(tx, shareIndexKey(key, s.FirstId), shareIndexKey(key, math.MaxUint64))
 	if r == nil {
 		return err
 	}
 
-	notice := p.Kind != Eviction && s.NextNotice <= int64(tx.Now())
-	if notice {
-		s.NextNotice = int64(tx.Now()) + day
+	recordEviction := p.Kind != Eviction && s.NextNotice <= int64(tx.Now())
+	if recordEviction {
+		s.NextNotice = int64(tx.Now()) + dayMillis
 	}
 
 	s.FirstId = r.Id
 	shares.Keep(tx, key, s)
 	p.Evicted++
-	if err := remove(tx, p, r); err != nil || !notice {
+	if err := remove(tx, p, r); err != nil || !recordEviction {
 		return err
 	}
 	return put(tx, h, &pb.AuditRecord{Kind: Eviction, Principal: r.Principal, Person: r.Person, Area: p.Area, Operation: "Evict", Target: p.Kind})

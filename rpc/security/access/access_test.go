@@ -11,7 +11,7 @@ func grant(t *testing.T, text string) Grant {
 	return g
 }
 
-func TestAGrantCoversOnlyItsRoleAreaAndNames(t *testing.T) {
+func TestGrantCoversOnlyItsRoleAreaAndNames(t *testing.T) {
 	for _, c := range []struct {
 		has, wants string
 		covers     bool
@@ -37,7 +37,7 @@ func TestAGrantCoversOnlyItsRoleAreaAndNames(t *testing.T) {
 	}
 }
 
-func TestARequestWithoutAPrincipalMayDoNothing(t *testing.T) {
+func TestNilPrincipalHasNoPermissions(t *testing.T) {
 	if p := From(t.Context()); p.MaySome(Read, Flags) || p.May(Read, Flags, "") || p.MayAll(Read, Flags, "") {
 		t.Error("got a permission, want none")
 	}

@@ -62,8 +62,8 @@ const (
 // HasNames reports whether a grant can be restricted to some names of the area.
 func (a Area) HasNames() bool { return a != Cluster && a != Keys && a != Audit }
 
-// maxPattern is the longest pattern of a grant, in bytes.
-const maxPattern = 512
+// maxPatternBytes is the longest pattern of a grant, in bytes.
+const maxPatternBytes = 512
 
 // Grant gives a role for the names in an area that match a pattern.
 type Grant struct {
@@ -90,7 +90,7 @@ func ParseGrant(text string) (Grant, error) {
 		return Grant{}, fmt.Errorf("the area %s has no names: use %s:%s", g.Area, g.Role, g.Area)
 	}
 
-	if g.Pattern == "" || len(g.Pattern) > maxPattern || !utf8.ValidString(g.Pattern) ||
+	if g.Pattern == "" || len(g.Pattern) > maxPatternBytes || !utf8.ValidString(g.Pattern) ||
 		strings.ContainsFunc(g.Pattern, unicode.IsControl) || strings.Contains(strings.TrimSuffix(g.Pattern, "*"), "*") {
 		return Grant{}, fmt.Errorf("invalid pattern %.80q: use a name, or a prefix followed by *", g.Pattern)
 	}
@@ -108,6 +108,6 @@ func (g Grant) matches(name string) bool { return g.Pattern == name || g.include
 
 // includes reports whether the pattern matches all names that begin with prefix.
 func (g Grant) includes(prefix string) bool {
-	own, wild := strings.CutSuffix(g.Pattern, "*")
-	return wild && strings.HasPrefix(prefix, own)
+	patternPrefix, wild := strings.CutSuffix(g.Pattern, "*")
+	return wild && strings.HasPrefix(prefix, patternPrefix)
 }

@@ -38,8 +38,8 @@ func (q *Quota) Enter(n int) error {
 		return nil
 	}
 
-	others := q.inProgress.Add(int64(n)) - int64(n)
-	if limit := q.maxInProgress.Load(); limit != 0 && others >= int64(limit) {
+	alreadyInProgress := q.inProgress.Add(int64(n)) - int64(n)
+	if limit := q.maxInProgress.Load(); limit != 0 && alreadyInProgress >= int64(limit) {
 		return fmt.Errorf("%w: the quota of this key is %d requests in progress on each node", fsm.ErrOverloaded, limit)
 	}
 
@@ -52,12 +52,12 @@ func (q *Quota) Enter(n int) error {
 	defer q.mu.Unlock()
 
 	now := time.Now()
-	owed := max(q.fullAt.Sub(now), 0)
-	if owed >= time.Second {
+	debt := max(q.fullAt.Sub(now), 0)
+	if debt >= time.Second {
 		return fmt.Errorf("%w: the quota of this key is %d requests per second on each node", fsm.ErrOverloaded, perSecond)
 	}
 
-	q.fullAt = now.Add(owed + time.Duration(n)*time.Second/time.Duration(perSecond))
+	q.fullAt = now.Add(debt + time.Duration(n)*time.Second/time.Duration(perSecond))
 	return nil
 }
 

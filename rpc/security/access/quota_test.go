@@ -17,7 +17,7 @@ func admitted(q *Quota) (n int) {
 	return n
 }
 
-func TestAQuotaAllowsABurstOfOneSecond(t *testing.T) {
+func TestQuotaAllowsOneSecondBurst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var q Quota
 		q.Set(10, 0)
@@ -34,7 +34,7 @@ func TestAQuotaAllowsABurstOfOneSecond(t *testing.T) {
 	})
 }
 
-func TestLaterRequestsPayForALargeFrame(t *testing.T) {
+func TestQuotaChargesOversizedBatchToLaterRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var q Quota
 		q.Set(10, 0)
@@ -54,7 +54,7 @@ func TestLaterRequestsPayForALargeFrame(t *testing.T) {
 	})
 }
 
-func TestAQuotaAlsoCountsRequestsThatBeganBeforeIt(t *testing.T) {
+func TestQuotaCountsRequestsStartedBeforeSet(t *testing.T) {
 	var q Quota
 	if err := q.Enter(2); err != nil {
 		t.Fatal(err)
@@ -62,11 +62,11 @@ func TestAQuotaAlsoCountsRequestsThatBeganBeforeIt(t *testing.T) {
 
 	q.Set(0, 2)
 	if got := admitted(&q); got != 0 {
-		t.Errorf("beside two requests: got %d more, want none", got)
+		t.Errorf("with two requests in progress: got %d more, want none", got)
 	}
 
 	q.Leave(1)
 	if got := admitted(&q); got != 1000 {
-		t.Errorf("beside one request: got %d more, want all", got)
+		t.Errorf("with one request in progress: got %d more, want all", got)
 	}
 }

@@ -1,7 +1,8 @@
 // Package approvals enforces the two-person rule for changes to protected flags and policies.
 //
-// A pending request is stored with a digest of its plan. Approving executes the request again, and lets it write only if it
-// announces the same plan.
+// Before a call writes, it announces a change.Plan that lists its edits. If the plan affects a protected name, the call is stored
+// as a pending request with a digest of the plan. Approval executes the call again, and lets it write only if its new plan has the
+// same digest, so the approver gets exactly the change that they reviewed.
 package approvals
 
 import (
@@ -34,7 +35,7 @@ var Type = serve.Type{
 
 type service struct {
 	*serve.Env
-	protecting chan struct{} // serializes check and insert, so a race exceeds the limit by at most one per node
+	protectSem chan struct{} // serializes the per-tenant limit check and the insert, so a race exceeds the limit by at most one per node
 }
 
 func open(env serve.Env) (*serve.Service, error) {
@@ -74,8 +75,8 @@ func (s service) caps() []serve.Cap {
 	}
 }
 
-// allow returns an error unless the client has the grants in a.Needs, with each role capped at maxRole.
-func allow(ctx context.Context, a *pb.Approval, maxRole access.Role) error {
+// checkGrants returns an error unless the client has the grants in a.Needs, with each role capped at maxRole.
+func checkGrants(ctx context.Context, a *pb.Approval, maxRole access.Role) error {
 	for _, text := range a.Needs {
 		g, err := access.ParseGrant(text)
 		if err != nil {
@@ -96,14 +97,14 @@ func (s service) list(ctx context.Context, req *pb.ListApprovalsRequest) (*pb.Ap
 
 	resp, err := serve.InCatalog[pb.ApprovalList](ctx, s.Node, state.TypeID, state.OpList, req)
 	return &pb.ApprovalList{Approvals: slices.DeleteFunc(resp.GetApprovals(), func(a *pb.Approval) bool {
-		return (req.State != "" && a.State != req.State) || allow(ctx, a, access.Read) != nil
+		return (req.State != "" && a.State != req.State) || checkGrants(ctx, a, access.Read) != nil
 	})}, err
 }
 
 // find returns an approval request, or NotFound if the client may not read it.
 func (s service) find(ctx context.Context, id uint64) (*pb.StoredApproval, error) {
 	stored, err := serve.InCatalog[pb.StoredApproval](ctx, s.Node, state.TypeID, state.OpGet, &pb.ApprovalRef{Id: id})
-	if err == nil && allow(ctx, stored.Approval, access.Read) != nil { // a denial would leak another tenant's names
+	if err == nil && checkGrants(ctx, stored.Approval, access.Read) != nil { // a denial would leak another tenant's names
 		return nil, fsm.Errorf(fsm.NotFound, "no request for approval %d", id)
 	}
 	return stored, err
@@ -133,7 +134,7 @@ func (s service) decide(ctx context.Context, req *pb.Decision, to string) (*pb.S
 	}
 
 	caller := access.From(ctx)
-	if err := cmp.Or(allow(ctx, stored.Approval, access.Admin), checkPerson(caller), serve.CheckText("reason", req.Reason)); err != nil {
+	if err := cmp.Or(checkGrants(ctx, stored.Approval, access.Admin), checkPerson(caller), serve.CheckText("reason", req.Reason)); err != nil {
 		return nil, err
 	}
 	if to == state.Applying && (strings.EqualFold(caller.Person, stored.Approval.Person) || caller.Name == stored.Approval.Principal) {
@@ -160,18 +161,18 @@ func (s service) approve(ctx context.Context, req *pb.Decision) (*pb.Approval, e
 		return nil, err
 	}
 
-	a := &application{Approval: stored.Approval}
-	failure := s.apply(context.WithValue(ctx, applicationKey{}, a), stored)
-	if failure == nil && !a.matched { // there was nothing left to change
-		failure = errChanged
+	a := &approvedCall{Approval: stored.Approval}
+	applyErr := s.apply(context.WithValue(ctx, approvedCallKey{}, a), stored)
+	if applyErr == nil && !a.matched { // there was nothing left to change
+		applyErr = errTargetChanged
 	}
 
 	step := &pb.ApprovalStep{Id: req.Id, State: state.Applied, Reason: req.Reason}
-	if failure != nil {
-		step.State, step.Reason = state.Failed, strings.ToValidUTF8(fmt.Sprintf("%.256s", failure), "?")
-		if k := serve.KindOf(failure); k == serve.OutcomeUnknown {
+	if applyErr != nil {
+		step.State, step.Reason = state.Failed, strings.ToValidUTF8(fmt.Sprintf("%.256s", applyErr), "?")
+		if k := serve.KindOf(applyErr); k == serve.OutcomeUnknown {
 			step.State = state.Unknown
-		} else if k.Retryable { // if a part was written, the digest no longer matches
+		} else if k.Retryable { // safe to approve again: after a partial write, the digest no longer matches
 			step.State = state.Pending
 		}
 	}
@@ -184,7 +185,7 @@ func (s service) approve(ctx context.Context, req *pb.Decision) (*pb.Approval, e
 	}
 
 	a.State = step.State
-	return a.Approval, failure
+	return a.Approval, applyErr
 }
 
 // apply executes a request with its author's identity and grants, because the plan can depend on which names the client can see.
@@ -215,6 +216,7 @@ func (s service) apply(ctx context.Context, stored *pb.StoredApproval) error {
 	return err
 }
 
+// hasDecision reports whether this node's copy of the catalog shows the request as Applying.
 func (s service) hasDecision(id uint64) bool {
 	view := s.Node.CatalogView()
 	defer view.Close()

@@ -14,23 +14,24 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// maxOwnProtections keeps one tenant from exhausting the cluster's limit on protections, each of which takes two people to
+// maxTenantProtections keeps one tenant from exhausting the cluster's limit on protections, each of which takes two people to
 // remove.
-const maxOwnProtections = 100
+const maxTenantProtections = 100
 
-var areas = map[string]access.Area{
+var areaByKind = map[string]access.Area{
 	change.Flag: access.Flags, change.Policy: access.Limits, change.Envoy: access.Limits, change.SessionPolicy: access.Sessions,
 }
 
 // grantFor returns the grant that gives role on a name or pattern of the given protection kind.
 func grantFor(role access.Role, kind, name string) access.Grant {
+	// Flag grants name an environment (PROJECT/ENV), not a single flag.
 	if parts := strings.SplitN(name, "/", 3); kind == change.Flag && len(parts) == 3 {
 		name = parts[0] + "/" + parts[1]
 	}
 	if _, err := access.ParseGrant("read:*:" + name); err != nil || kind == change.SessionPolicy {
 		name = "*"
 	}
-	return access.Grant{Role: role, Area: areas[kind], Pattern: name}
+	return access.Grant{Role: role, Area: areaByKind[kind], Pattern: name}
 }
 
 // checkPerson rejects principals that are not tied to a person, because their user could also be the approver.
@@ -42,7 +43,7 @@ func checkPerson(p *access.Principal) error {
 }
 
 func checkProtection(caller *access.Principal, req *pb.Protection) error {
-	if areas[req.Kind] == "" {
+	if areaByKind[req.Kind] == "" {
 		return serve.Invalidf("kind %.40q: use flag, policy, envoy or session-policy", req.Kind)
 	}
 	if _, err := access.ParseGrant("read:*:" + req.Pattern); err != nil {
@@ -63,22 +64,22 @@ func (s service) protect(ctx context.Context, req *pb.Protection) (*pb.Protectio
 	}
 
 	select {
-	case s.protecting <- struct{}{}:
-		defer func() { <-s.protecting }()
+	case s.protectSem <- struct{}{}:
+		defer func() { <-s.protectSem }()
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
 
-	if err := s.checkShare(ctx, req); err != nil {
+	if err := s.checkTenantLimit(ctx, req); err != nil {
 		return nil, err
 	}
 	return serve.InCatalog[pb.Protection](ctx, s.Node, state.TypeID, state.OpProtect, req)
 }
 
-// checkShare returns an error if the client is a tenant that has reached maxOwnProtections, not counting req.
-func (s service) checkShare(ctx context.Context, req *pb.Protection) error {
+// checkTenantLimit returns an error if the client is a tenant that has reached maxTenantProtections, not counting req.
+func (s service) checkTenantLimit(ctx context.Context, req *pb.Protection) error {
 	caller := access.From(ctx)
-	if caller.MayAll(access.Admin, areas[req.Kind], "") {
+	if caller.MayAll(access.Admin, areaByKind[req.Kind], "") {
 		return nil
 	}
 
@@ -87,7 +88,7 @@ func (s service) checkShare(ctx context.Context, req *pb.Protection) error {
 	own := slices.DeleteFunc(resp.GetProtections(), func(p *pb.Protection) bool {
 		return !tenant.Covers(grantFor(access.Admin, p.Kind, p.Pattern)) || (p.Kind == req.Kind && p.Pattern == req.Pattern)
 	})
-	if len(own) >= maxOwnProtections {
+	if len(own) >= maxTenantProtections {
 		return fsm.Errorf(fsm.Exhausted, "the names of %s already have %d protections: replace some by a pattern", tenant.Name, len(own))
 	}
 	return err

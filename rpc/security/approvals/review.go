@@ -23,35 +23,35 @@ import (
 
 // Size limits in bytes, chosen so that a whole approval request fits into one frame.
 const (
-	maxRequest     = 160 << 10 // compressed
-	maxDifferences = 48 << 10
-	maxNeeds       = 2 << 10
+	maxRequestBytes     = 160 << 10 // compressed
+	maxDifferencesBytes = 48 << 10
+	maxGrantsBytes      = 2 << 10
 )
 
-// application tracks an approved request while it is being executed.
-type application struct {
+// approvedCall tracks an approved request while it is being executed.
+type approvedCall struct {
 	*pb.Approval
 	matched bool // the request announced a plan that matches the approved digest
 }
 
-type applicationKey struct{}
+type approvedCallKey struct{}
 
 // Applying returns the approval request that the current call is applying, or nil.
 func Applying(ctx context.Context) *pb.Approval {
-	if a, ok := ctx.Value(applicationKey{}).(*application); ok {
+	if a, ok := ctx.Value(approvedCallKey{}).(*approvedCall); ok {
 		return a.Approval
 	}
 	return nil
 }
 
-var errChanged = fsm.Errorf(fsm.Conflict, "the target has changed since the approval was requested: request the change again")
+var errTargetChanged = fsm.Errorf(fsm.Conflict, "the target has changed since the approval was requested: request the change again")
 
 // Review returns nil if a call may execute its plan now. If the plan affects a protected name, Review stores the call as an
 // approval request and returns the request's id along with an error.
 func Review(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan) (id uint64, _ error) {
-	if a, ok := ctx.Value(applicationKey{}).(*application); ok {
+	if a, ok := ctx.Value(approvedCallKey{}).(*approvedCall); ok {
 		if !bytes.Equal(a.Digest, digest(p)) {
-			return 0, errChanged
+			return 0, errTargetChanged
 		}
 		a.matched = true
 		return 0, nil
@@ -79,7 +79,7 @@ func Review(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan) (i
 
 	for _, name := range slices.Concat(p.Affects(), displaced) {
 		if protected(name) {
-			return hold(ctx, n, c, p, p.Kind+" "+name, displaced)
+			return storePending(ctx, n, c, p, p.Kind+" "+name, displaced)
 		}
 	}
 	return 0, nil
@@ -95,6 +95,7 @@ func matches(pattern, name string) bool {
 	return name == pattern || (wild && strings.HasPrefix(name, prefix))
 }
 
+// digest hashes a plan's edits and the state that they depend on.
 func digest(p *change.Plan) []byte {
 	h := sha256.New()
 	for _, e := range p.Edits {
@@ -107,10 +108,10 @@ func digest(p *change.Plan) []byte {
 	return h.Sum(nil)
 }
 
-// hold stores a call as a pending approval request. It always returns an error, which is ApprovalRequired if the request was
+// storePending stores a call as a pending approval request. It always returns an error, which is ApprovalRequired if the request was
 // stored.
-func hold(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan, target string, displaced []string) (uint64, error) {
-	if c.Request == nil { // the flag guard, which falls back to killing the flag
+func storePending(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan, target string, displaced []string) (uint64, error) {
+	if c.Request == nil { // an automatic revert by the flag guard, which kills the flag instead
 		return 0, serve.Invalidf("%s is protected, and this operation cannot wait for approval", target)
 	}
 
@@ -123,8 +124,8 @@ func hold(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan, targ
 	if err != nil {
 		return 0, err
 	}
-	if len(packed) > maxRequest {
-		return 0, serve.Invalidf("%s is protected, and the request is too large to wait for approval (%d bytes compressed, at most %d): split it", target, len(packed), maxRequest)
+	if len(packed) > maxRequestBytes {
+		return 0, serve.Invalidf("%s is protected, and the request is too large to wait for approval (%d bytes compressed, at most %d): split it", target, len(packed), maxRequestBytes)
 	}
 
 	a := &pb.Approval{Method: c.Method, Target: target, Principal: caller.Name, Person: caller.Person, Needs: requiredGrants(c, p, displaced), Digest: digest(p)}
@@ -141,8 +142,8 @@ func hold(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan, targ
 	return ref.Id, serve.Errorf(serve.ApprovalRequired, "request %d waits for approval, because %s is protected: another person must run holdfast approval approve %[1]d", ref.Id, target)
 }
 
-// requiredGrants returns the grants that an approver needs for all names in a request and its plan. If they exceed maxNeeds, it returns a
-// single grant for their common prefix.
+// requiredGrants returns the grants that an approver needs for all names in a request and its plan. If they exceed maxGrantsBytes,
+// it returns a single grant for their common prefix.
 func requiredGrants(c *serve.Call, p *change.Plan, displaced []string) (grants []string) {
 	for _, name := range slices.Concat(c.Names, displaced) {
 		grants = append(grants, grantFor(c.Role, p.Kind, name).String())
@@ -153,10 +154,11 @@ func requiredGrants(c *serve.Call, p *change.Plan, displaced []string) (grants [
 	}
 
 	slices.Sort(grants)
-	if grants = slices.Compact(grants); len(strings.Join(grants, "")) <= maxNeeds {
+	if grants = slices.Compact(grants); len(strings.Join(grants, "")) <= maxGrantsBytes {
 		return grants
 	}
 
+	// The list is sorted, so the common prefix of its first and last grant is common to all.
 	prefix := grants[0]
 	for !strings.HasPrefix(grants[len(grants)-1], prefix) {
 		prefix = prefix[:len(prefix)-1]
@@ -164,6 +166,7 @@ func requiredGrants(c *serve.Call, p *change.Plan, displaced []string) (grants [
 	return []string{strings.ToValidUTF8(strings.TrimSuffix(prefix, "*"), "") + "*"}
 }
 
+// differences returns the diff that the approver sees. incomplete is true if it was truncated at maxDifferencesBytes.
 func differences(p *change.Plan, displaced []string) (list []*pb.ApprovalDifference, incomplete bool) {
 	var edits []change.Edit
 	for _, name := range displaced {
@@ -174,7 +177,7 @@ func differences(p *change.Plan, displaced []string) (list []*pb.ApprovalDiffere
 	for _, e := range append(edits, p.Edits...) {
 		for _, d := range change.Diff(e.Before, e.After) {
 			next := &pb.ApprovalDifference{Target: strings.TrimSpace(e.Noun + " " + e.Name + " " + e.Client), Path: d.Path, Before: d.Before, After: d.After}
-			if size += next.SizeVT(); size > maxDifferences {
+			if size += next.SizeVT(); size > maxDifferencesBytes {
 				return list, true
 			}
 			list = append(list, next)
@@ -184,6 +187,7 @@ func differences(p *change.Plan, displaced []string) (list []*pb.ApprovalDiffere
 	return list, false
 }
 
+// pack encodes and compresses a request for storage.
 func pack(req proto.Message) ([]byte, error) {
 	plain, err := proto.Marshal(req)
 	if err != nil {

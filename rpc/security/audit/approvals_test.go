@@ -12,12 +12,13 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-const held, approveFirst = "APPROVAL_REQUIRED", "POST approvals/1/approve {}"
+const approvalRequired, approveFirst = "APPROVAL_REQUIRED", "POST approvals/1/approve {}"
 
+// uses returns a targeting rule that refers to a segment.
 func uses(segment string) string { return `"targeting":{"if":[{"$ref":"` + segment + `"},"on","off"]}` }
 
-// protect creates and protects one thing of each kind. The flag cart needs the flag base, which uses the segment beta.
-func (w *world) protect() {
+// protect creates and protects one resource of each kind. The flag cart needs the flag base, which uses the segment beta.
+func (w *testCluster) protect() {
 	w.t.Helper()
 	w.do(`PUT segments/shop/beta {"keys":["a"]}`, `PUT segments/shop/beta {"keys":["b"]}`, "PUT flags/shop/base "+flag("on", uses("beta")),
 		"PUT flags/shop/cart "+flag("off"), "PUT flags/shop/cart "+flag("on", `"prerequisites":[{"flag":"base","variant":"on"}]`),
@@ -27,14 +28,15 @@ func (w *world) protect() {
 		`POST policies {"name":"free","rate_limit":1,"time_window":1}`, "PUT flags/shop/free "+flag("on"))
 }
 
-func (w *world) configuration() (all string) {
+// configuration returns a dump of all protectable resources, for detecting changes.
+func (w *testCluster) configuration() (all string) {
 	for _, path := range []string{"flag-sets", "policies", "policies/p1/clients", "envoy/domains", "session-policies", "protections"} {
 		all += fmt.Sprint(w.REST("GET", "/api/v1/"+path, ""))
 	}
 	return all
 }
 
-func TestEveryRouteToAProtectedTargetWaitsForApproval(t *testing.T) {
+func TestEveryChangeToProtectedTargetNeedsApproval(t *testing.T) {
 	for _, line := range []string{
 		"PUT flags/shop/cart " + flag("on"),
 		"PUT flags/shop/cart2 " + flag("on"),
@@ -60,12 +62,12 @@ func TestEveryRouteToAProtectedTargetWaitsForApproval(t *testing.T) {
 		"DELETE protections?kind=policy&pattern=api*",
 	} {
 		t.Run(strings.Fields(line)[1], func(t *testing.T) {
-			run(t, func(t *testing.T, w *world) {
+			run(t, func(t *testing.T, w *testCluster) {
 				w.protect()
 				before := w.configuration()
 
 				for range 2 {
-					if got := w.expect(w.ann, held, line)["detail"].(string); !strings.HasPrefix(got, "request 1 ") {
+					if got := w.expect(w.ann, approvalRequired, line)["detail"].(string); !strings.HasPrefix(got, "request 1 ") {
 						t.Errorf("got %q, want request 1", got)
 					}
 				}
@@ -84,15 +86,15 @@ func TestEveryRouteToAProtectedTargetWaitsForApproval(t *testing.T) {
 	}
 }
 
-func TestAKillNeedsNoApprovalButLiftingItDoes(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
+func TestKillSwitchNeedsApprovalOnlyToLift(t *testing.T) {
+	run(t, func(t *testing.T, w *testCluster) {
 		w.protect()
 		if got := w.do("POST flags/shop/base/guard {}"); got["action"] != "kill" {
 			t.Errorf("got %v, want a kill", got)
 		}
 
 		w.do("POST flags/shop/cart/kill {}")
-		w.expect(w.ann, held, `POST flags/shop/cart/kill {"lift":true}`)
+		w.expect(w.ann, approvalRequired, `POST flags/shop/cart/kill {"lift":true}`)
 		w.expect(w.bob, "", approveFirst)
 		if got := w.do("POST flags/shop/cart/guard {}"); got["action"] != "kill" {
 			t.Errorf("got %v, want a kill instead of a revert", got)
@@ -100,14 +102,14 @@ func TestAKillNeedsNoApprovalButLiftingItDoes(t *testing.T) {
 	})
 }
 
-func TestOnlyAnotherPersonWithTheRoleApproves(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
+func TestApproverMustBeAnotherPersonWithGrants(t *testing.T) {
+	run(t, func(t *testing.T, w *testCluster) {
 		w.protect()
 		local := w.As(access.Unrestricted(access.LocalName))
 		secondKey := servetest.Principal(t, "second", "admin")
 		secondKey.Person = "ann"
 		w.expect(local, "PERMISSION_DENIED", "DELETE flags/shop/cart")
-		w.expect(w.ann, held, "DELETE flags/shop/cart")
+		w.expect(w.ann, approvalRequired, "DELETE flags/shop/cart")
 
 		for _, c := range []servetest.Caller{w.ann, w.As(secondKey), local, w.as("eve", "read")} {
 			w.expect(c, "PERMISSION_DENIED", approveFirst)
@@ -125,16 +127,16 @@ func TestOnlyAnotherPersonWithTheRoleApproves(t *testing.T) {
 
 		w.expect(tenant, "PERMISSION_DENIED", `POST protections {"kind":"flag","pattern":"*"}`)
 		w.expect(writer, "", approveFirst)
-		w.expect(w.ann, held, "DELETE protections?kind=flag&pattern=shop/default/cart*")
+		w.expect(w.ann, approvalRequired, "DELETE protections?kind=flag&pattern=shop/default/cart*")
 		w.expect(writer, "PERMISSION_DENIED", "POST approvals/2/approve {}")
 	})
 }
 
-func TestConcurrentApprovalsApplyOneOfTwoRivalRequestsOnce(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
+func TestConcurrentApprovalsOfConflictingRequestsApplyExactlyOne(t *testing.T) {
+	run(t, func(t *testing.T, w *testCluster) {
 		w.protect()
-		w.expect(w.ann, held, `PUT policies/api/clients {"client_ids":["a"],"blocked":true}`)
-		w.expect(w.ann, held, `PUT policies/api/clients {"client_ids":["a"],"unlimited":true}`)
+		w.expect(w.ann, approvalRequired, `PUT policies/api/clients {"client_ids":["a"],"blocked":true}`)
+		w.expect(w.ann, approvalRequired, `PUT policies/api/clients {"client_ids":["a"],"unlimited":true}`)
 
 		var applied atomic.Int32
 		var all sync.WaitGroup
@@ -152,28 +154,28 @@ func TestConcurrentApprovalsApplyOneOfTwoRivalRequestsOnce(t *testing.T) {
 	})
 }
 
-func TestAClosedOrOutdatedRequestIsNotApplied(t *testing.T) {
-	for meanwhile, want := range map[string]string{
+func TestRejectedOrStaleRequestIsNotApplied(t *testing.T) {
+	for interveningRequest, want := range map[string]string{
 		"POST approvals/1/reject {}":            "rejected",
 		"POST flags/shop/cart/kill {}":          "failed",
 		`PUT segments/shop/next {"keys":["b"]}`: "failed",
 	} {
-		run(t, func(t *testing.T, w *world) {
+		run(t, func(t *testing.T, w *testCluster) {
 			w.protect()
 			w.do(`PUT segments/shop/next {"keys":["a"]}`)
-			w.expect(w.ann, held, "PUT flags/shop/cart "+flag("on", uses("next")))
-			w.do(meanwhile)
+			w.expect(w.ann, approvalRequired, "PUT flags/shop/cart "+flag("on", uses("next")))
+			w.do(interveningRequest)
 
 			before := w.configuration()
 			w.expect(w.bob, "CONFLICT", approveFirst)
 			if got := w.do("GET approvals/1")["state"]; got != want || w.configuration() != before {
-				t.Errorf("after %s: got the state %v, want %s and no change", meanwhile, got, want)
+				t.Errorf("after %s: got the state %v, want %s and no change", interveningRequest, got, want)
 			}
 		})
 	}
 }
 
-func TestDisplacingAProtectedPolicyWaitsForApproval(t *testing.T) {
+func TestOverridingProtectedPolicyNeedsApproval(t *testing.T) {
 	const higher, toEveryone = `PATCH policies/free {"priority":1}`, `PUT policies/free/clients {"client_ids":["*"]}`
 	const toA, toB = `PUT policies/free/clients {"client_ids":["a"]}`, `PUT policies/free/clients {"client_ids":["b"]}`
 	for name, c := range map[string]struct {
@@ -193,12 +195,12 @@ func TestDisplacingAProtectedPolicyWaitsForApproval(t *testing.T) {
 		"apply":             {"a", []string{`POST policies:apply {"policies":[{"name":"free2","rate_limit":99,"time_window":1,"priority":1,"clients":[{"client_id":"a"}]}]}`}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			run(t, func(t *testing.T, w *world) {
+			run(t, func(t *testing.T, w *testCluster) {
 				w.do(`POST policies {"name":"api","rate_limit":1,"time_window":60,"resource":"/l*"}`, `PUT policies/api/clients {"client_ids":["`+c.client+`"]}`,
 					`POST protections {"kind":"policy","pattern":"api"}`, `POST policies {"name":"free","rate_limit":99,"time_window":1,"resource":"/l*"}`)
 				last := len(c.lines) - 1
 				w.do(c.lines[:last]...)
-				w.expect(w.ann, held, c.lines[last])
+				w.expect(w.ann, approvalRequired, c.lines[last])
 				w.expect(w.as("tom", "read", "admin:limits:free*", "admin:limits:a"), "PERMISSION_DENIED", approveFirst)
 
 				const check = `POST ratelimit/check {"client_id":"a","resource":"/login"}`
@@ -215,29 +217,29 @@ func TestDisplacingAProtectedPolicyWaitsForApproval(t *testing.T) {
 	}
 }
 
-func TestTwoHarmlessChangesCannotRaceToDisplaceAProtectedPolicy(t *testing.T) {
+func TestConcurrentChangesCannotJointlyOverrideProtectedPolicy(t *testing.T) {
 	lines := []string{`PATCH policies/free {"priority":1}`, `PUT policies/free/clients {"client_ids":["a"]}`}
 	for i, line := range lines {
-		run(t, func(t *testing.T, w *world) {
+		run(t, func(t *testing.T, w *testCluster) {
 			w.protect()
-			w.meanwhile = func() { w.do(lines[1-i]) }
+			w.afterNextQuery = func() { w.do(lines[1-i]) }
 			w.expect(w.ann, "CONFLICT", line)
 		})
 	}
 }
 
-func TestAnApprovedPriorityDoesNotCoverLaterAssignments(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
+func TestPriorityApprovalFailsAfterAssignmentsChange(t *testing.T) {
+	run(t, func(t *testing.T, w *testCluster) {
 		w.protect()
 		w.do(`PUT policies/free/clients {"client_ids":["a"]}`)
-		w.expect(w.ann, held, `PATCH policies/free {"priority":1}`)
+		w.expect(w.ann, approvalRequired, `PATCH policies/free {"priority":1}`)
 		w.do(`PUT policies/free/clients {"client_ids":["*"]}`)
 		w.expect(w.bob, "CONFLICT", approveFirst)
 	})
 }
 
-func TestATenantCannotUseUpTheProtections(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
+func TestProtectionsAreLimitedPerTenant(t *testing.T) {
+	run(t, func(t *testing.T, w *testCluster) {
 		const line = `POST protections {"kind":"policy","pattern":"%s/%d"}`
 		shop := w.as("eve", "admin:*:shop/*")
 		for i := range 100 {
@@ -254,14 +256,14 @@ func TestATenantCannotUseUpTheProtections(t *testing.T) {
 	})
 }
 
-func TestPoliciesThatCouldCrowdOutAProtectedOneNeedApproval(t *testing.T) {
-	run(t, func(_ *testing.T, w *world) {
+func TestAssignmentThatCouldEvictProtectedPolicyNeedsApproval(t *testing.T) {
+	run(t, func(_ *testing.T, w *testCluster) {
 		w.protect()
 		for i := range 16 {
 			w.do(fmt.Sprintf(`POST policies {"name":"ip%d","rate_limit":1,"time_window":1,"scope":"ip","priority":%d}`, i, i))
 			want := ""
 			if i == 15 {
-				want = held
+				want = approvalRequired
 			}
 			w.expect(w.ann, want, fmt.Sprintf(`PUT policies/ip%d/clients {"client_ids":["*"]}`, i))
 		}

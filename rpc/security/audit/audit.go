@@ -1,4 +1,8 @@
 // Package audit records who changed or read what. It implements the node's serve.Hook and the service that lists audit records.
+//
+// A configuration change is recorded synchronously: a STARTED record is written before the change, and replaced with the outcome
+// and a diff afterwards. Data changes, reads and denials are buffered and rate-limited, so they do not wait for the catalog.
+// Secrets and personal data are redacted before a record is stored.
 package audit
 
 import (
@@ -24,7 +28,7 @@ var Type = serve.Type{
 	Open:     open,
 }
 
-// The minimum retention keeps an administrator from erasing recent records.
+// Bounds of the retention period. The minimum keeps an administrator from erasing recent records.
 const minDays, maxDays = 7, 3650
 
 type service struct {

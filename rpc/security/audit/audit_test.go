@@ -18,7 +18,7 @@ import (
 )
 
 func TestEveryGetterExists(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
+	run(t, func(t *testing.T, w *testCluster) {
 		for _, op := range w.Conn.Operations() {
 			if _, _, err := w.Conn.Request(op.Getter.Method); op.Getter.Method != "" && err != nil {
 				t.Errorf("the getter of %s: %v", op.Name, err)
@@ -28,7 +28,7 @@ func TestEveryGetterExists(t *testing.T) {
 }
 
 func TestChangesAreRecordedWithTheirDifference(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
+	run(t, func(t *testing.T, w *testCluster) {
 		for _, c := range [][2]string{
 			{createPolicy, `"rate_limit":10`},
 			{`PATCH policies/p1 {"rate_limit":20}`, "policy api /rate_limit: 10 > 20"},
@@ -67,8 +67,8 @@ func TestChangesAreRecordedWithTheirDifference(t *testing.T) {
 	})
 }
 
-func TestRecordsAboutAUserAreFoundAfterARecovery(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
+func TestSubjectSearchWorksAfterRecovery(t *testing.T) {
+	run(t, func(t *testing.T, w *testCluster) {
 		w.do("GET users/zoe/sessions")
 		synctest.Wait()
 		w.Map.Cluster.ID = clusterid.Recovered(w.Map.Cluster.ID, "plan")
@@ -79,7 +79,7 @@ func TestRecordsAboutAUserAreFoundAfterARecovery(t *testing.T) {
 }
 
 func TestTrafficIsNotRecordedButSensitiveReadsAre(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
+	run(t, func(t *testing.T, w *testCluster) {
 		w.do(`POST sessions {"user_id":"zoe"}`, `POST ratelimit/check {"client_id":"zoe"}`, `POST queues/mail/tasks {"type":"send"}`,
 			`POST policies:apply {"dry_run":true}`, "GET users/zoe/sessions", "GET users/max/sessions")
 		if got := w.records(&pb.ListRecordsRequest{}); len(got) != 2 {
@@ -95,8 +95,8 @@ func TestTrafficIsNotRecordedButSensitiveReadsAre(t *testing.T) {
 	})
 }
 
-func TestAFloodOfDenialsIsCounted(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
+func TestExcessDenialsAreSummarized(t *testing.T) {
+	run(t, func(t *testing.T, w *testCluster) {
 		for range 200 {
 			w.expect(w.as("eve", "read"), "PERMISSION_DENIED", createPolicy)
 		}
@@ -108,31 +108,31 @@ func TestAFloodOfDenialsIsCounted(t *testing.T) {
 	})
 }
 
-func TestNoChangeOfConfigurationTakesEffectWithoutARecord(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
-		w.writes.Store(0)
+func TestConfigChangeFailsIfAuditRecordCannotBeStored(t *testing.T) {
+	run(t, func(t *testing.T, w *testCluster) {
+		w.writesLeft.Store(0)
 		w.expect(w.ann, "UNAVAILABLE", createPolicy)
 		w.expect(w.ann, "NOT_FOUND", "GET policies/api")
-		w.writes.Store(1) // the outcome is lost
+		w.writesLeft.Store(1) // the STARTED record is stored, but writing the outcome fails
 		w.do(createPolicy)
 
 		for _, want := range []string{"STARTED", "OK"} {
 			if got := w.records(&pb.ListRecordsRequest{Who: "ann"}); len(got) != 1 || got[0].Outcome != want {
 				t.Errorf("got %v, want one record with %s", got, want)
 			}
-			w.writes.Store(unlimited)
+			w.writesLeft.Store(unlimited)
 		}
 	})
 }
 
-func TestManyChangesOfDataShareFewWrites(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
+func TestDataChangeRecordsAreBatched(t *testing.T) {
+	run(t, func(t *testing.T, w *testCluster) {
 		for range 700 {
 			w.do("DELETE users/zoe/sessions")
 		}
 
 		time.Sleep(61 * time.Second)
-		if got := unlimited - w.writes.Load(); got != 2 {
+		if got := unlimited - w.writesLeft.Load(); got != 2 {
 			t.Errorf("got %d writes to the catalog, want one for the records and one for the count", got)
 		}
 
@@ -142,37 +142,37 @@ func TestManyChangesOfDataShareFewWrites(t *testing.T) {
 	})
 }
 
-func TestALogoutNeedsNoCatalogAndIsRecordedLater(t *testing.T) {
+func TestSessionRevocationWorksWithoutCatalogAndIsRecordedLater(t *testing.T) {
 	const revokeUser = 7
-	for way, revoke := range map[string]func(*world) bool{
-		"REST": func(w *world) bool {
+	for transport, revoke := range map[string]func(*testCluster) bool{
+		"REST": func(w *testCluster) bool {
 			status, _ := w.ann.REST("DELETE", "/api/v1/users/zoe/sessions", "")
 			return status == 200
 		},
-		"frame": func(w *world) bool {
+		"frame": func(w *testCluster) bool {
 			request, _ := proto.Marshal(&sessionspb.RevokeUserRequest{UserId: "zoe"})
 			ops := servetest.Packed(&corepb.Op{Type: sessions.TypeID, Method: revokeUser, Request: request})
 			return w.ann.Frames(&corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: w.Of("zoe").ID, Seq: 1, Ops: ops})[0].Results[0].Code == 0
 		},
 	} {
-		run(t, func(t *testing.T, w *world) {
+		run(t, func(t *testing.T, w *testCluster) {
 			validate := fmt.Sprintf(`POST sessions/validate {"token":%q}`, w.do(`POST sessions {"user_id":"zoe"}`)["token"])
-			w.writes.Store(0)
-			if begin := time.Now(); !revoke(w) || w.do(validate)["valid"] == true || time.Since(begin) > 0 || w.writes.Load() != 0 {
-				t.Fatalf("%s: the session was not revoked at once and without the catalog", way)
+			w.writesLeft.Store(0)
+			if begin := time.Now(); !revoke(w) || w.do(validate)["valid"] == true || time.Since(begin) > 0 || w.writesLeft.Load() != 0 {
+				t.Fatalf("%s: the session was not revoked at once and without the catalog", transport)
 			}
 
 			time.Sleep(5500 * time.Millisecond)
-			w.writes.Store(unlimited)
+			w.writesLeft.Store(unlimited)
 			if got := w.records(&pb.ListRecordsRequest{Subject: "zoe"}); len(got) != 1 || got[0].Outcome != "OK" {
-				t.Errorf("%s: got %v, want one record with OK", way, got)
+				t.Errorf("%s: got %v, want one record with OK", transport, got)
 			}
 		})
 	}
 }
 
-func TestEmergenciesNeedNoDataShard(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
+func TestFlagKillAndKeyRevocationWorkWithoutDataShards(t *testing.T) {
+	run(t, func(t *testing.T, w *testCluster) {
 		w.do("PUT flags/shop/cart "+flag("on"), `POST keys {"name":"ci","grants":["read"]}`)
 		for _, s := range w.Shards {
 			s.Silent.Store(true)
@@ -186,15 +186,15 @@ func TestEmergenciesNeedNoDataShard(t *testing.T) {
 	})
 }
 
-func TestAKillWithAnIdempotencyKeyTakesEffectOnceWithoutItsShard(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
+func TestFlagKillIsIdempotentWhileShardsAreDown(t *testing.T) {
+	run(t, func(t *testing.T, w *testCluster) {
 		w.do("PUT flags/shop/cart " + flag("on"))
-		for _, lost := range []bool{true, false} {
+		for _, shardsDown := range []bool{true, false} {
 			for _, s := range w.Shards {
-				s.Silent.Store(lost)
+				s.Silent.Store(shardsDown)
 			}
 			if status, got := w.ann.REST("POST", "/api/v1/flags/shop/cart/kill", "{}", "Idempotency-Key", "k"); status != 200 || got["revision"] != 2.0 {
-				t.Errorf("shards lost: %t: got %d %v, want the kill at revision 2", lost, status, got)
+				t.Errorf("shards lost: %t: got %d %v, want the kill at revision 2", shardsDown, status, got)
 			}
 			w.do(`POST flags/shop/cart/kill {"lift":true}`)
 		}

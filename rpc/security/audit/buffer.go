@@ -14,15 +14,16 @@ import (
 
 const (
 	flushInterval = time.Second
-	// Per window, each source gets up to maxDetailed records, plus one summary record that counts its remaining calls.
-	window          = time.Minute
+	// In each summaryWindow, a source gets up to maxDetailed records (maxDetailedData for data changes), plus one summary record that
+	// counts its remaining calls.
+	summaryWindow   = time.Minute
 	maxDetailed     = 60
 	maxDetailedData = 600
 	maxSources      = 1000
-	// maxQueued is the queue length at which calls are only counted. Outcomes of configuration changes can grow the queue to twice
+	// maxQueueLength is the queue length at which calls are only counted. Outcomes of configuration changes can grow the queue to twice
 	// this length.
-	maxQueued  = 2000
-	batchBytes = 128 << 10
+	maxQueueLength = 2000
+	maxBatchBytes  = 128 << 10
 )
 
 // buffer batches the records that are written asynchronously: data changes, reads, denials, and outcomes whose first write
@@ -38,9 +39,10 @@ type buffer struct {
 	mu      sync.Mutex
 	queue   []*pb.AuditRecord
 	unsent  int // the records in the queue, and those that a flush has taken
-	sources map[source]tally
+	sources map[source]callCounts
 }
 
+// source is the key by which calls are rate-limited and summarized.
 type source struct {
 	kind, principal, person, area, operation string
 	// noPayload gives reads that omit payloads their own limit, so that they cannot crowd out the records of reads that include
@@ -48,19 +50,20 @@ type source struct {
 	noPayload bool
 }
 
-type tally struct{ detailed, counted uint32 }
+// callCounts counts a source's calls in the current window: those with their own record, and those left for the summary record.
+type callCounts struct{ detailed, summarized uint32 }
 
 func startBuffer(n serve.Node, log *slog.Logger) *buffer {
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
-	b := &buffer{node: n, log: log, flushing: make(chan struct{}, 1), sources: make(map[source]tally), stop: func() {
+	b := &buffer{node: n, log: log, flushing: make(chan struct{}, 1), sources: make(map[source]callCounts), stop: func() {
 		cancel()
 		running.Wait()
 	}}
 
 	running.Go(func() {
 		for age := flushInterval; sleep.For(ctx, sleep.UntilTick(flushInterval)) == nil; age += flushInterval {
-			b.flush(ctx, age%window == 0)
+			b.flush(ctx, age%summaryWindow == 0)
 		}
 	})
 	return b
@@ -82,11 +85,11 @@ func (b *buffer) admit(s source) bool {
 		limit = maxDetailedData
 	}
 
-	detailed := t.detailed < limit && b.unsent < maxQueued
+	detailed := t.detailed < limit && b.unsent < maxQueueLength
 	if detailed {
 		t.detailed++
 	} else {
-		t.counted++
+		t.summarized++
 	}
 
 	b.sources[s] = t
@@ -95,12 +98,11 @@ func (b *buffer) admit(s source) bool {
 
 func (b *buffer) add(r *pb.AuditRecord) {
 	b.mu.Lock()
-	full := b.unsent >= 2*maxQueued
+	full := b.unsent >= 2*maxQueueLength
 	if !full {
 		b.queue = append(b.queue, r)
 		b.unsent++
 	}
-
 	b.mu.Unlock()
 
 	if full {
@@ -116,20 +118,21 @@ func (b *buffer) finishFlush(stored int, rest []*pb.AuditRecord) {
 	b.unsent -= stored
 }
 
+// take dequeues all records. If endWindow is true and the queue is not full, it adds the summary records and starts a new window.
 func (b *buffer) take(endWindow bool) (records []*pb.AuditRecord) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 
 	records = b.queue
 	b.queue = nil
-	if !endWindow || b.unsent >= maxQueued { // pending counts take no queue space
+	if !endWindow || b.unsent >= maxQueueLength { // while the queue is full, keep counting instead of adding summaries
 		return records
 	}
 
 	for s, t := range b.sources {
-		if t.counted > 0 {
+		if t.summarized > 0 {
 			r := s.record()
-			r.Count = t.counted
+			r.Count = t.summarized
 			records = append(records, r)
 			b.unsent++
 		}
@@ -140,7 +143,7 @@ func (b *buffer) take(endWindow bool) (records []*pb.AuditRecord) {
 }
 
 func (s source) record() *pb.AuditRecord {
-	return &pb.AuditRecord{Kind: s.kind, Principal: clean(s.principal), Person: clean(s.person), Area: s.area, Operation: s.operation}
+	return &pb.AuditRecord{Kind: s.kind, Principal: sanitize(s.principal), Person: sanitize(s.person), Area: s.area, Operation: s.operation}
 }
 
 // flush stores the queued records. Failed writes are retried by the next flush, so a record may be stored twice.
@@ -156,11 +159,11 @@ func (b *buffer) flush(ctx context.Context, endWindow bool) {
 	stored := 0
 	for len(records) > 0 {
 		n := 0
-		for size := 0; n < len(records) && size < batchBytes; n++ {
+		for size := 0; n < len(records) && size < maxBatchBytes; n++ {
 			size += records[n].SizeVT()
 		}
 
-		ctx, cancel := context.WithTimeout(ctx, shortWait)
+		ctx, cancel := context.WithTimeout(ctx, bestEffortTimeout)
 		_, err := write(ctx, b.node, records[:n]...)
 		cancel()
 		if err != nil {

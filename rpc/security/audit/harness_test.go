@@ -17,43 +17,44 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// world is a cluster with all data types and two administrators.
-type world struct {
+// testCluster is a cluster with all data types and two administrators.
+type testCluster struct {
 	*servetest.Cluster
 	t        *testing.T
 	ann, bob servetest.Caller
-	// writes is how many more commands of the audit service succeed.
-	writes atomic.Int64
-	// meanwhile is called once, after the next query of the audit service.
-	meanwhile func()
+	// writesLeft is how many more catalog writes by the audit service succeed.
+	writesLeft atomic.Int64
+	// afterNextQuery is called once, after the audit service's next query.
+	afterNextQuery func()
 }
 
 const unlimited = 1 << 40
 
+// faultyNode injects write failures and interleaved changes into the audit service.
 type faultyNode struct {
 	serve.Node
-	w *world
+	w *testCluster
 }
 
 func (n faultyNode) Query(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
-	if f := n.w.meanwhile; f != nil {
-		n.w.meanwhile = nil
+	if f := n.w.afterNextQuery; f != nil {
+		n.w.afterNextQuery = nil
 		defer f()
 	}
 	return n.Node.Query(ctx, group, calls)
 }
 
 func (n faultyNode) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
-	if n.w.writes.Add(-1) < 0 {
+	if n.w.writesLeft.Add(-1) < 0 {
 		return fsm.FrameOutcome{}, fsm.ErrNotLeader
 	}
 	return n.Node.Do(ctx, group, calls)
 }
 
-func run(t *testing.T, test func(*testing.T, *world)) {
+func run(t *testing.T, test func(*testing.T, *testCluster)) {
 	synctest.Test(t, func(t *testing.T) {
-		w, types := &world{t: t}, append(slices.Clone(all.Types), monitor.Type(monitor.Options{}, monitor.Sources{}))
-		w.writes.Store(unlimited)
+		w, types := &testCluster{t: t}, append(slices.Clone(all.Types), monitor.Type(monitor.Options{}, monitor.Sources{}))
+		w.writesLeft.Store(unlimited)
 
 		i := slices.IndexFunc(types, func(x serve.Type) bool { return x.Catalog.ID == audit.Type.Catalog.ID })
 		types[i].Open = func(env serve.Env) (*serve.Service, error) {
@@ -68,12 +69,12 @@ func run(t *testing.T, test func(*testing.T, *world)) {
 	})
 }
 
-func (w *world) as(name string, grants ...string) servetest.Caller {
+func (w *testCluster) as(name string, grants ...string) servetest.Caller {
 	return w.As(servetest.Principal(w.t, name, grants...))
 }
 
 // expect sends "METHOD PATH [BODY]" and checks the reason of its error, which is empty for success.
-func (w *world) expect(c servetest.Caller, reason, line string) map[string]any {
+func (w *testCluster) expect(c servetest.Caller, reason, line string) map[string]any {
 	w.t.Helper()
 	parts := append(strings.SplitN(line, " ", 3), "")
 
@@ -84,7 +85,8 @@ func (w *world) expect(c servetest.Caller, reason, line string) map[string]any {
 	return resp
 }
 
-func (w *world) do(lines ...string) (last map[string]any) {
+// do sends each request as ann, requires success and returns the last response.
+func (w *testCluster) do(lines ...string) (last map[string]any) {
 	w.t.Helper()
 	for _, line := range lines {
 		last = w.expect(w.ann, "", line)
@@ -92,14 +94,15 @@ func (w *world) do(lines ...string) (last map[string]any) {
 	return last
 }
 
-func (w *world) records(q *pb.ListRecordsRequest) (list []*pb.AuditRecord) {
+// records returns all pages of audit records that match req.
+func (w *testCluster) records(req *pb.ListRecordsRequest) (list []*pb.AuditRecord) {
 	w.t.Helper()
 	for {
-		page, err := pb.NewAuditClient(w.Conn).ListRecords(w.t.Context(), q)
+		page, err := pb.NewAuditClient(w.Conn).ListRecords(w.t.Context(), req)
 		if err != nil {
 			w.t.Fatal(err)
 		}
-		if list, q.PageToken = append(list, page.Records...), page.NextPageToken; q.PageToken == "" {
+		if list, req.PageToken = append(list, page.Records...), page.NextPageToken; req.PageToken == "" {
 			return list
 		}
 	}

@@ -16,11 +16,11 @@ import (
 )
 
 const (
-	// shortWait is the timeout for best-effort steps, whose failure does not fail the call.
-	shortWait = time.Second
-	// Sizes of the parts of a record, in bytes.
-	maxRequest     = 2 << 10
-	maxDifferences = 16 << 10
+	// bestEffortTimeout is the timeout for best-effort steps, whose failure does not fail the call.
+	bestEffortTimeout = time.Second
+	// Size limits for the parts of a record, in bytes.
+	maxRequestBytes     = 2 << 10
+	maxDifferencesBytes = 16 << 10
 )
 
 // repairsCatalog reports whether a call must work while the catalog is unavailable. Such a call proceeds even if its record
@@ -43,11 +43,11 @@ func kindOf(op serve.Info) string {
 	return state.Config
 }
 
-// intent is a configuration change whose STARTED record has been written and whose outcome is not known yet.
-type intent struct {
+// pendingChange is a configuration change whose STARTED record has been written and whose outcome is not known yet.
+type pendingChange struct {
 	record *pb.AuditRecord
-	before proto.Message // the snapshot of the target
-	plan   *change.Plan  // the last one that was accepted
+	before proto.Message // the target's state before the change
+	plan   *change.Plan  // the last plan that passed review or was stored for approval
 }
 
 // Watches implements serve.Hook.
@@ -87,13 +87,14 @@ func outcomeOf(err error) string {
 	return serve.KindOf(err).Reason
 }
 
+// describe builds the redacted audit record for a call.
 func (s *service) describe(ctx context.Context, kind string, c *serve.Call, outcome string) *pb.AuditRecord {
 	r := sourceOf(ctx, kind, c).record()
-	hide := s.redactor()
-	r.Address, r.Outcome, r.Target = clean(serve.Address(ctx)), outcome, hide.target(c)
+	redact := s.redactor()
+	r.Address, r.Outcome, r.Target = sanitize(serve.Address(ctx)), outcome, redact.target(c)
 
 	if c.Request != nil && kind != state.Denial {
-		if r.Request = hide.json(marksOf(c.Request), "", change.JSON(c.Request)); r.Request == "" || len(r.Request) > maxRequest {
+		if r.Request = redact.json(protoSchemaOf(c.Request), "", change.JSON(c.Request)); r.Request == "" || len(r.Request) > maxRequestBytes {
 			r.Request = ""
 			r.Incomplete = true
 		}
@@ -105,18 +106,18 @@ func (s *service) describe(ctx context.Context, kind string, c *serve.Call, outc
 }
 
 // begin writes the STARTED record for a configuration change, so that no change takes effect without an audit record.
-func (s *service) begin(ctx context.Context, c *serve.Call) (*intent, error) {
-	in := &intent{record: s.describe(ctx, state.Config, c, state.Started)}
-	wait := serve.RequestTimeout
+func (s *service) begin(ctx context.Context, c *serve.Call) (*pendingChange, error) {
+	pending := &pendingChange{record: s.describe(ctx, state.Config, c, state.Started)}
+	timeout := serve.RequestTimeout
 
-	optional := repairsCatalog(c)
-	if optional {
-		wait = shortWait
+	bestEffort := repairsCatalog(c)
+	if bestEffort {
+		timeout = bestEffortTimeout
 	}
 
-	if err := s.store(ctx, in.record, wait); err != nil && !optional {
+	if err := s.store(ctx, pending.record, timeout); err != nil && !bestEffort {
 		kind := serve.KindOf(err)
-		if c.Replayed { // an earlier attempt may have got further
+		if c.Replayed { // an earlier attempt of this call may have made the change
 			kind = serve.OutcomeUnknown
 		} else if !kind.Retryable {
 			kind = serve.Unavailable
@@ -125,15 +126,15 @@ func (s *service) begin(ctx context.Context, c *serve.Call) (*intent, error) {
 	}
 
 	var err error
-	if in.before, err = s.snapshot(ctx, c); err != nil {
-		in.record.Incomplete = true
+	if pending.before, err = s.snapshot(ctx, c); err != nil {
+		pending.record.Incomplete = true
 	}
-	return in, nil
+	return pending, nil
 }
 
 // store writes a record, and sets its id if it is new.
-func (s *service) store(ctx context.Context, r *pb.AuditRecord, wait time.Duration) error {
-	ctx, cancel := context.WithTimeout(ctx, wait)
+func (s *service) store(ctx context.Context, r *pb.AuditRecord, timeout time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
 	id, err := write(ctx, s.Node, r)
@@ -149,6 +150,7 @@ func (s *service) Around(ctx context.Context, c *serve.Call, next func(context.C
 		return s.runAndRecordAsync(ctx, kind, c, next)
 	}
 
+	// Dry runs and the node's internal calls get no record, but their plans are still reviewed.
 	if req, ok := c.Request.(interface{ GetDryRun() bool }); (ok && req.GetDryRun()) || !s.shouldRecord(ctx, c) {
 		return next(change.WithReview(ctx, func(ctx context.Context, p *change.Plan) error {
 			_, err := approvals.Review(ctx, s.Node, c, p)
@@ -156,35 +158,35 @@ func (s *service) Around(ctx context.Context, c *serve.Call, next func(context.C
 		}))
 	}
 
-	in, err := s.begin(ctx, c)
+	pending, err := s.begin(ctx, c)
 	if err != nil {
 		return nil, err
 	}
 
 	response, err := next(change.WithReview(ctx, func(ctx context.Context, p *change.Plan) error {
 		id, err := approvals.Review(ctx, s.Node, c, p)
-		if in.plan = p; id != 0 {
-			in.record.ApprovalId = id
+		if pending.plan = p; id != 0 {
+			pending.record.ApprovalId = id
 		} else if err != nil {
-			in.plan = nil
+			pending.plan = nil
 		}
 		return err
 	}))
 
 	ctx = context.WithoutCancel(ctx)
-	in.record.Outcome = outcomeOf(err)
+	pending.record.Outcome = outcomeOf(err)
 	if r, ok := response.(interface{ GetIncomplete() bool }); ok && err == nil && r.GetIncomplete() {
-		in.record.Outcome = "PARTIAL"
+		pending.record.Outcome = "PARTIAL"
 	}
 
-	if in.plan != nil { // even after an error, because part of the plan may have been written
-		s.addDifferences(in.record, in.plan.Edits...)
+	if pending.plan != nil { // even after an error, because part of the plan may have been written
+		s.addDifferences(pending.record, pending.plan.Edits...)
 	} else if err == nil {
-		s.compare(ctx, c, in, response)
+		s.compare(ctx, c, pending, response)
 	}
 
-	if s.store(ctx, in.record, shortWait) != nil {
-		s.buffer.add(in.record)
+	if s.store(ctx, pending.record, bestEffortTimeout) != nil {
+		s.buffer.add(pending.record)
 	}
 	return response, err
 }
@@ -203,18 +205,19 @@ func (s *service) runAndRecordAsync(ctx context.Context, kind string, c *serve.C
 	return response, err
 }
 
+// addDifferences appends the redacted diff of the edits to r, and marks r incomplete if the diff exceeds maxDifferencesBytes.
 func (s *service) addDifferences(r *pb.AuditRecord, edits ...change.Edit) {
-	hide := s.redactor()
+	redact := s.redactor()
 	size := 0
 	for _, e := range edits {
 		schema := schemaOf(e)
-		target := clean(strings.TrimSpace(e.Noun + " " + e.Name + " " + hide.pseudonym(e.Client)))
+		target := sanitize(strings.TrimSpace(e.Noun + " " + e.Name + " " + redact.pseudonym(e.Client)))
 		for _, d := range change.Diff(e.Before, e.After) {
 			next := &pb.AuditDifference{
 				Target: target, Path: pathOf(schema, d.Path),
-				Before: hide.json(schema, d.Path, d.Before), After: hide.json(schema, d.Path, d.After),
+				Before: redact.json(schema, d.Path, d.Before), After: redact.json(schema, d.Path, d.After),
 			}
-			if size += next.SizeVT(); size > maxDifferences {
+			if size += next.SizeVT(); size > maxDifferencesBytes {
 				r.Incomplete = true
 				return
 			}

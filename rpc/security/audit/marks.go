@@ -10,7 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/change"
 )
 
-func markOf(f protoreflect.FieldDescriptor) options.AuditMark {
+// auditMarkOf returns a field's audit option from the .proto file, which says how the audit log shows the field.
+func auditMarkOf(f protoreflect.FieldDescriptor) options.AuditMark {
 	return proto.GetExtension(f.Options(), options.E_Audit).(options.AuditMark)
 }
 
@@ -19,7 +20,7 @@ func targetFields(m protoreflect.Message) []protoreflect.FieldDescriptor {
 	var scopes, names []protoreflect.FieldDescriptor
 	fields := m.Descriptor().Fields()
 	for i := range fields.Len() {
-		switch f := fields.Get(i); markOf(f) {
+		switch f := fields.Get(i); auditMarkOf(f) {
 		case options.AuditMark_SCOPE:
 			scopes = append(scopes, f)
 		case options.AuditMark_TARGET, options.AuditMark_PSEUDONYM_TARGET:
@@ -29,36 +30,36 @@ func targetFields(m protoreflect.Message) []protoreflect.FieldDescriptor {
 	return append(scopes, names...)
 }
 
-// marks implements change.Schema for a message's JSON encoding, using the audit options of its fields. With a nil descriptor, it
+// protoSchema implements change.Schema for a message's JSON encoding, using the audit options of its fields. With a nil descriptor, it
 // hides everything.
-type marks struct {
+type protoSchema struct {
 	message protoreflect.MessageDescriptor
 }
 
-func marksOf(m proto.Message) marks {
+func protoSchemaOf(m proto.Message) protoSchema {
 	if m == nil {
-		return marks{}
+		return protoSchema{}
 	}
-	return marks{m.ProtoReflect().Descriptor()}
+	return protoSchema{m.ProtoReflect().Descriptor()}
 }
 
 func schemaOf(e change.Edit) change.Schema {
 	if e.Schema != nil {
 		return e.Schema
 	}
-	return marksOf(e.Message)
+	return protoSchemaOf(e.Message)
 }
 
 // field returns the field at path, or nil. The lookup stops at an opaque field.
-func (m marks) field(path []string) (f protoreflect.FieldDescriptor) {
-	for in := m.message; in != nil && len(path) > 0; {
-		if f = in.Fields().ByName(protoreflect.Name(path[0])); f == nil || isOpaque(f) {
+func (m protoSchema) field(path []string) (f protoreflect.FieldDescriptor) {
+	for current := m.message; current != nil && len(path) > 0; {
+		if f = current.Fields().ByName(protoreflect.Name(path[0])); f == nil || isOpaque(f) {
 			return f
 		}
 		if path = path[1:]; f.IsList() && len(path) > 0 {
 			path = path[1:] // the index
 		}
-		in = f.Message()
+		current = f.Message()
 	}
 	return f
 }
@@ -69,15 +70,15 @@ func isOpaque(f protoreflect.FieldDescriptor) bool {
 }
 
 // Mark implements change.Schema.
-func (m marks) Mark(path []string, _ any) options.AuditMark {
+func (m protoSchema) Mark(path []string, _ any) options.AuditMark {
 	if f := m.field(path); f != nil {
-		return markOf(f)
+		return auditMarkOf(f)
 	}
 	return options.AuditMark_HIDDEN
 }
 
 // Free implements change.Schema.
-func (m marks) Free(path []string) bool {
+func (m protoSchema) Free(path []string) bool {
 	f := m.field(path)
-	return f != nil && isOpaque(f) && markOf(f) != options.AuditMark_SHOWN
+	return f != nil && isOpaque(f) && auditMarkOf(f) != options.AuditMark_SHOWN
 }

@@ -19,8 +19,8 @@ import (
 
 const hidden = "(hidden)"
 
-// secrets matches keys and tokens that a client put into the wrong field.
-var secrets = regexp.MustCompile(`(hf[cksr]_|whsec_|eyJ)[\w+/=.-]{16,}`)
+// secretPattern matches keys and tokens that a client put into the wrong field.
+var secretPattern = regexp.MustCompile(`(hf[cksr]_|whsec_|eyJ)[\w+/=.-]{16,}`)
 
 // redactor removes secrets and personal values. A value is hidden unless its field has a mark, so a new field cannot leak.
 type redactor struct{ salt string }
@@ -30,11 +30,12 @@ func (s *service) redactor() redactor {
 	return redactor{salt: clusterid.Parse(cmp.Or(c.AuditOrigin, c.ID)).Origin} // pseudonyms outlive restores and recoveries
 }
 
-// clean truncates text, makes it valid UTF-8 and redacts known secret formats.
-func clean(text string) string {
-	return strings.ToValidUTF8(secrets.ReplaceAllString(text[:min(len(text), serve.MaxField)], hidden), "?")
+// sanitize truncates text, makes it valid UTF-8 and redacts known secret formats.
+func sanitize(text string) string {
+	return strings.ToValidUTF8(secretPattern.ReplaceAllString(text[:min(len(text), serve.MaxField)], hidden), "?")
 }
 
+// pseudonym replaces an id with a salted hash, so that records can be searched by id without containing it.
 func (r redactor) pseudonym(id string) string {
 	if id == "" || id == "*" {
 		return id
@@ -42,9 +43,10 @@ func (r redactor) pseudonym(id string) string {
 	return fmt.Sprintf("#%.8x", sha256.Sum256([]byte(r.salt+"\x00"+id)))
 }
 
+// target returns the redacted name of the resource that a call acts on.
 func (r redactor) target(c *serve.Call) string {
 	if c.PlainNames {
-		return clean(strings.Join(c.Names, ", "))
+		return sanitize(strings.Join(c.Names, ", "))
 	}
 	if c.Request == nil {
 		return ""
@@ -58,11 +60,11 @@ func (r redactor) target(c *serve.Call) string {
 			text = cmp.Or(text, "default")
 		}
 		if text != "" && f.Kind() != protoreflect.BoolKind {
-			parts = append(parts, r.text(markOf(f), text))
+			parts = append(parts, r.text(auditMarkOf(f), text))
 		}
 	}
 
-	return clean(strings.Join(parts, "/"))
+	return sanitize(strings.Join(parts, "/"))
 }
 
 // partsOf splits a JSON pointer.
@@ -90,9 +92,10 @@ func pathOf(schema change.Schema, pointer string) string {
 		}
 		shown += "/" + part
 	}
-	return clean(shown)
+	return sanitize(shown)
 }
 
+// value redacts a decoded JSON value recursively and in place.
 func (r redactor) value(schema change.Schema, path []string, value any) any {
 	switch v := value.(type) {
 	case json.Number:
@@ -120,6 +123,7 @@ func (r redactor) value(schema change.Schema, path []string, value any) any {
 	return value
 }
 
+// text redacts one string according to its audit mark.
 func (r redactor) text(mark options.AuditMark, text string) string {
 	if text == "" {
 		return ""
@@ -127,12 +131,12 @@ func (r redactor) text(mark options.AuditMark, text string) string {
 
 	switch mark {
 	case options.AuditMark_SHOWN, options.AuditMark_TARGET, options.AuditMark_SCOPE:
-		return clean(text)
+		return sanitize(text)
 	case options.AuditMark_PSEUDONYM, options.AuditMark_PSEUDONYM_TARGET:
 		return r.pseudonym(text)
 	case options.AuditMark_HOST:
 		if u, err := url.Parse(text); err == nil && u.Host != "" {
-			return clean(u.Scheme + "://" + u.Host + "/" + hidden)
+			return sanitize(u.Scheme + "://" + u.Host + "/" + hidden)
 		}
 	}
 

@@ -15,8 +15,8 @@ import (
 )
 
 const (
-	// refreshPeriod is the deduplication window for identical live updates.
-	refreshPeriod = 5 * time.Minute
+	// refreshDedupWindow is the deduplication window for identical live updates.
+	refreshDedupWindow = 5 * time.Minute
 	// maxRefreshes bounds the number of reads that a node remembers for deduplication. Further reads are recorded like any other
 	// call.
 	maxRefreshes = 10_000
@@ -36,25 +36,29 @@ type refreshes struct {
 	recorded map[[sha256.Size]byte]bool
 }
 
-// admitCall is like admit, but neither admits nor counts a refresh that already has a record.
+// admitCall reports whether a call gets its own record. It drops a live update that was already recorded in the current
+// refreshDedupWindow, and passes all other calls to admit.
 func (b *buffer) admitCall(ctx context.Context, s source, req proto.Message, outcome string) bool {
 	if s.kind != state.Read || ctx.Value(refreshKey{}) == nil {
 		return b.admit(s)
 	}
+
 	request, err := proto.MarshalOptions{Deterministic: true}.Marshal(req)
 	if err != nil {
 		return b.admit(s)
 	}
+
 	host, _, _ := net.SplitHostPort(serve.Address(ctx)) // a browser uses several ports
 	key := sha256.Sum256(fmt.Appendf(nil, "%#v %q %q %s", s, host, outcome, request))
 
 	r := &b.refreshes
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if time.Since(r.since) >= refreshPeriod {
+	if time.Since(r.since) >= refreshDedupWindow {
 		r.since = time.Now()
 		r.recorded = make(map[[sha256.Size]byte]bool)
 	}
+
 	if r.recorded[key] || !b.admit(s) {
 		return false
 	}

@@ -14,8 +14,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// snapshot reads the current state of a call's target. It returns nil if the target does not exist or the operation has no
-// getter.
+// snapshot reads the current state of a call's target. It returns nil if the target does not exist or the operation
+// declares no getter, the RPC that reads the target.
 func (s *service) snapshot(ctx context.Context, c *serve.Call) (proto.Message, error) {
 	if nameOf(c.Info) == "cluster.Configure" { // its getter would wait for all shards
 		t := s.Node.Topology()
@@ -33,8 +33,8 @@ func (s *service) snapshot(ctx context.Context, c *serve.Call) (proto.Message, e
 	}
 
 	req := request.ProtoReflect()
-	eachIdentifier(req, c.Request.ProtoReflect(), req.Set)
-	ctx, cancel := context.WithTimeout(ctx, shortWait)
+	forEachTargetField(req, c.Request.ProtoReflect(), req.Set)
+	ctx, cancel := context.WithTimeout(ctx, bestEffortTimeout)
 	defer cancel()
 
 	for {
@@ -47,7 +47,7 @@ func (s *service) snapshot(ctx context.Context, c *serve.Call) (proto.Message, e
 		}
 
 		page := response.ProtoReflect()
-		found := find(page.Get(fieldOf(page, g.List)).List(), c.Request.ProtoReflect())
+		found := findTarget(page.Get(fieldOf(page, g.List)).List(), c.Request.ProtoReflect())
 		next := textOf(page, "next_page_token")
 		if found != nil || next == "" {
 			return found, nil
@@ -67,20 +67,21 @@ func textOf(m protoreflect.Message, name protoreflect.Name) string {
 	return ""
 }
 
-// eachIdentifier calls f for each field of m that matches a target field of request, passing the request's value.
-func eachIdentifier(m, request protoreflect.Message, f func(protoreflect.FieldDescriptor, protoreflect.Value)) {
-	for _, given := range targetFields(request) {
-		if own := fieldOf(m, given.Name()); own != nil && own.Kind() == given.Kind() {
-			f(own, request.Get(given))
+// forEachTargetField calls f for each field of m that matches a target field of request, passing the request's value.
+func forEachTargetField(m, request protoreflect.Message, f func(protoreflect.FieldDescriptor, protoreflect.Value)) {
+	for _, targetField := range targetFields(request) {
+		if field := fieldOf(m, targetField.Name()); field != nil && field.Kind() == targetField.Kind() {
+			f(field, request.Get(targetField))
 		}
 	}
 }
 
-func find(list protoreflect.List, request protoreflect.Message) proto.Message {
+// findTarget returns the element of list that request refers to, or nil.
+func findTarget(list protoreflect.List, request protoreflect.Message) proto.Message {
 	for i := range list.Len() {
 		m := list.Get(i).Message()
 		same := true
-		eachIdentifier(m, request, func(f protoreflect.FieldDescriptor, v protoreflect.Value) { same = same && m.Get(f).Equal(v) })
+		forEachTargetField(m, request, func(f protoreflect.FieldDescriptor, v protoreflect.Value) { same = same && m.Get(f).Equal(v) })
 		if same {
 			return m.Interface()
 		}
@@ -89,7 +90,7 @@ func find(list protoreflect.List, request protoreflect.Message) proto.Message {
 }
 
 // compare records how the target of a successful call differs from its snapshot.
-func (s *service) compare(ctx context.Context, c *serve.Call, in *intent, after proto.Message) {
+func (s *service) compare(ctx context.Context, c *serve.Call, in *pendingChange, after proto.Message) {
 	if in.before == nil || proto.MessageName(after) != proto.MessageName(in.before) {
 		var err error
 		if after, err = s.snapshot(ctx, c); err != nil {
@@ -101,6 +102,7 @@ func (s *service) compare(ctx context.Context, c *serve.Call, in *intent, after 
 	s.addDifferences(in.record, change.Edit{Name: in.record.Target, Before: settingsOf(in.before), After: settingsOf(after), Message: cmp.Or(in.before, after)})
 }
 
+// settingsOf returns a snapshot as JSON without its statistics, which change independently of the call.
 func settingsOf(snapshot proto.Message) string {
 	if snapshot == nil {
 		return ""
@@ -109,7 +111,7 @@ func settingsOf(snapshot proto.Message) string {
 	m := proto.Clone(snapshot).ProtoReflect()
 	fields := m.Descriptor().Fields()
 	for i := range fields.Len() {
-		if f := fields.Get(i); markOf(f) == options.AuditMark_STATISTIC {
+		if f := fields.Get(i); auditMarkOf(f) == options.AuditMark_STATISTIC {
 			m.Clear(f)
 		}
 	}

@@ -22,9 +22,9 @@ const (
 
 // Plan is everything that a request is about to change.
 type Plan struct {
-	Kind  string
+	Kind  string // one of the constants above
 	Edits []Edit
-	// Affects returns the names whose behavior may change. It is nil for a kill, which needs no approval.
+	// Affects returns the names whose behavior may change. It is nil for a flag's kill switch, which needs no approval.
 	Affects func() []string
 	// Displaces returns the protected names over which the changed resources may take precedence. It may be nil.
 	Displaces func(protected func(name string) bool) ([]string, error)

@@ -12,8 +12,8 @@ import (
 const (
 	// maxDifferences is the maximum number of differences listed within one value. Beyond it, the whole value is shown as replaced.
 	maxDifferences = 100
-	// maxShown is the maximum size in bytes of a displayed value or path. For a larger value, only its size is shown.
-	maxShown = 4 << 10
+	// maxShownBytes is the maximum size in bytes of a displayed value or path. For a larger value, only its size is shown.
+	maxShownBytes = 4 << 10
 )
 
 // absent represents a missing value, as distinct from null.
@@ -26,7 +26,7 @@ type Difference struct{ Path, Before, After string }
 func Diff(before, after string) []Difference {
 	var d differences
 	if before != after {
-		d.compare(make([]byte, 0, min(len(before), 2*maxShown)), decode(before), decode(after))
+		d.compare(make([]byte, 0, min(len(before), 2*maxShownBytes)), decode(before), decode(after))
 	}
 	return d
 }
@@ -42,7 +42,7 @@ func decode(text string) (value any) {
 }
 
 func encode(value any) string {
-	if _, is := value.(absent); is {
+	if _, isAbsent := value.(absent); isAbsent {
 		return ""
 	}
 
@@ -55,7 +55,7 @@ func encode(value any) string {
 
 func show(value any) string {
 	text := encode(value)
-	if len(text) > maxShown {
+	if len(text) > maxShownBytes {
 		return fmt.Sprintf(`"(%d bytes)"`, len(text))
 	}
 	return text
@@ -89,9 +89,9 @@ func (d *differences) compare(path []byte, before, after any) {
 	}
 
 	switch {
-	case len(path) > maxShown && (!compared || len(inner) > 0):
-		inner = differences{{Path: string(path[:maxShown+1])}} // an outer value is shown instead
-	case !compared || len(inner) > maxDifferences || slices.ContainsFunc(inner, func(d Difference) bool { return len(d.Path) > maxShown }):
+	case len(path) > maxShownBytes && (!compared || len(inner) > 0):
+		inner = differences{{Path: string(path[:maxShownBytes+1])}} // the overlong path makes an ancestor report its whole value
+	case !compared || len(inner) > maxDifferences || slices.ContainsFunc(inner, func(d Difference) bool { return len(d.Path) > maxShownBytes }):
 		inner = differences{{Path: string(path), Before: show(before), After: show(after)}}
 	}
 
@@ -100,7 +100,7 @@ func (d *differences) compare(path []byte, before, after any) {
 
 // child appends a part to a path, unless the path is too long to be shown.
 func child(path []byte, part string) []byte {
-	if len(path) > maxShown {
+	if len(path) > maxShownBytes {
 		return path
 	}
 	return append(append(path, '/'), part...)
@@ -127,14 +127,14 @@ func (d *differences) objects(path []byte, a, b map[string]any) {
 // arrays compares two arrays. An element that only one side has is reported as added or removed, so that adding one key to a
 // segment yields one difference.
 func (d *differences) arrays(path []byte, a, b []any) {
-	sharedA := shared(a, b)
-	sharedB := shared(b, a)
+	commonA := commonStrings(a, b)
+	commonB := commonStrings(b, a)
 	for i, j := 0, 0; (i < len(a) || j < len(b)) && len(*d) <= maxDifferences; {
 		switch {
-		case j == len(b) || (i < len(a) && !sharedA[i] && sharedB[j]):
+		case j == len(b) || (i < len(a) && !commonA[i] && commonB[j]):
 			d.compare(child(path, strconv.Itoa(i)), a[i], absent{})
 			i++
-		case i == len(a) || (sharedA[i] && !sharedB[j]):
+		case i == len(a) || (commonA[i] && !commonB[j]):
 			d.compare(child(path, strconv.Itoa(j)), absent{}, b[j])
 			j++
 		default:
@@ -145,19 +145,19 @@ func (d *differences) arrays(path []byte, a, b []any) {
 	}
 }
 
-// shared reports, for each element of a, whether it is a string that also occurs in b.
-func shared(a, b []any) []bool {
-	others := make(map[string]bool, len(b))
+// commonStrings reports, for each element of a, whether it is a string that also occurs in b.
+func commonStrings(a, b []any) []bool {
+	inB := make(map[string]bool, len(b))
 	for _, value := range b {
 		if s, ok := value.(string); ok {
-			others[s] = true
+			inB[s] = true
 		}
 	}
 
 	found := make([]bool, len(a))
 	for i, value := range a {
 		s, ok := value.(string)
-		found[i] = ok && others[s]
+		found[i] = ok && inB[s]
 	}
 	return found
 }

@@ -68,7 +68,7 @@ func (s *Cipher) HasKey(id uint32) bool {
 
 // KeyOf returns the id of the key that encrypted a value. ok is false if the value is not encrypted.
 func KeyOf(ciphertext []byte) (id uint32, ok bool) {
-	const header = 6 // our byte, the ring's format, and the key's id
+	const header = 6 // the format byte, Tink's version byte and the 4-byte key id
 	if len(ciphertext) < header || ciphertext[0] != encrypted {
 		return 0, false
 	}

@@ -23,6 +23,7 @@ func newAccessKey() (id, secret string) {
 	return (access.AccessKeyPrefix + rand.Text())[:20], base64.RawURLEncoding.EncodeToString(b[:])
 }
 
+// accessSecretAAD returns the associated data that binds an encrypted secret to its access key id.
 func accessSecretAAD(id string) []byte { return []byte("access key " + id) }
 
 // CreateAccessKey implements the RPC of the same name.
@@ -32,8 +33,8 @@ func (s *service) CreateAccessKey(ctx context.Context, req *pb.CreateAccessKeyRe
 		return nil, err
 	}
 
-	id, text := newAccessKey()
-	ciphertext, err := s.cipher.Encrypt([]byte(text), accessSecretAAD(id))
+	id, plaintext := newAccessKey()
+	ciphertext, err := s.cipher.Encrypt([]byte(plaintext), accessSecretAAD(id))
 	if err != nil {
 		return nil, err
 	}
@@ -43,7 +44,7 @@ func (s *service) CreateAccessKey(ctx context.Context, req *pb.CreateAccessKeyRe
 	err = s.store.change(ctx, func(v *keySnapshot) (edit, error) {
 		old := v.records[idOf(req.Name, false)]
 		if old == nil || old.Key.RevokedAt != nil {
-			return edit{}, noKey(req.Name)
+			return edit{}, keyNotFound(req.Name)
 		}
 
 		// Apply the same checks as for a rotation, which also reveals a secret of the key to the client.
@@ -65,7 +66,7 @@ func (s *service) CreateAccessKey(ctx context.Context, req *pb.CreateAccessKeyRe
 		serve.Warnf(ctx, "the key %q has no grant for queues, and access keys work only for SQS", req.Name)
 	}
 
-	next.Key.SecretAccessKey = text
+	next.Key.SecretAccessKey = plaintext
 	return next.Key, nil
 }
 
@@ -77,18 +78,19 @@ type accessKey struct {
 }
 
 // addAccessKey adds the access key from stored to a snapshot that is being loaded.
-func (s *store) addAccessKey(v *keySnapshot, of *secret, stored *pb.StoredSecret) {
+func (s *store) addAccessKey(v *keySnapshot, parent *secret, stored *pb.StoredSecret) {
 	id := stored.AccessKeyId
-	p := *of.principal
+	p := *parent.principal
 	p.Valid = func() bool {
 		current := s.current.Load().accessKeys[id]
 		return current != nil && s.use(current.secret)
 	}
 
-	v.accessKeys[id] = &accessKey{of, stored.SealedAccessSecret, &p}
+	v.accessKeys[id] = &accessKey{parent, stored.SealedAccessSecret, &p}
 }
 
-func (s *service) checkSignature(ctx context.Context, signature *access.Signature) (*access.Principal, *job, error) {
+// checkSignature authenticates a request that was signed with an access key. See service.check for the results.
+func (s *service) checkSignature(ctx context.Context, signature *access.Signature) (*access.Principal, *refresher, error) {
 	v, err := s.store.freshSnapshot(ctx)
 	if err != nil {
 		return nil, nil, err
@@ -96,15 +98,15 @@ func (s *service) checkSignature(ctx context.Context, signature *access.Signatur
 
 	found := v.accessKeys[signature.AccessKeyID]
 	if found == nil {
-		return nil, s.store.leader, rejectCredential("the access key id is unknown, or was replaced or revoked")
+		return nil, s.store.revisionCheck, rejectCredential("the access key id is unknown, or was replaced or revoked")
 	}
 
-	text, err := s.cipher.Decrypt(found.encrypted, accessSecretAAD(signature.AccessKeyID))
+	plaintext, err := s.cipher.Decrypt(found.encrypted, accessSecretAAD(signature.AccessKeyID))
 	if err != nil {
 		return nil, nil, serve.Errorf(serve.Unavailable, "this node cannot check the signature: the access key is %v", err)
 	}
 
-	if err := signature.Verify(string(text)); err != nil {
+	if err := signature.Verify(string(plaintext)); err != nil {
 		return nil, nil, err
 	}
 	if !s.store.use(found.secret) {

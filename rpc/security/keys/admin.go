@@ -20,15 +20,15 @@ import (
 // fullAdmin is the unrestricted admin grant.
 var fullAdmin = access.Grant{Role: access.Admin, Area: access.Everything, Pattern: "*"}
 
-const retryPause = 250 * time.Millisecond
+const retryInterval = 250 * time.Millisecond
 
 // admin reports whether r is an admin key: an API key with the grant admin and no expiry. It may be revoked.
 func (r *record) admin() bool {
 	return !r.Key.Certificate && r.Key.ExpiresAt == nil && slices.Contains(r.grants, fullAdmin)
 }
 
-// lastAdmin reports whether r is the only valid admin key.
-func (v *keySnapshot) lastAdmin(r *record) bool {
+// isLastAdmin reports whether r is the only valid admin key.
+func (v *keySnapshot) isLastAdmin(r *record) bool {
 	return r.admin() && !slices.ContainsFunc(v.list, func(other *record) bool {
 		return other != r && other.admin() && other.Key.RevokedAt == nil
 	})
@@ -45,27 +45,27 @@ func FirstAdminKey(ctx context.Context, local serve.Local) (string, error) {
 
 func (s *service) firstAdminKey(ctx context.Context) (string, error) {
 	select {
-	case <-s.installed:
+	case <-s.adminKeyStored:
 	case <-ctx.Done():
 		return "", ctx.Err()
 	}
 
 	text := Generate()
 	hash := digest(sha256.Sum256([]byte(text)))
-	var ours bool
+	var createdByUs bool
 	err := s.changeWithRetry(ctx, func(v *keySnapshot) (edit, error) {
 		if slices.ContainsFunc(v.list, (*record).admin) {
-			ours = v.find(hash) != nil // an earlier attempt with an unknown outcome may have stored our key
+			createdByUs = v.find(hash) != nil // an earlier attempt with an unknown outcome may have stored our key
 			return edit{}, nil
 		}
 
-		ours = true
+		createdByUs = true
 		if v.records[idOf("admin", false)] != nil {
-			return s.adminKey(nameFor(hash), hash), nil
+			return s.adminKey(adminKeyName(hash), hash), nil
 		}
 		return s.adminKey("admin", hash), nil
 	})
-	if err != nil || !ours {
+	if err != nil || !createdByUs {
 		return "", err
 	}
 
@@ -74,14 +74,14 @@ func (s *service) firstAdminKey(ctx context.Context) (string, error) {
 
 // install stores Options.AdminKey. Its record outlives a rotation or revocation, so a restart does not undo them.
 func (s *service) install(ctx context.Context) {
-	name := nameFor(s.adminKeyHash)
+	name := adminKeyName(s.adminKeyHash)
 	err := s.changeWithRetry(ctx, func(v *keySnapshot) (edit, error) {
 		id := idOf(name, false)
-		switch known, recorded := v.find(s.adminKeyHash) != nil, v.records[id] != nil; {
-		case known && recorded:
-		case known: // stored under another name: add a tombstone, or a restart would reinstall it once revoked
+		switch secretStored, nameTaken := v.find(s.adminKeyHash) != nil, v.records[id] != nil; {
+		case secretStored && nameTaken:
+		case secretStored: // stored under another name: add a tombstone, or a restart would reinstall it once revoked
 			return edit{id, &pb.StoredKey{Key: &pb.Key{Name: name, CreatedBy: access.NodeName, RevokedAt: timestamppb.New(s.store.now())}}}, nil
-		case recorded:
+		case nameTaken:
 			s.log.Warn("the key in --admin-key-file was revoked or rotated and has no effect", "key", name)
 		default:
 			s.log.Warn("storing the key in --admin-key-file as an admin key", "key", name)
@@ -90,12 +90,13 @@ func (s *service) install(ctx context.Context) {
 		return edit{}, nil
 	})
 	if err == nil {
-		close(s.installed)
+		close(s.adminKeyStored)
 	}
 }
 
-func nameFor(hash digest) string { return "admin-" + hex.EncodeToString(hash[:4]) }
+func adminKeyName(hash digest) string { return "admin-" + hex.EncodeToString(hash[:4]) }
 
+// adminKey returns the edit that creates an admin key.
 func (s *service) adminKey(name string, hash digest) edit {
 	return edit{idOf(name, false), &pb.StoredKey{
 		Key:     &pb.Key{Name: name, Grants: []string{fullAdmin.String()}, Owner: "admin", CreatedBy: access.NodeName, CreatedAt: timestamppb.New(s.store.now())},
@@ -111,13 +112,13 @@ func (s *service) changeWithRetry(ctx context.Context, plan func(*keySnapshot) (
 			return nil
 		}
 
-		pause := retryPause
+		delay := retryInterval
 		if serve.KindOf(err) != serve.Unavailable && !errors.Is(err, fsm.ErrOutcomeUnknown) {
 			s.log.Error("cannot store the admin key; trying again", "error", err)
-			pause = serve.RequestTimeout
+			delay = serve.RequestTimeout
 		}
 
-		if err := sleep.For(ctx, pause); err != nil {
+		if err := sleep.For(ctx, delay); err != nil {
 			return err
 		}
 	}

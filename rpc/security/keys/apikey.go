@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// An API key is the prefix and random bytes in hexadecimal.
+// An API key consists of prefix followed by secretBytes random bytes in hexadecimal.
 const (
 	prefix      = access.KeyPrefix
 	secretBytes = 32
@@ -49,7 +49,8 @@ func CheckSecret(text string) error {
 	return nil
 }
 
-func (s *service) checkKey(ctx context.Context, text string) (*access.Principal, *job, error) {
+// checkKey authenticates an API key. See service.check for the results.
+func (s *service) checkKey(ctx context.Context, text string) (*access.Principal, *refresher, error) {
 	if len(text) != keyLength {
 		return nil, nil, rejectCredential(errMalformed.Error())
 	}
@@ -62,10 +63,10 @@ func (s *service) checkKey(ctx context.Context, text string) (*access.Principal,
 
 	found := v.find(hash)
 	switch {
-	case found == nil && hash.equal(s.adminKeyHash) && !await(ctx, s.installed):
+	case found == nil && hash.equal(s.adminKeyHash) && !await(ctx, s.adminKeyStored):
 		return nil, nil, serve.Errorf(serve.Unavailable, "the admin key is not stored yet: that needs a quorum, and this version on all nodes")
 	case found == nil:
-		return nil, s.store.leader, rejectCredential("the API key is unknown or was revoked")
+		return nil, s.store.revisionCheck, rejectCredential("the API key is unknown or was revoked")
 	case !s.store.use(found):
 		return nil, nil, rejectCredential("the API key has expired or was replaced")
 	}

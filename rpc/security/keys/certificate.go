@@ -14,7 +14,7 @@ import (
 
 // checkCertificate authenticates a client certificate that TLS has already verified. If the catalog has a record for the common
 // name, its grants replace those embedded in the certificate.
-func (s *service) checkCertificate(ctx context.Context, c *x509.Certificate) (*access.Principal, *job, error) {
+func (s *service) checkCertificate(ctx context.Context, c *x509.Certificate) (*access.Principal, *refresher, error) {
 	if !isLabel(c.Subject.CommonName) {
 		return nil, nil, rejectCredential("the certificate has no valid common name")
 	}
@@ -25,10 +25,10 @@ func (s *service) checkCertificate(ctx context.Context, c *x509.Certificate) (*a
 	}
 
 	p := &access.Principal{Name: idOf(c.Subject.CommonName, true)}
-	bound := v.records[p.Name]
-	if bound != nil {
-		p.Grants = bound.grants
-		p.Person = bound.Key.Owner
+	registered := v.records[p.Name]
+	if registered != nil {
+		p.Grants = registered.grants
+		p.Person = registered.Key.Owner
 	} else if p.Grants, p.Person, err = embeddedGrants(c); err != nil {
 		return nil, nil, rejectCredential("the certificate has an invalid grant: " + err.Error())
 	}
@@ -37,11 +37,11 @@ func (s *service) checkCertificate(ctx context.Context, c *x509.Certificate) (*a
 	p.Valid = func() bool {
 		r := s.store.current.Load().records[p.Name]
 		switch {
-		case s.store.passed(expires):
+		case s.store.isPast(expires):
 			return false
 		case r == nil:
-			return bound == nil
-		case r.Key.RevokedAt != nil, s.store.passed(r.Key.ExpiresAt), !slices.Equal(r.grants, p.Grants), r.Key.Owner != p.Person:
+			return registered == nil
+		case r.Key.RevokedAt != nil, s.store.isPast(r.Key.ExpiresAt), !slices.Equal(r.grants, p.Grants), r.Key.Owner != p.Person:
 			return false
 		}
 
@@ -51,9 +51,9 @@ func (s *service) checkCertificate(ctx context.Context, c *x509.Certificate) (*a
 
 	switch {
 	case !p.Valid():
-		return nil, s.store.leader, rejectCredential("the certificate has expired or was revoked")
+		return nil, s.store.revisionCheck, rejectCredential("the certificate has expired or was revoked")
 	case len(p.Grants) == 0:
-		return nil, s.store.leader, rejectCredential("the certificate has no grants: see holdfast key create --certificate")
+		return nil, s.store.revisionCheck, rejectCredential("the certificate has no grants: see holdfast key create --certificate")
 	}
 	return p, nil, nil
 }

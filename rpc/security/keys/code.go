@@ -46,6 +46,7 @@ func (l *Logins) Issuer() string {
 	return ""
 }
 
+// client returns the OAuth configuration for a flow, fetching the provider's discovery document if necessary.
 func (l *Logins) client(ctx context.Context, f Flow) (*oauth2.Config, error) {
 	if l.Issuer() == "" {
 		return nil, serve.Errorf(serve.NotFound, "this node has no --oidc-client-id: log in with an API key")
@@ -58,7 +59,7 @@ func (l *Logins) client(ctx context.Context, f Flow) (*oauth2.Config, error) {
 
 	d := p.discovered.Load()
 	if d == nil {
-		return nil, errProvider
+		return nil, errProviderUnreachable
 	}
 
 	if err := cmp.Or(checkURL(d.Authorization), checkURL(d.Token)); err != nil {
@@ -78,7 +79,7 @@ func (p *provider) authStyle() oauth2.AuthStyle {
 	return oauth2.AuthStyleAutoDetect
 }
 
-var errProvider = serve.Errorf(serve.Unavailable, "this node cannot reach the OIDC provider: try again, or log in with an API key")
+var errProviderUnreachable = serve.Errorf(serve.Unavailable, "this node cannot reach the OIDC provider: try again, or log in with an API key")
 
 // ProviderURL returns the provider's authorization URL, at which the flow begins.
 func (l *Logins) ProviderURL(ctx context.Context, f Flow) (string, error) {
@@ -127,8 +128,8 @@ func (l *Logins) redeem(ctx context.Context, f Flow, code string) (*access.Princ
 
 	p := l.keys.provider
 	select {
-	case p.exchanges <- struct{}{}:
-		defer func() { <-p.exchanges }()
+	case p.exchangeSem <- struct{}{}:
+		defer func() { <-p.exchangeSem }()
 	default:
 		return nil, nil, serve.Errorf(serve.Exhausted, "too many logins are waiting for the OIDC provider: try again")
 	}
@@ -137,16 +138,16 @@ func (l *Logins) redeem(ctx context.Context, f Flow, code string) (*access.Princ
 	if rejected, ok := errors.AsType[*oauth2.RetrieveError](err); ok && rejected.ErrorCode != "" {
 		return nil, nil, serve.Errorf(serve.Unauthenticated, "the OIDC provider rejected the login with %.40q", rejected.ErrorCode)
 	} else if err != nil {
-		return nil, nil, errProvider
+		return nil, nil, errProviderUnreachable
 	}
 
-	text, _ := tokens.Extra("id_token").(string)
-	principal, claims, source, err := p.verify(ctx, text, p.ClientID)
-	if source != nil && source.refresh(ctx) {
-		principal, claims, _, err = p.verify(ctx, text, p.ClientID)
+	idToken, _ := tokens.Extra("id_token").(string)
+	principal, claims, keyFetch, err := p.verify(ctx, idToken, p.ClientID)
+	if keyFetch != nil && keyFetch.refresh(ctx) {
+		principal, claims, _, err = p.verify(ctx, idToken, p.ClientID)
 	}
 
-	if party, found := claims["azp"]; err == nil && (claims["nonce"] != f.nonce() || (found && party != p.ClientID)) {
+	if authorizedParty, found := claims["azp"]; err == nil && (claims["nonce"] != f.nonce() || (found && authorizedParty != p.ClientID)) {
 		err = rejectCredential("the ID token was issued for another login")
 	}
 	return principal, claims, err

@@ -18,12 +18,13 @@ import (
 )
 
 const (
-	// maxEffects is the maximum number of effects in a response.
+	// maxEffects is the maximum number of effects in a response. An effect is a resource that a key created and that stays
+	// active after the key is revoked, such as a schedule, a webhook or another key.
 	maxEffects = 1000
-	// effectsWait bounds how long RevokeKey spends listing effects if the request does not ask to stop them.
-	effectsWait = time.Second
-	// parallelPauses is the number of effects that are paused concurrently.
-	parallelPauses = 16
+	// listEffectsTimeout bounds how long RevokeKey spends listing effects if the request does not ask to stop them.
+	listEffectsTimeout = time.Second
+	// maxConcurrentPauses is the number of effects that are paused concurrently.
+	maxConcurrentPauses = 16
 )
 
 // ListEffects implements the RPC of the same name.
@@ -55,7 +56,8 @@ func (s *service) checkStop(ctx context.Context, req *pb.StopEffectsRequest) err
 	return nil
 }
 
-// effects stops the effects of a key as far as req asks, and lists them. It reports errors in the response.
+// effects lists a key's effects, after pausing them or freeing its idempotency records if req asks for that. It reports errors in
+// the response.
 func (s *service) effects(ctx context.Context, req *pb.StopEffectsRequest) *pb.Effects {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
@@ -91,7 +93,7 @@ func (s *service) findEffects(ctx context.Context, id string) (found []serve.Eff
 	authors := map[string]bool{id: true}
 	for _, r := range s.store.current.Load().descendants(id) {
 		authors[r.id] = true
-		if r.Key.RevokedAt == nil && !slices.ContainsFunc(r.grants, hiddenFrom(caller)) {
+		if r.Key.RevokedAt == nil && !slices.ContainsFunc(r.grants, unreadableBy(caller)) {
 			// Keys have no Pause function: revocation is irreversible, and all services may depend on the keys that an admin created.
 			found = append(found, serve.Effect{Area: access.Keys, Kind: "key", Name: r.Key.Name, By: r.Key.CreatedBy})
 		}
@@ -101,7 +103,7 @@ func (s *service) findEffects(ctx context.Context, id string) (found []serve.Eff
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout/2)
 	defer cancel()
 
-	by := func(author string) bool {
+	isAuthor := func(author string) bool {
 		return slices.ContainsFunc(serve.NamesIn(author), func(name string) bool { return authors[name] })
 	}
 
@@ -109,14 +111,15 @@ func (s *service) findEffects(ctx context.Context, id string) (found []serve.Eff
 		if other.Effects == nil {
 			continue
 		}
-		list, listErr := other.Effects(ctx, by)
+		list, listErr := other.Effects(ctx, isAuthor)
 		err = cmp.Or(err, listErr)
-		found = append(found, slices.DeleteFunc(list, func(e serve.Effect) bool { return !mayOn(caller, access.Read, e) })...)
+		found = append(found, slices.DeleteFunc(list, func(e serve.Effect) bool { return !mayAccessEffect(caller, access.Read, e) })...)
 	}
 	return found, err
 }
 
-func mayOn(p *access.Principal, role access.Role, e serve.Effect) bool {
+// mayAccessEffect reports whether p has role for an effect. An effect without a scope requires admin on its whole area.
+func mayAccessEffect(p *access.Principal, role access.Role, e serve.Effect) bool {
 	if e.Scope == "" {
 		return p.MayAll(access.Admin, e.Area, "") // the same grant as for listing them
 	}
@@ -150,7 +153,7 @@ func (v *keySnapshot) descendants(id string) (list []*record) {
 // pauseAll pauses the effects and sets their Paused fields. It returns an error unless all of them have stopped.
 func pauseAll(ctx context.Context, effects []serve.Effect) error {
 	var pauses errgroup.Group
-	pauses.SetLimit(parallelPauses)
+	pauses.SetLimit(maxConcurrentPauses)
 	var unstoppable []string
 	for i := range effects {
 		e := &effects[i]
@@ -163,7 +166,7 @@ func pauseAll(ctx context.Context, effects []serve.Effect) error {
 		}
 
 		pauses.Go(func() error {
-			if caller := access.From(ctx); !mayOn(caller, access.Admin, *e) {
+			if caller := access.From(ctx); !mayAccessEffect(caller, access.Admin, *e) {
 				return serve.Deny(caller, access.Admin, e.Area, e.Scope)
 			}
 			err := e.Pause(ctx)
@@ -179,6 +182,7 @@ func pauseAll(ctx context.Context, effects []serve.Effect) error {
 	return err
 }
 
+// freeRecords deletes a principal's idempotency records on all shards and returns their number.
 func (s *service) freeRecords(ctx context.Context, id string) (uint32, error) {
 	n := s.store.node
 	call := fsm.FreeRecords(serve.OwnerOf(n, &access.Principal{Name: id}))

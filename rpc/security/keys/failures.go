@@ -19,8 +19,8 @@ type failureLimiter struct {
 	start time.Time
 	seed  maphash.Seed
 
-	mu   sync.Mutex
-	full [1 << 14]time.Duration // when each bucket is full again, since start
+	mu     sync.Mutex
+	fullAt [1 << 14]time.Duration // when each bucket is full again, relative to start
 }
 
 func newFailureLimiter() *failureLimiter {
@@ -32,7 +32,7 @@ func (f *failureLimiter) bucket(addr netip.Addr) *time.Duration {
 	if addr = addr.Unmap(); addr.Is6() {
 		addr = netip.PrefixFrom(addr, 64).Masked().Addr()
 	}
-	return &f.full[maphash.Comparable(f.seed, addr.As16())%uint64(len(f.full))]
+	return &f.fullAt[maphash.Comparable(f.seed, addr.As16())%uint64(len(f.fullAt))]
 }
 
 func (f *failureLimiter) exceeded(addr netip.Addr) bool {
@@ -45,6 +45,6 @@ func (f *failureLimiter) add(addr netip.Addr) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	now := time.Since(f.start)
-	full := f.bucket(addr)
-	*full = min(max(*full, now)+failureInterval, now+failureBurst*failureInterval)
+	fullAt := f.bucket(addr)
+	*fullAt = min(max(*fullAt, now)+failureInterval, now+failureBurst*failureInterval)
 }

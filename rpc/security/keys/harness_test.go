@@ -20,27 +20,30 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// member is the service on one of several nodes that share the catalog of a cluster.
-type member struct {
+// testNode is the keys service on one of several nodes that share the catalog of a cluster.
+type testNode struct {
 	*servetest.Cluster
 	*service
 	t *testing.T
 
+	// Injected faults: the node has no topology, has an incomplete catalog, cannot reach the leader, misses catalog updates, or loses
+	// the response to its next catalog command. The fields after them record the node's calls.
 	noTopology, joining, cutOff, lagging, loseResponse atomic.Bool
 	syncs, commands, leaderCalls                       atomic.Int64
 	lastCommand                                        atomic.Pointer[fsm.Call]
 }
 
-func start(t *testing.T, o Options) *member {
+func start(t *testing.T, o Options) *testNode {
 	t.Helper()
 	c := servetest.New(t, nil)
 	t.Cleanup(c.Close)
-	return (&member{Cluster: c, t: t}).another(o)
+	return (&testNode{Cluster: c, t: t}).addNode(o)
 }
 
-func (m *member) another(o Options) *member {
+// addNode starts the service on a new node of the same cluster. Tests also use it to simulate a restart.
+func (m *testNode) addNode(o Options) *testNode {
 	m.t.Helper()
-	other := &member{Cluster: m.Cluster, t: m.t}
+	other := &testNode{Cluster: m.Cluster, t: m.t}
 	types := serve.Types{{Area: access.Limits}, {Area: access.Sessions}, {Area: access.Links}, {Area: access.Flags}, {Area: access.Queues}}
 	s, err := open(serve.Env{Types: types, Table: new(serve.Table), Node: other, Log: slog.New(slog.DiscardHandler)}, o)
 	want(m.t, "open", err, ok)
@@ -49,21 +52,21 @@ func (m *member) another(o Options) *member {
 	return other
 }
 
-func (m *member) CatalogStatus() (complete, led bool) { return !m.joining.Load(), !m.cutOff.Load() }
+func (m *testNode) CatalogStatus() (complete, led bool) { return !m.joining.Load(), !m.cutOff.Load() }
 
-func (m *member) Topology() *catalog.Topology {
+func (m *testNode) Topology() *catalog.Topology {
 	if m.noTopology.Load() {
 		return nil
 	}
 	return m.Map
 }
 
-func (m *member) SyncCatalog() error {
+func (m *testNode) SyncCatalog() error {
 	m.syncs.Add(1)
 	return nil
 }
 
-func (m *member) WatchCatalog(f func()) (stop func()) {
+func (m *testNode) WatchCatalog(f func()) (stop func()) {
 	return m.Cluster.WatchCatalog(func() {
 		if !m.cutOff.Load() && !m.lagging.Load() {
 			f()
@@ -71,7 +74,7 @@ func (m *member) WatchCatalog(f func()) (stop func()) {
 	})
 }
 
-func (m *member) AskLeader(ctx context.Context, _ uint32, _ string, _ []byte, _ bool) ([]byte, error) {
+func (m *testNode) AskLeader(ctx context.Context, _ uint32, _ string, _ []byte, _ bool) ([]byte, error) {
 	m.leaderCalls.Add(1)
 	if m.cutOff.Load() {
 		<-ctx.Done()
@@ -82,7 +85,7 @@ func (m *member) AskLeader(ctx context.Context, _ uint32, _ string, _ []byte, _ 
 	return binary.AppendUvarint(nil, revision), err
 }
 
-func (m *member) Catalog(ctx context.Context, call fsm.Call) ([]byte, error) {
+func (m *testNode) Catalog(ctx context.Context, call fsm.Call) ([]byte, error) {
 	time.Sleep(time.Millisecond) // so that concurrent changes are planned from the same version
 	m.commands.Add(1)
 	m.lastCommand.Store(&call)
@@ -94,26 +97,28 @@ func (m *member) Catalog(ctx context.Context, call fsm.Call) ([]byte, error) {
 	return body, err
 }
 
-func (m *member) root() context.Context {
+// root returns a context with an unrestricted principal.
+func (m *testNode) root() context.Context {
 	return access.With(m.t.Context(), access.Unrestricted(access.LocalName))
 }
 
-func (m *member) create(q *pb.CreateKeyRequest) string {
+// create creates a key as an administrator and returns its secret.
+func (m *testNode) create(req *pb.CreateKeyRequest) string {
 	m.t.Helper()
-	key, err := m.CreateKey(m.root(), q)
-	want(m.t, "create "+q.Name, err, ok)
+	key, err := m.CreateKey(m.root(), req)
+	want(m.t, "create "+req.Name, err, ok)
 	return key.Secret
 }
 
-func (m *member) key(name string, grants ...string) string {
+func (m *testNode) key(name string, grants ...string) string {
 	m.t.Helper()
 	return m.create(&pb.CreateKeyRequest{Name: name, Grants: grants})
 }
 
-func (m *member) revoke(q *pb.RevokeKeyRequest) error { return errOf(m.RevokeKey(m.root(), q)) }
+func (m *testNode) revoke(req *pb.RevokeKeyRequest) error { return errOf(m.RevokeKey(m.root(), req)) }
 
-// login checks the response to a token.
-func (m *member) login(what, token string, kind serve.Kind) *access.Principal {
+// login authenticates with token and requires the given error kind. what labels the step in failure messages.
+func (m *testNode) login(what, token string, kind serve.Kind) *access.Principal {
 	m.t.Helper()
 	p, err := m.authenticate(m.t.Context(), access.Credential{Token: token, Addr: netip.MustParseAddr("192.0.2.1")})
 	want(m.t, what, err, kind)
@@ -123,6 +128,7 @@ func (m *member) login(what, token string, kind serve.Kind) *access.Principal {
 // ok is the kind of a nil error.
 var ok serve.Kind
 
+// want fails the test unless err has the given kind.
 func want(t *testing.T, what string, err error, kind serve.Kind) {
 	t.Helper()
 	if (err == nil) != (kind == ok) || (err != nil && serve.KindOf(err) != kind) {
@@ -139,4 +145,5 @@ func equal[T comparable](t *testing.T, what string, got, want T) {
 
 func errOf[T any](_ T, err error) error { return err }
 
+// in returns the time d from now.
 func in(d time.Duration) *timestamppb.Timestamp { return timestamppb.New(time.Now().Add(d)) }

@@ -1,5 +1,9 @@
-// Package keys authenticates clients by API key, client certificate or OpenID Connect token, and manages console logins. It
-// serves holdfast.keys.v1.Keys.
+// Package keys authenticates clients by API key, client certificate or OpenID Connect token, and manages console logins. It serves
+// holdfast.keys.v1.Keys.
+//
+// Keys are stored in the catalog, with only the hashes of their secrets. Each node authenticates against an in-memory snapshot of
+// them, so a known credential needs no network round trip. An unknown credential may be newer than the snapshot, so the node
+// refreshes the snapshot before rejecting it. Refreshes are coalesced and rate-limited; see refresher.
 package keys
 
 import (
@@ -57,13 +61,13 @@ type service struct {
 	// codeFailures is separate from failures, because exceeding its limit also blocks valid authorization codes.
 	codeFailures *failureLimiter
 
-	adminKeyHash digest        // of Options.AdminKey
-	installed    chan struct{} // closed when Options.AdminKey is stored
+	adminKeyHash   digest        // the hash of Options.AdminKey
+	adminKeyStored chan struct{} // closed when Options.AdminKey is stored
 }
 
 func open(env serve.Env, o Options) (*serve.Service, error) {
 	s := &service{
-		types: env.Types, log: env.Log, cipher: env.Cipher, failures: newFailureLimiter(), codeFailures: newFailureLimiter(), installed: make(chan struct{}),
+		types: env.Types, log: env.Log, cipher: env.Cipher, failures: newFailureLimiter(), codeFailures: newFailureLimiter(), adminKeyStored: make(chan struct{}),
 		failedLogins: prometheus.NewCounter(prometheus.CounterOpts{Name: "holdfast_failed_logins_total", Help: "Credentials that this node did not accept."}),
 	}
 
@@ -86,12 +90,12 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 	}
 
 	s.logins = newLogins(s)
-	ctx, stop := context.WithCancel(context.Background())
+	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
-	running.Go(func() { s.store.leader.run(ctx) })
-	running.Go(func() { s.store.disk.run(ctx) })
-	running.Go(func() { s.store.saveUses(ctx) })
-	running.Go(func() { s.logins.reader.run(ctx) })
+	running.Go(func() { s.store.revisionCheck.run(ctx) })
+	running.Go(func() { s.store.diskSync.run(ctx) })
+	running.Go(func() { s.store.saveLastUsedLoop(ctx) })
+	running.Go(func() { s.logins.reloader.run(ctx) })
 
 	if s.provider != nil {
 		running.Go(func() { s.provider.run(ctx) })
@@ -100,7 +104,7 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 	if o.AdminKey != "" {
 		running.Go(func() { s.install(ctx) })
 	} else {
-		close(s.installed)
+		close(s.adminKeyStored)
 	}
 
 	return &serve.Service{
@@ -128,7 +132,7 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 		},
 		Close: func() {
 			s.store.unwatch()
-			stop()
+			cancel()
 			running.Wait()
 		},
 	}, nil
@@ -138,23 +142,23 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 // because other clients may share the address, but the node no longer waits for the catalog leader or the OIDC provider on their
 // behalf.
 func (s *service) authenticate(ctx context.Context, c access.Credential) (*access.Principal, error) {
-	p, source, err := s.check(ctx, c)
+	p, cache, err := s.check(ctx, c)
 	if err == nil || serve.KindOf(err) != serve.Unauthenticated {
 		return p, err
 	}
 
 	if s.failures.exceeded(c.Addr) {
-		if source != nil {
-			source.request()
+		if cache != nil {
+			cache.request()
 		}
 		s.failedLogins.Inc()
 		return nil, serve.Errorf(serve.Exhausted, "too many failed logins from this address; %v", err)
 	}
 
-	if source != nil {
+	if cache != nil {
 		// The credential may be newer than the node's copy. Clients do not retry authentication errors, so refresh the copy before
 		// rejecting it.
-		if source.refresh(ctx) {
+		if cache.refresh(ctx) {
 			p, _, err = s.check(ctx, c)
 		} else {
 			err = serve.Errorf(serve.Unavailable, "this node does not know the credential, and cannot find out now whether it is new: try again")
@@ -168,9 +172,9 @@ func (s *service) authenticate(ctx context.Context, c access.Credential) (*acces
 	return p, err
 }
 
-// check verifies a credential against the node's cached keys. If a fresher cache might accept the credential, source is the job
-// that refreshes that cache.
-func (s *service) check(ctx context.Context, c access.Credential) (p *access.Principal, source *job, err error) {
+// check verifies a credential against the node's cached keys. If a fresher cache might accept the credential, the returned
+// refresher updates that cache.
+func (s *service) check(ctx context.Context, c access.Credential) (p *access.Principal, cache *refresher, err error) {
 	switch {
 	case c.Signature != nil:
 		return s.checkSignature(ctx, c.Signature)

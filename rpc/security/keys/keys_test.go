@@ -20,7 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-func TestAKeyEndsWhenItIsRevokedOrExpires(t *testing.T) {
+func TestRevokedOrExpiredKeyIsRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, Options{})
 		a := m.key("a", "read")
@@ -42,7 +42,7 @@ func TestAKeyEndsWhenItIsRevokedOrExpires(t *testing.T) {
 	})
 }
 
-func TestOnlyHashesEnterTheLog(t *testing.T) {
+func TestRaftLogContainsOnlySecretHashes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, Options{})
 		check := func(text string) {
@@ -62,7 +62,7 @@ func TestOnlyHashesEnterTheLog(t *testing.T) {
 	})
 }
 
-func TestARotationNeverExtendsAnEarlierSecret(t *testing.T) {
+func TestRotationNeverExtendsEarlierSecret(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, Options{})
 		rotate := func(overlap float64, kind serve.Kind) string {
@@ -93,7 +93,7 @@ func TestARotationNeverExtendsAnEarlierSecret(t *testing.T) {
 	})
 }
 
-func TestAKeyCannotGetRidOfItsQuota(t *testing.T) {
+func TestKeyCannotEvadeItsQuota(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, Options{})
 		ann := m.create(&pb.CreateKeyRequest{Name: "ann", Grants: []string{"admin:keys", "write:*:shop/*"}})
@@ -117,15 +117,15 @@ func TestClientsCannotEscalatePrivileges(t *testing.T) {
 		ann := m.create(&pb.CreateKeyRequest{Name: "ann", Owner: "ann", Grants: []string{"admin:keys", "write:*:shop/*"}, ExpiresAt: in(time.Hour)})
 
 		ctx := access.With(t.Context(), m.login("ann", ann, ok))
-		for _, q := range []*pb.CreateKeyRequest{
+		for _, req := range []*pb.CreateKeyRequest{
 			{Name: "role", Owner: "ann", Grants: []string{"admin:flags:shop/*"}, ExpiresAt: in(time.Minute)},
 			{Name: "names", Owner: "ann", Grants: []string{shop[0], "read:flags"}, ExpiresAt: in(time.Minute)},
 			{Name: "person", Owner: "bob", Grants: shop, ExpiresAt: in(time.Minute)},
 			{Name: "time", Owner: "ann", Grants: shop, ExpiresAt: in(2 * time.Hour)},
 		} {
-			want(t, "create "+q.Name, errOf(m.CreateKey(ctx, q)), serve.PermissionDenied)
-			m.create(q)
-			want(t, "rotate "+q.Name, errOf(m.RotateKey(ctx, &pb.RotateKeyRequest{Name: q.Name})), serve.PermissionDenied)
+			want(t, "create "+req.Name, errOf(m.CreateKey(ctx, req)), serve.PermissionDenied)
+			m.create(req)
+			want(t, "rotate "+req.Name, errOf(m.RotateKey(ctx, &pb.RotateKeyRequest{Name: req.Name})), serve.PermissionDenied)
 		}
 
 		want(t, "extend itself", errOf(m.RotateKey(ctx, &pb.RotateKeyRequest{Name: "ann", ExpiresAt: in(2 * time.Hour)})), serve.PermissionDenied)
@@ -153,32 +153,32 @@ func TestConcurrentRevocationsLeaveOneAdminKey(t *testing.T) {
 		m.key("a", "admin")
 		m.key("b", "admin")
 
-		left := make(chan string, 2)
+		notRevoked := make(chan string, 2)
 		var calls sync.WaitGroup
-		for name, node := range map[string]*member{"a": m, "b": m.another(Options{})} {
+		for name, node := range map[string]*testNode{"a": m, "b": m.addNode(Options{})} {
 			calls.Go(func() {
 				if node.revoke(&pb.RevokeKeyRequest{Name: name}) != nil {
-					left <- name
+					notRevoked <- name
 				}
 			})
 		}
 
-		if calls.Wait(); len(left) != 1 {
-			t.Fatalf("got %d admin keys, want 1", len(left))
+		if calls.Wait(); len(notRevoked) != 1 {
+			t.Fatalf("got %d admin keys, want 1", len(notRevoked))
 		}
 
-		last := <-left
+		last := <-notRevoked
 		want(t, "let it expire", errOf(m.RotateKey(m.root(), &pb.RotateKeyRequest{Name: last, ExpiresAt: in(time.Hour)})), serve.Conflict)
 		want(t, "force", m.revoke(&pb.RevokeKeyRequest{Name: last, Force: true}), ok)
 	})
 }
 
-func TestOneNodeGetsTheFirstAdminKey(t *testing.T) {
+func TestFirstAdminKeyIsReturnedOnExactlyOneNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, Options{})
 		got := make(chan string)
 		for range 3 {
-			node := m.another(Options{})
+			node := m.addNode(Options{})
 			node.loseResponse.Store(true)
 			go func() {
 				text, _ := node.firstAdminKey(t.Context())
@@ -188,13 +188,13 @@ func TestOneNodeGetsTheFirstAdminKey(t *testing.T) {
 
 		equal(t, "admin", m.login("the only key", <-got+<-got+<-got, ok).Covers(fullAdmin), true)
 		want(t, "revoke", m.revoke(&pb.RevokeKeyRequest{Name: "admin", Force: true}), ok)
-		again, err := m.another(Options{}).firstAdminKey(t.Context())
+		again, err := m.addNode(Options{}).firstAdminKey(t.Context())
 		want(t, "a later start", err, ok)
 		equal(t, "key of a later start", again, "")
 	})
 }
 
-func TestTheFirstAdminKeyWaitsForTheTopology(t *testing.T) {
+func TestFirstAdminKeyWaitsForTopology(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, Options{})
 		m.noTopology.Store(true)
@@ -210,7 +210,7 @@ func TestTheFirstAdminKeyWaitsForTheTopology(t *testing.T) {
 	})
 }
 
-func TestASuppliedAdminKeyIsStoredOnce(t *testing.T) {
+func TestConfiguredAdminKeyIsInstalledOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := Options{AdminKey: Generate()}
 		m := start(t, o)
@@ -218,27 +218,27 @@ func TestASuppliedAdminKeyIsStoredOnce(t *testing.T) {
 		printed, _ := m.firstAdminKey(t.Context())
 		equal(t, "generated key", printed, "")
 		recovered := Generate()
-		m.another(Options{AdminKey: recovered}).login("a second key", recovered, ok)
+		m.addNode(Options{AdminKey: recovered}).login("a second key", recovered, ok)
 		m.login("on another node", recovered, ok)
 		want(t, "revoke", m.revoke(&pb.RevokeKeyRequest{Name: strings.TrimPrefix(p.Name, "key:")}), ok)
-		m.another(o).login("after a restart", o.AdminKey, serve.Unauthenticated)
+		m.addNode(o).login("after a restart", o.AdminKey, serve.Unauthenticated)
 
 		o.AdminKey = m.key("existing", "read")
-		<-m.another(o).installed
+		<-m.addNode(o).adminKeyStored
 		want(t, "revoke", m.revoke(&pb.RevokeKeyRequest{Name: "existing"}), ok)
-		m.another(o).login("a key that had another name", o.AdminKey, serve.Unauthenticated)
+		m.addNode(o).login("a key that had another name", o.AdminKey, serve.Unauthenticated)
 	})
 }
 
-func TestANodeWithAnOldCopyIsUnavailableRatherThanWrong(t *testing.T) {
+func TestNodeWithStaleKeysReturnsUnavailable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, Options{})
 		kept := m.key("kept", "read")
 		revoked := m.key("revoked", "read")
-		joining := m.another(Options{})
-		cutOff := m.another(Options{})
-		restarted := m.another(Options{})
-		cutOff.store.complete.Store(true) // or their first caller would load the shared catalog
+		joining := m.addNode(Options{})
+		cutOff := m.addNode(Options{})
+		restarted := m.addNode(Options{})
+		cutOff.store.complete.Store(true) // otherwise the first request would load the shared catalog
 		restarted.store.complete.Store(true)
 		joining.joining.Store(true)
 		cutOff.cutOff.Store(true)
@@ -256,30 +256,30 @@ func TestANodeWithAnOldCopyIsUnavailableRatherThanWrong(t *testing.T) {
 	})
 }
 
-func TestFailedLoginsAreLimitedButValidCallersPass(t *testing.T) {
+func TestFailureRateLimitDoesNotBlockValidKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, Options{})
 		valid := m.key("a", "read")
-		from := func(host int, token string) error {
+		authenticateFrom := func(host int, token string) error {
 			return errOf(m.authenticate(t.Context(), access.Credential{Token: token, Addr: netip.MustParseAddr(fmt.Sprint("2001:db8::", host))}))
 		}
 
 		for i := range failureBurst {
-			want(t, "within the limit", from(i, "wrong"), serve.Unauthenticated)
+			want(t, "within the limit", authenticateFrom(i, "wrong"), serve.Unauthenticated)
 		}
 
 		for range 100 {
-			want(t, "over the limit", from(999, Generate()), serve.Exhausted)
+			want(t, "over the limit", authenticateFrom(999, Generate()), serve.Exhausted)
 		}
 
 		equal(t, "few requests to the leader", m.leaderCalls.Load() <= 2, true)
-		want(t, "a valid key", from(1, valid), ok)
+		want(t, "a valid key", authenticateFrom(1, valid), ok)
 		time.Sleep(failureInterval)
-		want(t, "later", from(1, Generate()), serve.Unauthenticated)
+		want(t, "later", authenticateFrom(1, Generate()), serve.Unauthenticated)
 	})
 }
 
-func TestTheLastUseIsListedAndRarelyStored(t *testing.T) {
+func TestLastUsedTimeIsListedButRarelyPersisted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, Options{})
 		text := m.key("a", "read")
@@ -291,7 +291,7 @@ func TestTheLastUseIsListedAndRarelyStored(t *testing.T) {
 		list, _ := m.ListKeys(m.root(), &pb.ListKeysRequest{})
 		equal(t, "last use", list.Keys[0].LastUsedAt.GetSeconds(), time.Now().Unix())
 		equal(t, "commands", m.commands.Load(), 2)
-		list, _ = m.another(Options{}).ListKeys(m.root(), &pb.ListKeysRequest{})
+		list, _ = m.addNode(Options{}).ListKeys(m.root(), &pb.ListKeysRequest{})
 		equal(t, "a use is known after a restart", list.Keys[0].LastUsedAt != nil, true)
 	})
 }
@@ -300,18 +300,18 @@ func TestInvalidKeysAreRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, Options{})
 		read := []string{"read"}
-		for _, q := range []*pb.CreateKeyRequest{
+		for _, req := range []*pb.CreateKeyRequest{
 			{Grants: read}, {Name: "a/b", Grants: read}, {Name: Generate(), Grants: read}, {Name: "a\x00", Certificate: true, Grants: read},
 			{Name: "a"}, {Name: "a", Grants: []string{"root"}}, {Name: "a", Grants: strings.Fields(strings.Repeat("read ", maxGrants+1))},
 			{Name: "a", Grants: read, Owner: "\n"}, {Name: "a", Grants: read, ExpiresAt: in(-time.Second)},
 			{Name: "a" + Generate(), Grants: read}, {Name: "a", Grants: read, Owner: Generate()}, {Name: "a", Grants: []string{"read:*:" + Generate()}},
 		} {
-			want(t, q.String(), errOf(m.CreateKey(m.root(), q)), serve.Invalid)
+			want(t, req.String(), errOf(m.CreateKey(m.root(), req)), serve.Invalid)
 		}
 	})
 }
 
-func TestCertificatesHaveTheirOwnGrantsOrThoseOfTheirName(t *testing.T) {
+func TestCertificateUsesEmbeddedOrRegisteredGrants(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, Options{})
 		expires := time.Now().Add(time.Minute)

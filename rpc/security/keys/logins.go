@@ -24,28 +24,28 @@ import (
 )
 
 const (
-	loginIdle = 30 * time.Minute
-	loginLife = 12 * time.Hour
+	loginIdleTimeout = 30 * time.Minute
+	loginMaxLifetime = 12 * time.Hour
 	// loginPrefix lets the audit log recognize a token that was sent in place of an id.
 	loginPrefix = "hfc_"
-	// maxLogins is the limit per principal, so that one principal cannot evict the logins of all others.
-	maxLogins = 32
+	// maxLoginsPerPrincipal keeps one principal from evicting the logins of all others.
+	maxLoginsPerPrincipal = 32
 	// maxAllLogins is the session limit of the reserved user that owns all logins. Beyond it, the oldest login would be evicted.
 	maxAllLogins = 1000
 
 	topicLogins = "keys/logins"
-	// loginInterval is how often a node with active viewers reloads the logins, in case it missed a broadcast.
-	loginInterval = time.Second
-	// loginPause is the minimum time between reloads, which unknown tokens can trigger.
-	loginPause   = 50 * time.Millisecond
-	announceWait = 500 * time.Millisecond
-	// viewWait is how long a page view waits for a stale copy of the logins to be reloaded.
-	viewWait = 50 * time.Millisecond
+	// loginReloadInterval is how often a node with logged-in users reloads the logins, in case it missed a broadcast.
+	loginReloadInterval = time.Second
+	// minLoginReloadInterval is the minimum time between reloads, which unknown tokens can trigger.
+	minLoginReloadInterval = 50 * time.Millisecond
+	announceTimeout        = 500 * time.Millisecond
+	// viewReloadTimeout is how long a page view waits for a stale copy of the logins to be reloaded.
+	viewReloadTimeout = 50 * time.Millisecond
 )
 
-// ownSessions is the part of the sessions engine that stores console logins.
-type ownSessions interface {
-	CreateOwn(ctx context.Context, profile []byte, idle, life time.Duration) error
+// sessionStore is the part of the sessions engine that stores console logins.
+type sessionStore interface {
+	CreateOwn(ctx context.Context, profile []byte, idleTimeout, maxLifetime time.Duration) error
 	ListOwn(context.Context) ([]*sessionspb.HeldSession, error)
 	TouchOwn(*sessionspb.HeldSession)
 	EndOwn(context.Context, *sessionspb.HeldSession) error
@@ -54,17 +54,17 @@ type ownSessions interface {
 // Logins manages console logins. A login is a session that refers to a credential and has no grants of its own. Each node checks
 // tokens against a local copy of all logins, so the console keeps working while their shard is unavailable.
 type Logins struct {
-	keys     *service
-	sessions atomic.Pointer[ownSessions] // nil until the node is open
-	reader   *job                        // sets current
-	current  atomic.Pointer[loginSet]
-	creating chan struct{}
+	keys      *service
+	sessions  atomic.Pointer[sessionStore] // nil until the node is open
+	reloader  *refresher                   // reloads current
+	current   atomic.Pointer[loginSet]
+	createSem chan struct{} // serializes eviction and creation of logins
 }
 
 // loginSet is a copy of all logins. It is immutable.
 type loginSet struct {
-	read   time.Time
-	list   []*login // newest first
+	read   time.Time // when loading this copy began
+	list   []*login  // newest first
 	tokens map[digest]*login
 }
 
@@ -93,17 +93,17 @@ type Viewer struct {
 // Use is the kind of request for which a login token is presented.
 type Use int
 
-// The uses.
+// The values of Use.
 const (
 	Refresh Use = iota // a live update, which does not reset the idle timeout
-	View
-	Change // a mutation, which first reloads the logins if their shard responds
+	View               // a page view
+	Change             // a mutation, which first reloads the logins if their shard responds
 )
 
 func newLogins(s *service) *Logins {
-	l := &Logins{keys: s, creating: make(chan struct{}, 1)}
+	l := &Logins{keys: s, createSem: make(chan struct{}, 1)}
 	l.current.Store(new(loginSet))
-	l.reader = newJob(loginPause, l.read)
+	l.reloader = newRefresher(minLoginReloadInterval, l.read)
 	s.store.node.HandleGather(topicLogins, func([]byte) ([]byte, error) { return nil, l.refresh(context.Background()) })
 	return l
 }
@@ -118,6 +118,7 @@ func LoginsOf(table *serve.Table) (*Logins, error) {
 	return s.logins, nil
 }
 
+// engine returns the first service engine in table that has type T.
 func engine[T any](table *serve.Table) (none T, found bool) {
 	for _, opened := range table.Services() {
 		if e, ok := opened.Engine.(T); ok {
@@ -130,12 +131,12 @@ func engine[T any](table *serve.Table) (none T, found bool) {
 // connect looks up the sessions engine. The broadcast handler cannot do this, because a broadcast may arrive while the service
 // table is still being built.
 func (l *Logins) connect() {
-	if own, found := engine[ownSessions](l.keys.store.table); found {
+	if own, found := engine[sessionStore](l.keys.store.table); found {
 		l.sessions.Store(&own)
 	}
 }
 
-func (l *Logins) own() ownSessions { return *l.sessions.Load() }
+func (l *Logins) sessionStore() sessionStore { return *l.sessions.Load() }
 
 var errLoginsUnavailable = serve.Errorf(serve.Unavailable, "the shard with the console's logins does not respond: try again, or use the command line")
 
@@ -144,11 +145,11 @@ func (l *Logins) read(ctx context.Context) error {
 		return errLoginsUnavailable
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, maxWait)
+	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
 
 	set := &loginSet{read: time.Now(), tokens: make(map[digest]*login)}
-	sessions, err := l.own().ListOwn(ctx)
+	sessions, err := l.sessionStore().ListOwn(ctx)
 	if err != nil {
 		return err
 	}
@@ -168,7 +169,7 @@ func (l *Logins) read(ctx context.Context) error {
 }
 
 func (l *Logins) refresh(ctx context.Context) error {
-	if !l.reader.refresh(ctx) {
+	if !l.reloader.refresh(ctx) {
 		return errLoginsUnavailable
 	}
 	return nil
@@ -176,7 +177,7 @@ func (l *Logins) refresh(ctx context.Context) error {
 
 // announce tells all nodes to reload the logins.
 func (l *Logins) announce(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), announceWait)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), announceTimeout)
 	defer cancel()
 	l.keys.store.node.Broadcast(ctx, topicLogins, nil)
 }
@@ -209,7 +210,7 @@ func (l *Logins) create(ctx context.Context, p *access.Principal, b Browser, sto
 	token := loginPrefix + rand.Text() + rand.Text()
 	hash := sha256.Sum256([]byte(token))
 	stored.TokenSha256, stored.Cluster, stored.Principal, stored.Person = hash[:], node.Topology().Cluster.ID, p.Name, p.Person
-	stored.UserAgent = strings.ToValidUTF8(b.UserAgent[:min(len(b.UserAgent), maxLabel)], "")
+	stored.UserAgent = strings.ToValidUTF8(b.UserAgent[:min(len(b.UserAgent), maxLabelBytes)], "")
 
 	if b.Addr.IsValid() {
 		stored.Address = b.Addr.String()
@@ -236,8 +237,8 @@ func (l *Logins) create(ctx context.Context, p *access.Principal, b Browser, sto
 // store creates the session for a login, after evicting any logins that exceed the limits.
 func (l *Logins) store(ctx context.Context, stored *pb.StoredLogin) error {
 	select {
-	case l.creating <- struct{}{}:
-		defer func() { <-l.creating }()
+	case l.createSem <- struct{}{}:
+		defer func() { <-l.createSem }()
 	case <-ctx.Done():
 		return ctx.Err()
 	}
@@ -247,7 +248,7 @@ func (l *Logins) store(ctx context.Context, stored *pb.StoredLogin) error {
 	}
 
 	for _, old := range l.toEvict(access.From(ctx)) {
-		if err := l.own().EndOwn(ctx, old.session); err != nil {
+		if err := l.sessionStore().EndOwn(ctx, old.session); err != nil {
 			return err
 		}
 	}
@@ -256,15 +257,15 @@ func (l *Logins) store(ctx context.Context, stored *pb.StoredLogin) error {
 	if err != nil {
 		return err
 	}
-	return l.own().CreateOwn(ctx, profile, loginIdle, loginLife)
+	return l.sessionStore().CreateOwn(ctx, profile, loginIdleTimeout, loginMaxLifetime)
 }
 
 // toEvict returns the logins to evict before p gets a new one:
-//   - p's oldest logins, if p has reached maxLogins;
+//   - p's oldest logins, if p has reached maxLoginsPerPrincipal;
 //   - logins whose API key is no longer valid, once more than half of maxAllLogins are in use;
 //   - the oldest login of p's tenant, if the tenant's usage has reached the remaining free capacity.
-func (l *Logins) toEvict(p *access.Principal) (ending []*login) {
-	var ofTenant []*login
+func (l *Logins) toEvict(p *access.Principal) (evicted []*login) {
+	var tenantLogins []*login
 	free := maxAllLogins
 	own := 0
 	for _, other := range l.current.Load().list {
@@ -273,22 +274,22 @@ func (l *Logins) toEvict(p *access.Principal) (ending []*login) {
 			own++
 		}
 
-		crowded := len(l.current.Load().list) > maxAllLogins/2
-		if (other.Principal == p.Name && own >= maxLogins) || (holder == nil && len(other.KeySelector) > 0 && crowded) {
-			ending = append(ending, other)
+		overHalfFull := len(l.current.Load().list) > maxAllLogins/2
+		if (other.Principal == p.Name && own >= maxLoginsPerPrincipal) || (holder == nil && len(other.KeySelector) > 0 && overHalfFull) {
+			evicted = append(evicted, other)
 			continue
 		}
 
 		free--
 		if holder.Share() == p.Share() {
-			ofTenant = append(ofTenant, other)
+			tenantLogins = append(tenantLogins, other)
 		}
 	}
 
-	if len(ofTenant) > 0 && len(ofTenant) >= free {
-		ending = append(ending, ofTenant[len(ofTenant)-1])
+	if len(tenantLogins) > 0 && len(tenantLogins) >= free {
+		evicted = append(evicted, tenantLogins[len(tenantLogins)-1])
 	}
-	return ending
+	return evicted
 }
 
 // Check validates a login token and returns its holder.
@@ -299,14 +300,14 @@ func (l *Logins) Check(ctx context.Context, token string, use Use) (*Viewer, err
 	}
 
 	switch set := l.current.Load(); {
-	case l.principal(set.tokens[hash]) == nil: // it may be new, or have been used on another node
+	case l.principal(set.tokens[hash]) == nil: // the login may be new, or another node may have extended its idle timeout
 		if err := l.refresh(ctx); err != nil {
 			return nil, err
 		}
 	case use == Change:
-		l.reader.refresh(ctx)
-	case time.Since(set.read) > 2*loginInterval:
-		awaitFor(ctx, l.reader.request().done, viewWait)
+		l.reloader.refresh(ctx)
+	case time.Since(set.read) > 2*loginReloadInterval:
+		awaitFor(ctx, l.reloader.request().done, viewReloadTimeout)
 	}
 
 	found := l.current.Load().tokens[hash]
@@ -315,12 +316,12 @@ func (l *Logins) Check(ctx context.Context, token string, use Use) (*Viewer, err
 		return nil, serve.Errorf(serve.Unauthenticated, "the login has ended: log in again")
 	}
 	if use != Refresh {
-		l.own().TouchOwn(found.session)
+		l.sessionStore().TouchOwn(found.session)
 	}
 
 	p := *credential
 	p.Valid = func() bool {
-		l.reader.repeat(loginInterval)
+		l.reloader.requestIfOlderThan(loginReloadInterval)
 		return l.principal(l.current.Load().tokens[hash]) != nil && (credential.Valid == nil || credential.Valid())
 	}
 
@@ -373,7 +374,7 @@ func (l *Logins) list(ctx context.Context, _ *pb.ListLoginsRequest) (*pb.ListLog
 
 // canSeeLogins reports whether caller may see the logins of p.
 func canSeeLogins(caller, p *access.Principal) bool {
-	return caller.Name == p.Name || (caller.MayAll(access.Read, access.Keys, "") && !slices.ContainsFunc(p.Grants, hiddenFrom(caller)))
+	return caller.Name == p.Name || (caller.MayAll(access.Read, access.Keys, "") && !slices.ContainsFunc(p.Grants, unreadableBy(caller)))
 }
 
 func (l *Logins) end(ctx context.Context, req *pb.EndLoginRequest) (*pb.Login, error) {
@@ -404,7 +405,7 @@ func (l *Logins) end(ctx context.Context, req *pb.EndLoginRequest) (*pb.Login, e
 	}
 
 	defer l.announce(ctx) // even if the outcome is unknown
-	return found.describe(p), l.own().EndOwn(ctx, found.session)
+	return found.describe(p), l.sessionStore().EndOwn(ctx, found.session)
 }
 
 func (l *login) describe(p *access.Principal) *pb.Login {

@@ -19,17 +19,17 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// shard keeps sessions that are never extended.
-type shard struct {
+// fakeSessionStore is an in-memory sessionStore that never extends idle timeouts.
+type fakeSessionStore struct {
 	down  atomic.Bool
 	reads atomic.Int64
 	mu    sync.Mutex
 	list  []*sessionspb.HeldSession
 }
 
-func (s *shard) CreateOwn(_ context.Context, profile []byte, idle, life time.Duration) error {
-	if life != 12*time.Hour {
-		return fmt.Errorf("got an absolute timeout of %v, want 12 hours", life)
+func (s *fakeSessionStore) CreateOwn(_ context.Context, profile []byte, idle, maxLifetime time.Duration) error {
+	if maxLifetime != 12*time.Hour {
+		return fmt.Errorf("got an absolute timeout of %v, want 12 hours", maxLifetime)
 	}
 
 	s.mu.Lock()
@@ -38,7 +38,7 @@ func (s *shard) CreateOwn(_ context.Context, profile []byte, idle, life time.Dur
 	return nil
 }
 
-func (s *shard) ListOwn(ctx context.Context) ([]*sessionspb.HeldSession, error) {
+func (s *fakeSessionStore) ListOwn(ctx context.Context) ([]*sessionspb.HeldSession, error) {
 	if s.reads.Add(1); s.down.Load() {
 		<-ctx.Done()
 		return nil, fsm.ErrNotLeader
@@ -49,103 +49,103 @@ func (s *shard) ListOwn(ctx context.Context) ([]*sessionspb.HeldSession, error) 
 	return slices.Clone(s.list), nil
 }
 
-func (*shard) TouchOwn(*sessionspb.HeldSession) {}
+func (*fakeSessionStore) TouchOwn(*sessionspb.HeldSession) {}
 
-func (s *shard) EndOwn(_ context.Context, h *sessionspb.HeldSession) error {
+func (s *fakeSessionStore) EndOwn(_ context.Context, h *sessionspb.HeldSession) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.list = slices.DeleteFunc(s.list, func(other *sessionspb.HeldSession) bool { return other == h })
 	return nil
 }
 
-// withLogins runs a test with two nodes. Only b gets announcements.
-func withLogins(t *testing.T, test func(t *testing.T, a, b *member, s *shard)) {
+// withLogins runs a test with two nodes. Only b receives the broadcasts that announce changed logins.
+func withLogins(t *testing.T, test func(t *testing.T, a, b *testNode, s *fakeSessionStore)) {
 	synctest.Test(t, func(t *testing.T) {
 		a := start(t, Options{})
-		s := new(shard)
-		b := a.another(Options{})
-		a.logins.sessions.Store(new(ownSessions(s)))
-		b.logins.sessions.Store(new(ownSessions(s)))
+		s := new(fakeSessionStore)
+		b := a.addNode(Options{})
+		a.logins.sessions.Store(new(sessionStore(s)))
+		b.logins.sessions.Store(new(sessionStore(s)))
 		test(t, a, b, s)
 	})
 }
 
-func (m *member) enter(key string) string {
+func (m *testNode) consoleLogin(key string) string {
 	m.t.Helper()
 	token, err := m.logins.WithKey(m.t.Context(), key, Browser{})
 	want(m.t, "log in", err, ok)
 	return token
 }
 
-func (m *member) viewer(what, token string, use Use, kind serve.Kind) *Viewer {
+func (m *testNode) checkLogin(what, token string, use Use, kind serve.Kind) *Viewer {
 	m.t.Helper()
 	v, err := m.logins.Check(m.t.Context(), token, use)
 	want(m.t, what, err, kind)
 	return v
 }
 
-func TestALoginBeginsAndEndsOnAllNodes(t *testing.T) {
-	withLogins(t, func(t *testing.T, a, b *member, s *shard) {
+func TestLoginAndLogoutApplyToAllNodes(t *testing.T) {
+	withLogins(t, func(t *testing.T, a, b *testNode, s *fakeSessionStore) {
 		key := a.key("ann", "read")
-		token := b.enter(key)
+		token := b.consoleLogin(key)
 		if stored := s.list[0].Profile; bytes.Contains(stored, []byte(token)) || bytes.Contains(stored, []byte(key)) {
 			t.Errorf("the session has a secret: %q", stored)
 		}
 		a.login("the token as a credential", token, serve.Unauthenticated)
-		missed := a.viewer("on another node", token, View, ok)
-		told := b.viewer("on its node", token, View, ok)
-		want(t, "log out", errOf(b.logins.end(access.With(t.Context(), told.Principal), &pb.EndLoginRequest{Id: told.Login})), ok)
-		equal(t, "valid after the announcement", told.Valid(), false)
-		time.Sleep(loginInterval)
-		missed.Valid()
+		notNotified := a.checkLogin("on another node", token, View, ok)
+		notified := b.checkLogin("on its node", token, View, ok)
+		want(t, "log out", errOf(b.logins.end(access.With(t.Context(), notified.Principal), &pb.EndLoginRequest{Id: notified.Login})), ok)
+		equal(t, "valid after the announcement", notified.Valid(), false)
+		time.Sleep(loginReloadInterval)
+		notNotified.Valid()
 		synctest.Wait()
-		equal(t, "valid without the announcement", missed.Valid(), false)
+		equal(t, "valid without the announcement", notNotified.Valid(), false)
 
-		token = b.enter(key)
-		want(t, "end", errOf(b.logins.end(b.root(), &pb.EndLoginRequest{Id: a.viewer("again", token, View, ok).Login})), ok)
-		a.viewer("a change without the announcement", token, Change, serve.Unauthenticated)
+		token = b.consoleLogin(key)
+		want(t, "end", errOf(b.logins.end(b.root(), &pb.EndLoginRequest{Id: a.checkLogin("again", token, View, ok).Login})), ok)
+		a.checkLogin("a change without the announcement", token, Change, serve.Unauthenticated)
 	})
 }
 
-func TestALoginEndsWithItsSecret(t *testing.T) {
-	for name, end := range map[string]func(*member) error{
-		"expired": func(*member) error { time.Sleep(time.Minute); return nil },
-		"rotated": func(m *member) error {
+func TestLoginIsRevokedWithItsAPIKeySecret(t *testing.T) {
+	for name, end := range map[string]func(*testNode) error{
+		"expired": func(*testNode) error { time.Sleep(time.Minute); return nil },
+		"rotated": func(m *testNode) error {
 			return errOf(m.RotateKey(m.root(), &pb.RotateKeyRequest{Name: "ann", Overlap: new(0.0)}))
 		},
-		"revoked and created again": func(m *member) error {
+		"revoked and created again": func(m *testNode) error {
 			defer m.key("ann", "admin")
 			return m.revoke(&pb.RevokeKeyRequest{Name: "ann"})
 		},
 	} {
-		withLogins(t, func(t *testing.T, a, b *member, _ *shard) {
-			token := a.enter(a.create(&pb.CreateKeyRequest{Name: "ann", Grants: []string{"read"}, ExpiresAt: in(time.Minute)}))
-			v := b.viewer("before", token, View, ok)
+		withLogins(t, func(t *testing.T, a, b *testNode, _ *fakeSessionStore) {
+			token := a.consoleLogin(a.create(&pb.CreateKeyRequest{Name: "ann", Grants: []string{"read"}, ExpiresAt: in(time.Minute)}))
+			v := b.checkLogin("before", token, View, ok)
 			want(t, name, end(a), ok)
 			equal(t, name, v.Valid(), false)
-			b.viewer(name, token, View, serve.Unauthenticated)
+			b.checkLogin(name, token, View, serve.Unauthenticated)
 		})
 	}
 }
 
-func TestALoginOutlastsAnOutageOfItsShardUntilItExpires(t *testing.T) {
-	withLogins(t, func(t *testing.T, a, b *member, s *shard) {
-		token := a.enter(a.key("ann", "read"))
+func TestLoginSurvivesShardOutageUntilExpiry(t *testing.T) {
+	withLogins(t, func(t *testing.T, a, b *testNode, s *fakeSessionStore) {
+		token := a.consoleLogin(a.key("ann", "read"))
 		s.down.Store(true)
 		time.Sleep(time.Minute)
 
 		began := time.Now()
-		b.viewer("a view", token, View, ok)
-		equal(t, "its delay", time.Since(began), viewWait)
-		b.viewer("a change", token, Change, ok)
-		b.viewer("an unknown token", "x", View, serve.Unavailable)
-		time.Sleep(loginIdle)
-		b.viewer("after the idle timeout", token, View, serve.Unavailable)
+		b.checkLogin("a view", token, View, ok)
+		equal(t, "its delay", time.Since(began), viewReloadTimeout)
+		b.checkLogin("a change", token, Change, ok)
+		b.checkLogin("an unknown token", "x", View, serve.Unavailable)
+		time.Sleep(loginIdleTimeout)
+		b.checkLogin("after the idle timeout", token, View, serve.Unavailable)
 	})
 }
 
-func TestUnknownTokensShareTheirReads(t *testing.T) {
-	withLogins(t, func(t *testing.T, a, _ *member, s *shard) {
+func TestReloadsForUnknownTokensAreCoalesced(t *testing.T) {
+	withLogins(t, func(t *testing.T, a, _ *testNode, s *fakeSessionStore) {
 		var unauthenticated sync.WaitGroup
 		for i := range 100 {
 			unauthenticated.Go(func() {
@@ -160,25 +160,25 @@ func TestUnknownTokensShareTheirReads(t *testing.T) {
 	})
 }
 
-func TestAPrincipalDisplacesOnlyItsOwnLogins(t *testing.T) {
-	withLogins(t, func(t *testing.T, _, m *member, s *shard) {
-		other := m.enter(m.key("bob", "read"))
+func TestPrincipalEvictsOnlyItsOwnLogins(t *testing.T) {
+	withLogins(t, func(t *testing.T, _, m *testNode, s *fakeSessionStore) {
+		other := m.consoleLogin(m.key("bob", "read"))
 		key := m.key("ann", "read")
-		first := m.enter(key)
+		first := m.consoleLogin(key)
 
-		for range maxLogins {
-			m.enter(key)
+		for range maxLoginsPerPrincipal {
+			m.consoleLogin(key)
 		}
 
-		m.viewer("the oldest", first, View, serve.Unauthenticated)
-		m.viewer("another principal", other, View, ok)
-		equal(t, "sessions", len(s.list), maxLogins+1)
+		m.checkLogin("the oldest", first, View, serve.Unauthenticated)
+		m.checkLogin("another principal", other, View, ok)
+		equal(t, "sessions", len(s.list), maxLoginsPerPrincipal+1)
 	})
 }
 
-func TestOtherLoginsNeedTheirGrants(t *testing.T) {
-	withLogins(t, func(t *testing.T, m, _ *member, _ *shard) {
-		q := &pb.EndLoginRequest{Id: m.viewer("ann", m.enter(m.key("ann", "write:flags")), View, ok).Login}
+func TestManagingOtherUsersLoginsRequiresTheirGrants(t *testing.T) {
+	withLogins(t, func(t *testing.T, m, _ *testNode, _ *fakeSessionStore) {
+		req := &pb.EndLoginRequest{Id: m.checkLogin("ann", m.consoleLogin(m.key("ann", "write:flags")), View, ok).Login}
 		for _, c := range []struct {
 			grants []string
 			listed int
@@ -194,7 +194,7 @@ func TestOtherLoginsNeedTheirGrants(t *testing.T) {
 			list, err := m.logins.list(ctx, nil)
 			want(t, "list", err, ok)
 			equal(t, fmt.Sprint("listed for ", c.grants), len(list.Logins), c.listed)
-			want(t, fmt.Sprint("end with ", c.grants), errOf(m.logins.end(ctx, q)), c.end)
+			want(t, fmt.Sprint("end with ", c.grants), errOf(m.logins.end(ctx, req)), c.end)
 		}
 	})
 }

@@ -36,15 +36,15 @@ type OIDC struct {
 	ClientID, ClientSecret string
 	// Scopes are requested for console logins, in addition to openid.
 	Scopes []string
-	// Transport is an optional HTTP transport for requests to the provider.
+	// Transport sends the requests to the provider. If it is nil, http.DefaultTransport is used.
 	Transport http.RoundTripper
 }
 
 const (
-	maxToken  = 16 << 10
-	maxCached = 10_000
-	// leeway is how far the provider's clock may differ from the node's.
-	leeway = 30 * time.Second
+	maxTokenBytes   = 16 << 10
+	maxCachedTokens = 10_000
+	// clockSkewLeeway is how far the provider's clock may differ from the node's.
+	clockSkewLeeway = 30 * time.Second
 )
 
 // algorithms lists the accepted signature algorithms. HMAC is excluded to prevent algorithm confusion, in which an attacker signs
@@ -56,7 +56,7 @@ var algorithms = []jose.SignatureAlgorithm{
 // algEd25519 is the name that RFC 9864 gives to EdDSA with the curve Ed25519. Package jose knows only the older one.
 const algEd25519 jose.SignatureAlgorithm = "Ed25519"
 
-// ed25519Verifier implements jose.OpaqueVerifier for both names.
+// ed25519Verifier implements jose.OpaqueVerifier for both algorithm names, EdDSA and Ed25519.
 type ed25519Verifier ed25519.PublicKey
 
 // VerifyPayload implements jose.OpaqueVerifier.
@@ -93,7 +93,7 @@ func verifiedClaims(token *jwt.JSONWebToken, key *jose.JSONWebKey) (claims map[s
 // rulePattern allows "=" on both sides, as in the names of LDAP groups.
 var rulePattern = regexp.MustCompile(`^(.+?)=((?:read|write|admin)(?::.*)?)$`)
 
-// rule gives a grant to tokens whose claim has a value.
+// rule gives grant to tokens whose OIDC.Claim contains value.
 type rule struct {
 	value string
 	grant access.Grant
@@ -107,8 +107,8 @@ func (o *OIDC) Check(types serve.Types) error {
 
 	rules, err := o.parse()
 	for _, r := range rules {
-		if _, unknown := types.ParseGrant(r.grant.String()); unknown != nil {
-			return unknown
+		if _, grantErr := types.ParseGrant(r.grant.String()); grantErr != nil {
+			return grantErr
 		}
 	}
 	return err
@@ -135,31 +135,33 @@ func (o *OIDC) parse() (rules []rule, err error) {
 	return rules, checkURL(cmp.Or(o.JWKS, o.Issuer))
 }
 
-// check is service.check for a JWT.
-func (p *provider) check(ctx context.Context, text string) (*access.Principal, *job, error) {
-	if len(text) > maxToken {
+// check authenticates a JWT, using the cache of verified tokens. See service.check for the results.
+func (p *provider) check(ctx context.Context, text string) (*access.Principal, *refresher, error) {
+	if len(text) > maxTokenBytes {
 		return nil, nil, rejectCredential("the token is larger than 16 KiB")
 	}
 
 	hash := digest(sha256.Sum256([]byte(text)))
-	if known := p.cached(hash); known != nil && known.Valid() {
-		return known, nil, nil
+	if cachedPrincipal := p.cached(hash); cachedPrincipal != nil && cachedPrincipal.Valid() {
+		return cachedPrincipal, nil, nil
 	}
 
-	principal, _, source, err := p.verify(ctx, text, p.Audience)
+	principal, _, keyFetch, err := p.verify(ctx, text, p.Audience)
 	if err == nil {
 		p.remember(hash, principal)
 	}
-	return principal, source, err
+	return principal, keyFetch, err
 }
 
-// verify is like check, for any audience. It also returns the claims.
-func (p *provider) verify(ctx context.Context, text, audience string) (*access.Principal, map[string]any, *job, error) {
+// verify checks a JWT's signature and its claims for the given audience, bypassing the cache. It returns the principal and the
+// claims, or an error. If fetching the signing keys again might help, it also returns their refresher.
+func (p *provider) verify(ctx context.Context, text, audience string) (*access.Principal, map[string]any, *refresher, error) {
 	token, err := jwt.ParseSigned(text, algorithms)
 	var claims jwt.Claims
 	if err != nil || token.UnsafeClaimsWithoutVerification(&claims) != nil {
 		return nil, nil, nil, rejectCredential("it is neither an API key nor a JWT that is signed with RSA, ECDSA or Ed25519")
 	}
+
 	// Check the claims before the signature, so that tokens for other services trigger no requests to the provider.
 	if err := p.checkClaims(&token.Headers[0], &claims, audience); err != nil {
 		return nil, nil, nil, err
@@ -167,6 +169,7 @@ func (p *provider) verify(ctx context.Context, text, audience string) (*access.P
 	if p.keys.Load() == nil && !p.fetch.first.wait(ctx) && !p.fetch.request().wait(ctx) {
 		return nil, nil, nil, serve.Errorf(serve.Unavailable, "this node cannot get the signing keys of the OIDC provider: try again")
 	}
+
 	keyID := token.Headers[0].KeyID
 	for thumbprint, key := range *p.keys.Load() {
 		if keyID != "" && keyID != key.KeyID {
@@ -183,8 +186,8 @@ func (p *provider) verify(ctx context.Context, text, audience string) (*access.P
 			return nil, nil, nil, err
 		}
 
-		ends := claims.Expiry.Time().Add(leeway)
-		principal.Valid = func() bool { return !time.Now().After(ends) && (*p.keys.Load())[thumbprint] != nil }
+		expiresAt := claims.Expiry.Time().Add(clockSkewLeeway)
+		principal.Valid = func() bool { return !time.Now().After(expiresAt) && (*p.keys.Load())[thumbprint] != nil }
 		return principal, all, nil, nil
 	}
 
@@ -201,7 +204,7 @@ func (p *provider) checkClaims(header *jose.Header, c *jwt.Claims, audience stri
 		return rejectCredential("the token needs the claims exp and sub")
 	}
 
-	switch err := c.ValidateWithLeeway(jwt.Expected{Issuer: p.Issuer, AnyAudience: jwt.Audience{audience}, Time: time.Now()}, leeway); {
+	switch err := c.ValidateWithLeeway(jwt.Expected{Issuer: p.Issuer, AnyAudience: jwt.Audience{audience}, Time: time.Now()}, clockSkewLeeway); {
 	case errors.Is(err, jwt.ErrInvalidIssuer):
 		return rejectCredential(fmt.Sprintf("the token is from the issuer %.200q, which must equal --oidc-issuer", c.Issuer))
 	case errors.Is(err, jwt.ErrInvalidAudience):
@@ -298,7 +301,7 @@ func (p *provider) remember(hash digest, principal *access.Principal) {
 	defer p.mu.Unlock()
 
 	for other := range p.verified { // evict a random entry
-		if len(p.verified) < maxCached {
+		if len(p.verified) < maxCachedTokens {
 			break
 		}
 		delete(p.verified, other)

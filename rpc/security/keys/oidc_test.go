@@ -40,13 +40,13 @@ func signingKey(n int64) *jose.JSONWebKey {
 	return &jose.JSONWebKey{KeyID: fmt.Sprint(n), Key: ed25519.NewKeyFromSeed(bytes.Repeat([]byte{byte(n)}, ed25519.SeedSize))}
 }
 
-func (i *issuer) RoundTrip(q *http.Request) (*http.Response, error) {
+func (i *issuer) RoundTrip(req *http.Request) (*http.Response, error) {
 	if i.down.Load() {
 		return nil, errors.New("down")
 	}
 
 	document := object{"issuer": issuerURL, "jwks_uri": issuerURL + "/keys"}
-	if q.URL.Path == "/keys" {
+	if req.URL.Path == "/keys" {
 		i.fetches.Add(1)
 		key := signingKey(i.key.Load()).Public()
 		if i.keepsID.Load() {
@@ -64,10 +64,10 @@ func (i *issuer) options() Options {
 	return Options{OIDC: OIDC{Issuer: issuerURL, Audience: "holdfast", Grants: []string{"cn=dev=write:flags", "ops=admin"}, Transport: i}}
 }
 
-func sign(t testing.TB, alg jose.SignatureAlgorithm, key any, typ jose.ContentType, changes object) string {
+func sign(t testing.TB, alg jose.SignatureAlgorithm, key any, typ jose.ContentType, claimOverrides object) string {
 	t.Helper()
 	claims := object{"iss": issuerURL, "aud": "holdfast", "sub": "ann", "exp": time.Now().Add(time.Hour).Unix(), "groups": []any{object{}, "cn=dev"}}
-	maps.Copy(claims, changes)
+	maps.Copy(claims, claimOverrides)
 
 	signer, err := jose.NewSigner(jose.SigningKey{Algorithm: alg, Key: key}, new(jose.SignerOptions).WithType(typ))
 	if err != nil {
@@ -81,12 +81,12 @@ func sign(t testing.TB, alg jose.SignatureAlgorithm, key any, typ jose.ContentTy
 	return text
 }
 
-func token(t testing.TB, key int64, changes object) string {
+func token(t testing.TB, key int64, claimOverrides object) string {
 	t.Helper()
-	return sign(t, jose.EdDSA, signingKey(key), "JWT", changes)
+	return sign(t, jose.EdDSA, signingKey(key), "JWT", claimOverrides)
 }
 
-func TestATokenHasTheGrantsOfItsGroupsUntilItExpires(t *testing.T) {
+func TestTokenHasGroupGrantsUntilExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, new(issuer).options())
 		text := token(t, 0, nil)
@@ -98,7 +98,7 @@ func TestATokenHasTheGrantsOfItsGroupsUntilItExpires(t *testing.T) {
 	})
 }
 
-func TestClaimsCanBeChosen(t *testing.T) {
+func TestGroupAndPersonClaimsAreConfigurable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := new(issuer).options()
 		o.OIDC.Claim = "realm.roles"
@@ -122,7 +122,7 @@ func TestGroupsCanBeObjects(t *testing.T) {
 	})
 }
 
-func TestARejectionQuotesTheIssuerOrAudienceOfTheToken(t *testing.T) {
+func TestTokenErrorQuotesWrongIssuerOrAudience(t *testing.T) {
 	p, err := newProvider(new(issuer).options().OIDC, nil)
 	want(t, "configure", err, ok)
 
@@ -144,7 +144,7 @@ func TestForgedAndForeignTokensAreRejected(t *testing.T) {
 			"no subject":   token(t, 0, object{"sub": ""}),
 			"too early":    token(t, 0, object{"nbf": time.Now().Add(time.Minute).Unix()}),
 			"no grant":     token(t, 0, object{"groups": "not ops"}),
-			"too large":    token(t, 0, object{"x": strings.Repeat("x", maxToken)}),
+			"too large":    token(t, 0, object{"x": strings.Repeat("x", maxTokenBytes)}),
 			"logout event": token(t, 0, object{"events": object{}}),
 			"logout type":  sign(t, jose.EdDSA, signingKey(0), "logout+jwt", nil),
 			"another key":  sign(t, jose.EdDSA, jose.JSONWebKey{KeyID: "0", Key: signingKey(1).Key}, "JWT", nil),
@@ -156,7 +156,7 @@ func TestForgedAndForeignTokensAreRejected(t *testing.T) {
 	})
 }
 
-func TestSigningKeysFollowTheProviderThroughOutages(t *testing.T) {
+func TestSigningKeysAreRefreshedAndSurviveProviderOutages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		i := new(issuer)
 		i.down.Store(true)
@@ -177,7 +177,7 @@ func TestSigningKeysFollowTheProviderThroughOutages(t *testing.T) {
 	})
 }
 
-func TestASigningKeyThatIsReplacedUnderItsIDIsFetchedAtOnce(t *testing.T) {
+func TestSigningKeyReplacedUnderSameIDIsRefetched(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		provider := new(issuer)
 		provider.keepsID.Store(true)
@@ -186,13 +186,13 @@ func TestASigningKeyThatIsReplacedUnderItsIDIsFetchedAtOnce(t *testing.T) {
 		m.login("before", old, ok)
 
 		provider.key.Store(1)
-		time.Sleep(fetchPause)
+		time.Sleep(minFetchInterval)
 		m.login("the new key", sign(t, jose.EdDSA, jose.JSONWebKey{KeyID: "0", Key: signingKey(1).Key}, "JWT", nil), ok)
 		m.login("the old key", old, serve.Unauthenticated)
 	})
 }
 
-func TestTheAlgorithmCanHaveTheNameEd25519(t *testing.T) {
+func TestEd25519AlgorithmNameIsAccepted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		signedAs := func(alg string, key int64) string {
 			header := base64.RawURLEncoding.EncodeToString(fmt.Appendf(nil, `{"alg":%q,"kid":"0"}`, alg))
@@ -219,19 +219,19 @@ func TestUnknownSigningKeysCauseFewFetches(t *testing.T) {
 			want(t, "an unknown signing key", err, serve.Unauthenticated)
 		}
 
-		if got, most := i.fetches.Load(), int64(time.Since(began)/fetchPause)+1; got > most {
-			t.Errorf("got %d fetches, want at most %d", got, most)
+		if got, limit := i.fetches.Load(), int64(time.Since(began)/minFetchInterval)+1; got > limit {
+			t.Errorf("got %d fetches, want at most %d", got, limit)
 		}
 	})
 }
 
-func TestTheCacheOfTokensIsBounded(t *testing.T) {
+func TestTokenCacheIsBounded(t *testing.T) {
 	p, err := newProvider(new(issuer).options().OIDC, nil)
 	want(t, "configure", err, ok)
-	for i := range 2 * maxCached {
+	for i := range 2 * maxCachedTokens {
 		p.remember(digest{byte(i), byte(i >> 8)}, nil)
 	}
-	equal(t, "cached tokens", len(p.verified), maxCached)
+	equal(t, "cached tokens", len(p.verified), maxCachedTokens)
 }
 
 func FuzzToken(f *testing.F) {

@@ -25,10 +25,10 @@ import (
 
 const (
 	fetchInterval = 5 * time.Minute
-	// fetchPause is the minimum time between fetches, which tokens with unknown keys or invalid signatures can trigger.
-	fetchPause   = 5 * time.Second
-	fetchTimeout = 10 * time.Second
-	maxDocument  = 1 << 20
+	// minFetchInterval is the minimum time between fetches, which tokens with unknown keys or invalid signatures can trigger.
+	minFetchInterval = 5 * time.Second
+	fetchTimeout     = 10 * time.Second
+	maxDocumentBytes = 1 << 20
 )
 
 // provider verifies the tokens of an OpenID Connect provider.
@@ -36,14 +36,14 @@ type provider struct {
 	OIDC
 	rules  []rule
 	client *http.Client
-	fetch  *job
+	fetch  *refresher
 	keys   atomic.Pointer[map[string]*jose.JSONWebKey] // by id and thumbprint; nil until a fetch succeeds
 
-	discovered atomic.Pointer[discovery]
-	exchanges  chan struct{}
+	discovered  atomic.Pointer[discovery] // nil until the discovery document has been fetched
+	exchangeSem chan struct{}             // limits concurrent authorization code exchanges
 
 	mu       sync.RWMutex
-	verified map[digest]*access.Principal
+	verified map[digest]*access.Principal // cache of verified tokens, by hash
 }
 
 // discovery is the OpenID Connect Discovery document.
@@ -66,8 +66,8 @@ func newProvider(o OIDC, log *slog.Logger) (*provider, error) {
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }, // a redirect could downgrade to HTTP
 	}}
 
-	p.exchanges = make(chan struct{}, maxExchanges)
-	p.fetch = newJob(fetchPause, func(ctx context.Context) error {
+	p.exchangeSem = make(chan struct{}, maxExchanges)
+	p.fetch = newRefresher(minFetchInterval, func(ctx context.Context) error {
 		err := p.fetchKeys(ctx)
 		if err != nil && ctx.Err() == nil {
 			log.Warn("cannot get the signing keys of the OIDC provider; any previous ones stay in use", "error", err)
@@ -118,7 +118,7 @@ func (p *provider) fetchKeys(ctx context.Context) error {
 	for _, raw := range set.Keys {
 		key := new(jose.JSONWebKey)
 		if key.UnmarshalJSON(raw) != nil || !key.IsPublic() || (key.Use != "" && key.Use != "sig") {
-			continue // RFC 7517, section 5
+			continue // skip unusable keys, as RFC 7517, section 5 recommends
 		}
 		if thumbprint, err := key.Thumbprint(crypto.SHA256); err == nil {
 			keys[key.KeyID+string(thumbprint)] = key
@@ -149,7 +149,7 @@ func (p *provider) get(ctx context.Context, location string, document any) error
 	if resp.StatusCode != http.StatusOK {
 		return fmt.Errorf("get %s: status %d", location, resp.StatusCode)
 	}
-	if err := json.NewDecoder(io.LimitReader(resp.Body, maxDocument)).Decode(document); err != nil {
+	if err := json.NewDecoder(io.LimitReader(resp.Body, maxDocumentBytes)).Decode(document); err != nil {
 		return fmt.Errorf("read %s: %w", location, err)
 	}
 	return nil

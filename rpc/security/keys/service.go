@@ -25,7 +25,7 @@ import (
 const (
 	maxGrants      = 32
 	maxSecrets     = 5 // per key, valid at the same time
-	maxLabel       = 255
+	maxLabelBytes  = 255
 	pageSize       = 200
 	defaultOverlap = 24 * time.Hour
 	maxOverlap     = 90 * 24 * time.Hour
@@ -35,8 +35,8 @@ const (
 
 var keyName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._@-]{0,127}$`)
 
-// secretForm matches an API key secret. It keeps secrets out of fields that are stored, listed or quoted in errors.
-var secretForm = regexp.MustCompile(prefix + `[0-9A-Fa-f]{64}`)
+// secretPattern matches an API key secret. It keeps secrets out of fields that are stored, listed or quoted in errors.
+var secretPattern = regexp.MustCompile(prefix + `[0-9A-Fa-f]{64}`)
 
 // CreateKey implements the RPC of the same name.
 func (s *service) CreateKey(ctx context.Context, req *pb.CreateKeyRequest) (*pb.Key, error) {
@@ -45,14 +45,14 @@ func (s *service) CreateKey(ctx context.Context, req *pb.CreateKeyRequest) (*pb.
 
 	grants, err := s.newGrants(req.Grants)
 	switch {
-	case secretForm.MatchString(req.Owner), slices.ContainsFunc(req.Grants, secretForm.MatchString):
+	case secretPattern.MatchString(req.Owner), slices.ContainsFunc(req.Grants, secretPattern.MatchString):
 		return nil, serve.Invalidf("the owner or a grant contains the secret of an API key: remove it")
 	case err != nil:
 		return nil, err
 	case len(grants) == 0 || len(grants) > maxGrants:
 		return nil, serve.Invalidf("a key needs 1 to %d grants, such as write:flags:shop/*", maxGrants)
 	case req.Owner != "" && !isLabel(req.Owner):
-		return nil, serve.Invalidf("the owner must have at most %d bytes and no control characters", maxLabel)
+		return nil, serve.Invalidf("the owner must have at most %d bytes and no control characters", maxLabelBytes)
 	}
 
 	key := &pb.Key{
@@ -97,8 +97,8 @@ func (s *service) CreateKey(ctx context.Context, req *pb.CreateKeyRequest) (*pb.
 	return withSecret(key, text, err)
 }
 
-// isTenant reports whether the keys that p creates count against p's fair share. They do not for a provisioning tool, whose
-// grants all cover whole areas.
+// isTenant reports whether the keys that p creates count against p's fair share. A principal whose grants all cover whole
+// areas, such as a provisioning tool, is not a tenant unless a tenant created it.
 func isTenant(p *access.Principal) bool {
 	return p.Founder != "" || slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return g.Pattern != "*" })
 }
@@ -106,21 +106,21 @@ func isTenant(p *access.Principal) bool {
 // revocationReserve is the part of the catalog's capacity for keys that is reserved for the tombstones of revoked certificates.
 const revocationReserve = catalog.MaxSettings / 10
 
-// maxKeys is the cap on keys.
+// maxKeys is the maximum number of keys in a cluster.
 const maxKeys = catalog.MaxSettings - revocationReserve
 
 // checkCapacity returns an error if there is no capacity for a new key. A tenant can create keys only while it has fewer than the
 // remaining free capacity.
 func (v *keySnapshot) checkCapacity(key *pb.Key) error {
 	free := maxKeys - len(v.list)
-	own := 0
+	tenantKeys := 0
 	for _, r := range v.list {
 		if key.Founder != "" && r.Key.Founder == key.Founder {
-			own++
+			tenantKeys++
 		}
 	}
 
-	if own >= free && v.records[idOf(key.Name, key.Certificate)] == nil {
+	if tenantKeys >= free && v.records[idOf(key.Name, key.Certificate)] == nil {
 		return serve.Errorf(serve.Exhausted, "the cluster has %d keys of at most %d, and this client has used its share: revoke some", len(v.list), maxKeys)
 	}
 	return nil
@@ -146,7 +146,7 @@ func (s *service) RotateKey(ctx context.Context, req *pb.RotateKeyRequest) (*pb.
 	err := s.store.change(ctx, func(v *keySnapshot) (edit, error) {
 		old := v.records[idOf(req.Name, false)]
 		if old == nil || old.Key.RevokedAt != nil {
-			return edit{}, noKey(req.Name)
+			return edit{}, keyNotFound(req.Name)
 		}
 
 		next = proto.CloneOf(old.StoredKey)
@@ -156,7 +156,7 @@ func (s *service) RotateKey(ctx context.Context, req *pb.RotateKeyRequest) (*pb.
 		if err := cmp.Or(checkGrants(caller, old.grants), checkOwner(caller, key.Owner), s.checkExpiry(key.ExpiresAt, v.expiryOf(caller))); err != nil {
 			return edit{}, err
 		}
-		if key.ExpiresAt != nil && v.lastAdmin(old) {
+		if key.ExpiresAt != nil && v.isLastAdmin(old) {
 			return edit{}, serve.Errorf(serve.Conflict, "%q is the last admin key without an expiry: create another one first", req.Name)
 		}
 
@@ -195,7 +195,7 @@ func (s *service) SetKeyQuota(ctx context.Context, req *pb.SetKeyQuotaRequest) (
 	err := s.store.change(ctx, func(v *keySnapshot) (edit, error) {
 		old := v.records[idOf(req.Name, false)]
 		if old == nil || old.Key.RevokedAt != nil {
-			return edit{}, noKey(req.Name)
+			return edit{}, keyNotFound(req.Name)
 		}
 
 		next = proto.CloneOf(old.StoredKey)
@@ -221,7 +221,7 @@ func (s *service) RevokeKey(ctx context.Context, req *pb.RevokeKeyRequest) (*pb.
 	err := s.store.change(ctx, func(v *keySnapshot) (edit, error) {
 		old := v.records[id]
 		if old == nil && !req.Certificate {
-			return edit{}, noKey(req.Name)
+			return edit{}, keyNotFound(req.Name)
 		}
 		if old == nil { // certificates with embedded grants have no record
 			old = &record{StoredKey: &pb.StoredKey{Key: &pb.Key{Name: req.Name, Certificate: true}}}
@@ -231,7 +231,7 @@ func (s *service) RevokeKey(ctx context.Context, req *pb.RevokeKeyRequest) (*pb.
 		if err := checkGrants(caller, old.grants); err != nil || key.RevokedAt != nil {
 			return edit{}, err
 		}
-		if v.lastAdmin(old) && !req.Force {
+		if v.isLastAdmin(old) && !req.Force {
 			return edit{}, serve.Errorf(serve.Conflict, "%q is the last admin key without an expiry: create another one first, or use force", req.Name)
 		}
 
@@ -247,7 +247,7 @@ func (s *service) RevokeKey(ctx context.Context, req *pb.RevokeKeyRequest) (*pb.
 
 	if !req.Pause && !req.FreeRecords {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, effectsWait)
+		ctx, cancel = context.WithTimeout(ctx, listEffectsTimeout)
 		defer cancel()
 	}
 
@@ -265,7 +265,7 @@ func (s *service) ListKeys(ctx context.Context, req *pb.ListKeysRequest) (*pb.Li
 	caller := access.From(ctx)
 	resp := new(pb.ListKeysResponse)
 
-	hidden := hiddenFrom(caller)
+	hidden := unreadableBy(caller)
 	var page []*record
 	for _, r := range v.list {
 		if r.id <= req.PageToken || !strings.HasPrefix(r.Key.Name, req.Prefix) ||
@@ -280,7 +280,7 @@ func (s *service) ListKeys(ctx context.Context, req *pb.ListKeysRequest) (*pb.Li
 		page = append(page, r)
 	}
 
-	uses, err := s.store.lastUses(ctx, page)
+	uses, err := s.store.gatherLastUsed(ctx, page)
 	if err != nil {
 		return nil, err
 	}
@@ -295,8 +295,8 @@ func (s *service) ListKeys(ctx context.Context, req *pb.ListKeysRequest) (*pb.Li
 	return resp, nil
 }
 
-// hiddenFrom returns a predicate that reports whether a grant covers data that caller cannot read.
-func hiddenFrom(caller *access.Principal) func(access.Grant) bool {
+// unreadableBy returns a predicate that reports whether a grant covers data that caller cannot read.
+func unreadableBy(caller *access.Principal) func(access.Grant) bool {
 	return func(g access.Grant) bool {
 		g.Role = access.Read
 		return !caller.Covers(g)
@@ -308,7 +308,7 @@ func whoAmI(ctx context.Context, _ *pb.WhoAmIRequest) (*pb.Identity, error) {
 	return &pb.Identity{Name: p.Name, Person: p.Person, Grants: grantStrings(p.Grants)}, nil
 }
 
-func noKey(name string) error { return serve.Errorf(serve.NotFound, "no API key %q", name) }
+func keyNotFound(name string) error { return serve.Errorf(serve.NotFound, "no API key %q", name) }
 
 // addSecret generates a secret, appends its hash to key and returns the secret.
 func addSecret(key *pb.StoredKey) string {
@@ -331,10 +331,10 @@ func withSecret(key *pb.Key, text string, err error) (*pb.Key, error) {
 // does not know which grants the certificates embed.
 func checkName(caller *access.Principal, name string, certificate bool) error {
 	switch {
-	case strings.HasPrefix(name, prefix), secretForm.MatchString(name): // the secret would leak into errors and lists
+	case strings.HasPrefix(name, prefix), secretPattern.MatchString(name): // the secret would leak into errors and lists
 		return serve.Invalidf("a name cannot begin with %s or contain a secret: give the name of the key, not its secret", prefix)
 	case certificate && !isLabel(name):
-		return serve.Invalidf("the name of a certificate must have 1 to %d bytes and no control characters", maxLabel)
+		return serve.Invalidf("the name of a certificate must have 1 to %d bytes and no control characters", maxLabelBytes)
 	case certificate:
 		return checkGrants(caller, []access.Grant{fullAdmin})
 	case !keyName.MatchString(name):
@@ -345,7 +345,7 @@ func checkName(caller *access.Principal, name string, certificate bool) error {
 
 // isLabel reports whether text is a valid name for a person or principal.
 func isLabel(text string) bool {
-	return text != "" && len(text) <= maxLabel && utf8.ValidString(text) && !strings.ContainsFunc(text, unicode.IsControl)
+	return text != "" && len(text) <= maxLabelBytes && utf8.ValidString(text) && !strings.ContainsFunc(text, unicode.IsControl)
 }
 
 func checkGrants(caller *access.Principal, grants []access.Grant) error {
@@ -376,14 +376,14 @@ func (v *keySnapshot) expiryOf(caller *access.Principal) *timestamppb.Timestamp 
 	return nil
 }
 
-// checkExpiry returns an error unless at is in the future and not after own, the expiry of the client's credential. nil means no
+// checkExpiry returns an error unless at is in the future and not after limit, the expiry of the client's credential. nil means no
 // expiry.
-func (s *service) checkExpiry(at, own *timestamppb.Timestamp) error {
+func (s *service) checkExpiry(at, limit *timestamppb.Timestamp) error {
 	switch {
-	case at != nil && (!at.IsValid() || s.store.passed(at)):
+	case at != nil && (!at.IsValid() || s.store.isPast(at)):
 		return serve.Invalidf("the key needs an expiry in the future")
-	case own != nil && (at == nil || at.AsTime().After(own.AsTime())):
-		return serve.Errorf(serve.PermissionDenied, "the key must not outlive the client's, which expires at %s", own.AsTime().Format(time.RFC3339))
+	case limit != nil && (at == nil || at.AsTime().After(limit.AsTime())):
+		return serve.Errorf(serve.PermissionDenied, "the key must not outlive the client's, which expires at %s", limit.AsTime().Format(time.RFC3339))
 	}
 	return nil
 }

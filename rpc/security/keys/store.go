@@ -26,32 +26,35 @@ import (
 const kind = "key"
 
 const (
+	// topicRevision asks the catalog leader for its revision of the keys.
 	topicRevision = "keys/revision"
-	topicSync     = "keys/sync"
-	topicUses     = "keys/uses"
+	// topicSync asks all nodes to sync their catalog to disk.
+	topicSync = "keys/sync"
+	// topicUses asks all nodes when keys were last used.
+	topicUses = "keys/uses"
 )
 
 const (
-	// leaderInterval is how often a node that is authenticating clients compares its revision with the catalog leader's.
-	leaderInterval = time.Second
-	leaderTimeout  = time.Second
-	// leaderPause is the minimum time between comparisons, which unknown credentials can trigger.
-	leaderPause = 20 * time.Millisecond
+	// revisionCheckInterval is how often a node that is authenticating clients compares its revision with the catalog leader's.
+	revisionCheckInterval = time.Second
+	revisionCheckTimeout  = time.Second
+	// minRevisionCheckInterval is the minimum time between comparisons, which unknown credentials can trigger.
+	minRevisionCheckInterval = 20 * time.Millisecond
 )
 
 // store is the node's copy of the keys in the catalog.
 type store struct {
-	table   *serve.Table
-	node    serve.Node
-	unwatch func()
-	leader  *job // sets latest
-	disk    *job // syncs the catalog, so that a crash does not bring a revoked key back
-	writing chan struct{}
-	loading sync.Mutex
+	table         *serve.Table
+	node          serve.Node
+	unwatch       func()
+	revisionCheck *refresher    // asks the catalog leader for its revision and updates latest
+	diskSync      *refresher    // syncs the catalog, so that a crash does not bring a revoked key back
+	writeSem      chan struct{} // serializes change on this node
+	loadMu        sync.Mutex    // serializes load
 
 	current  atomic.Pointer[keySnapshot]
 	latest   atomic.Uint64 // the newest revision that is known to exist
-	complete atomic.Bool   // the copy has what was written before the node joined
+	complete atomic.Bool   // set once the copy includes everything written before the node joined
 }
 
 // keySnapshot is an immutable snapshot of all keys at one revision.
@@ -62,7 +65,7 @@ type keySnapshot struct {
 	secrets  map[selector]*secret
 	// accessKeys is keyed by access key id.
 	accessKeys map[string]*accessKey
-	replaced   chan struct{}
+	replaced   chan struct{} // closed when a newer snapshot becomes current
 }
 
 // record is a decoded API key or certificate name.
@@ -100,10 +103,10 @@ func (v *keySnapshot) find(hash digest) *secret {
 }
 
 func openStore(env serve.Env) (*store, error) {
-	s := &store{table: env.Table, node: env.Node, writing: make(chan struct{}, 1)}
+	s := &store{table: env.Table, node: env.Node, writeSem: make(chan struct{}, 1)}
 	s.current.Store(&keySnapshot{replaced: make(chan struct{})})
-	s.leader = newJob(leaderPause, s.askLeader)
-	s.disk = newJob(0, func(context.Context) error { return s.node.SyncCatalog() })
+	s.revisionCheck = newRefresher(minRevisionCheckInterval, s.askLeader)
+	s.diskSync = newRefresher(0, func(context.Context) error { return s.node.SyncCatalog() })
 
 	s.unwatch = s.node.WatchCatalog(func() {
 		if err := s.load(); err != nil {
@@ -121,20 +124,20 @@ func openStore(env serve.Env) (*store, error) {
 	})
 
 	s.node.HandleGather(topicSync, func([]byte) ([]byte, error) {
-		if !s.disk.request().wait(context.Background()) {
+		if !s.diskSync.request().wait(context.Background()) {
 			return nil, errors.New("the keys are not on disk")
 		}
 		return nil, nil
 	})
 
-	s.node.HandleGather(topicUses, s.localUses)
+	s.node.HandleGather(topicUses, s.handleLastUsed)
 	return s, nil
 }
 
 // load brings the copy up to date with the node's catalog.
 func (s *store) load() error {
-	s.loading.Lock()
-	defer s.loading.Unlock()
+	s.loadMu.Lock()
+	defer s.loadMu.Unlock()
 
 	view := s.node.CatalogView()
 	defer view.Close()
@@ -166,7 +169,7 @@ func (s *store) load() error {
 		for _, stored := range r.Secrets {
 			var hash digest
 			copy(hash[:], stored.Sha256)
-			if other := v.find(hash); other != nil && other.record.Key.Name == nameFor(hash) {
+			if other := v.find(hash); other != nil && other.record.Key.Name == adminKeyName(hash) {
 				continue // a restored key must not hide the admin key with the same secret
 			}
 
@@ -183,7 +186,7 @@ func (s *store) load() error {
 
 	s.current.Store(v)
 	close(old.replaced)
-	s.disk.request()
+	s.diskSync.request()
 	return nil
 }
 
@@ -198,6 +201,7 @@ func decode(setting *catalog.Setting, old *record) (r *record, err error) {
 		return nil, err
 	}
 
+	// If shard time was rewound after the setting was written, shift its deadlines accordingly.
 	created := fsm.Time(r.Key.CreatedAt.AsTime().UnixMilli())
 	r.Key.ExpiresAt = message.Moved(func(t fsm.Time) fsm.Time { return setting.Rewound.Due(t, created) }, r.Key.ExpiresAt)
 	r.Key.OverlapEndsAt = message.Moved(setting.Rewound.Deadline, r.Key.OverlapEndsAt)
@@ -225,11 +229,11 @@ func decode(setting *catalog.Setting, old *record) (r *record, err error) {
 
 func (s *store) now() time.Time { return time.UnixMilli(int64(s.node.Now(serve.CatalogGroup))) }
 
-// passed reports whether a time is set and has been reached.
-func (s *store) passed(t *timestamppb.Timestamp) bool { return t != nil && !s.now().Before(t.AsTime()) }
+// isPast reports whether a time is set and has been reached.
+func (s *store) isPast(t *timestamppb.Timestamp) bool { return t != nil && !s.now().Before(t.AsTime()) }
 
 func (s *store) valid(x *secret) bool {
-	return x != nil && !s.passed(x.expiresAt) && !s.passed(x.record.Key.ExpiresAt)
+	return x != nil && !s.isPast(x.expiresAt) && !s.isPast(x.record.Key.ExpiresAt)
 }
 
 // use reports whether a secret exists and is valid, and if so updates its key's last-used time.
@@ -251,7 +255,7 @@ func (s *store) observeRevision(revision uint64) {
 }
 
 func (s *store) askLeader(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, leaderTimeout)
+	ctx, cancel := context.WithTimeout(ctx, revisionCheckTimeout)
 	defer cancel()
 
 	resp, err := s.node.AskLeader(ctx, serve.CatalogGroup, topicRevision, nil, false)
@@ -264,21 +268,21 @@ func (s *store) askLeader(ctx context.Context) error {
 	return nil
 }
 
-var errBehind = serve.Errorf(serve.Unavailable, "this node has no current copy of the keys yet: try again")
+var errStaleKeys = serve.Errorf(serve.Unavailable, "this node has no current copy of the keys yet: try again")
 
-// freshSnapshot returns the local copy of the keys, or errBehind if the copy is known to be stale and does not catch up in time. After
+// freshSnapshot returns the local copy of the keys, or errStaleKeys if the copy is known to be stale and does not catch up in time. After
 // a restart, it first waits for one attempt to get the leader's revision. Without a leader, it falls back to the local copy.
 func (s *store) freshSnapshot(ctx context.Context) (*keySnapshot, error) {
 	if !s.complete.Load() {
 		if complete, _ := s.node.CatalogStatus(); !complete || s.load() != nil {
-			return nil, errBehind
+			return nil, errStaleKeys
 		}
 		s.complete.Store(true)
 	}
 
-	s.leader.repeat(leaderInterval)
-	if !await(ctx, s.leader.first.done) {
-		return nil, errBehind
+	s.revisionCheck.requestIfOlderThan(revisionCheckInterval)
+	if !await(ctx, s.revisionCheck.first.done) {
+		return nil, errStaleKeys
 	}
 	return s.waitForRevision(ctx, s.latest.Load())
 }
@@ -291,7 +295,7 @@ func (s *store) waitForRevision(ctx context.Context, revision uint64) (*keySnaps
 			return v, nil
 		}
 		if !await(ctx, v.replaced) {
-			return nil, errBehind
+			return nil, errStaleKeys
 		}
 	}
 }
@@ -313,8 +317,8 @@ func (s *store) change(ctx context.Context, plan func(*keySnapshot) (edit, error
 	defer cancel()
 
 	select {
-	case s.writing <- struct{}{}:
-		defer func() { <-s.writing }()
+	case s.writeSem <- struct{}{}:
+		defer func() { <-s.writeSem }()
 	case <-ctx.Done():
 		return ctx.Err()
 	}
@@ -355,6 +359,7 @@ func (s *store) commitAudited(ctx context.Context, e edit, v *keySnapshot) error
 	return s.table.ObserveOwn(ctx, access.Keys, "InstallKey", req, func() error { return s.commit(ctx, e, v.revision) })
 }
 
+// commit writes an edit to the catalog. It fails with fsm.Conflict unless the keys are still at revision base.
 func (s *store) commit(ctx context.Context, e edit, base uint64) error {
 	value, err := proto.Marshal(e.value)
 	if err != nil {

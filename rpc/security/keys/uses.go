@@ -13,31 +13,32 @@ import (
 )
 
 // Nodes track each key's last-used time in memory. Once per saveInterval, a node persists the time of one key whose stored value
-// is at least saveLag behind.
+// is at least minSaveLag behind.
 const (
 	saveInterval = 10 * time.Second
-	saveLag      = 24 * time.Hour
+	minSaveLag   = 24 * time.Hour
 )
 
+// touch records that the key was used now. It writes at most once per second, to avoid cache-line contention.
 func (r *record) touch() {
 	if now := time.Now().Unix(); r.used.Load() != now {
 		r.used.Store(now)
 	}
 }
 
-func (r *record) unsaved() bool {
-	return r.used.Load()-r.Key.LastUsedAt.GetSeconds() >= int64(saveLag.Seconds())
+func (r *record) hasUnsavedUse() bool {
+	return r.used.Load()-r.Key.LastUsedAt.GetSeconds() >= int64(minSaveLag.Seconds())
 }
 
-// saveUses periodically persists last-used times until ctx is done.
-func (s *store) saveUses(ctx context.Context) {
+// saveLastUsedLoop periodically persists last-used times until ctx is done.
+func (s *store) saveLastUsedLoop(ctx context.Context) {
 	for sleep.For(ctx, saveInterval) == nil {
-		if !slices.ContainsFunc(s.current.Load().list, (*record).unsaved) {
+		if !slices.ContainsFunc(s.current.Load().list, (*record).hasUnsavedUse) {
 			continue
 		}
 
 		_ = s.change(ctx, func(v *keySnapshot) (edit, error) { // after a failure, the next interval tries again
-			i := slices.IndexFunc(v.list, (*record).unsaved)
+			i := slices.IndexFunc(v.list, (*record).hasUnsavedUse)
 			if i < 0 {
 				return edit{}, nil
 			}
@@ -49,8 +50,8 @@ func (s *store) saveUses(ctx context.Context) {
 	}
 }
 
-// localUses handles topicUses. It returns this node's last-used times for the requested keys.
-func (s *store) localUses(request []byte) ([]byte, error) {
+// handleLastUsed handles topicUses. It returns this node's last-used times for the requested keys.
+func (s *store) handleLastUsed(request []byte) ([]byte, error) {
 	var uses map[string]int64
 	if err := json.Unmarshal(request, &uses); err != nil {
 		return nil, err
@@ -64,8 +65,8 @@ func (s *store) localUses(request []byte) ([]byte, error) {
 	return json.Marshal(uses)
 }
 
-// lastUses returns the latest use of each record across all nodes that respond, in Unix seconds and keyed by record id.
-func (s *store) lastUses(ctx context.Context, list []*record) (map[string]int64, error) {
+// gatherLastUsed returns the latest use of each record across all nodes that respond, in Unix seconds and keyed by record id.
+func (s *store) gatherLastUsed(ctx context.Context, list []*record) (map[string]int64, error) {
 	uses := make(map[string]int64, len(list))
 	for _, r := range list {
 		uses[r.id] = r.Key.LastUsedAt.GetSeconds()

@@ -9,14 +9,14 @@ import (
 )
 
 const (
-	// maxBytes is how much an unauthenticated connection may send, including the TLS handshake. The allowance is renewed
+	// maxUnauthenticatedBytes is how much an unauthenticated connection may send, including the TLS handshake. The allowance is renewed
 	// whenever its last outstanding request completes.
-	maxBytes = 64 << 10
-	// trustWait is how long a connection that has sent maxBytes may wait for its credential to be checked.
-	trustWait = 5 * time.Second
-	// maxInactive is how long an unauthenticated connection stays open after it was accepted, or after its last outstanding
+	maxUnauthenticatedBytes = 64 << 10
+	// trustTimeout is how long a connection that has sent maxUnauthenticatedBytes may wait for its credential to be checked.
+	trustTimeout = 5 * time.Second
+	// idleTimeout is how long an unauthenticated connection stays open after it was accepted, or after its last outstanding
 	// request completed.
-	maxInactive = 2 * time.Minute
+	idleTimeout = 2 * time.Minute
 )
 
 // Conn is a connection accepted by a Listener.
@@ -33,8 +33,8 @@ type Conn struct {
 	elem       *list.Element // position in l.unauthenticated; nil once the connection is trusted or closed
 	lastActive time.Time     // when it was accepted, or its last request ended
 	idleTimer  *time.Timer
-	requests   int // in progress
-	served     bool
+	requests   int  // in progress
+	served     bool // the connection has carried at least one request
 }
 
 // Trusted reports whether the limits for unauthenticated clients have been lifted.
@@ -53,7 +53,7 @@ func (c *Conn) Trust() {
 	}
 }
 
-// Allow lets an unauthenticated client send that many more bytes, until its outstanding requests complete. The caller must
+// Allow lets an unauthenticated client send the given number of additional bytes, until its outstanding requests complete. The caller must
 // account for their memory.
 func (c *Conn) Allow(bytes int64) {
 	c.readAllowance.Add(bytes)
@@ -64,8 +64,8 @@ func (c *Conn) Allow(bytes int64) {
 }
 
 // Begin reports whether a request may start. An unauthenticated connection is subject to its address's rate limit, and may
-// have at most concurrent requests in flight. If Begin returns true, the caller must call End.
-func (c *Conn) Begin(concurrent int) bool {
+// have at most maxInFlight requests in flight. If Begin returns true, the caller must call End.
+func (c *Conn) Begin(maxInFlight int) bool {
 	c.l.mu.Lock()
 	defer c.l.mu.Unlock()
 
@@ -73,7 +73,7 @@ func (c *Conn) Begin(concurrent int) bool {
 	case c.Trusted():
 	case c.elem == nil:
 		return false
-	case c.requests >= concurrent:
+	case c.requests >= maxInFlight:
 		c.l.onReject("streams")
 		return false
 	case !c.l.charge(c.from, 1):
@@ -95,12 +95,12 @@ func (c *Conn) End() {
 	if c.requests == 0 && c.elem != nil {
 		c.lastActive = time.Now()
 		c.l.unauthenticated.MoveToBack(c.elem)
-		c.readAllowance.Store(maxBytes)
-		c.idleTimer.Reset(maxInactive)
+		c.readAllowance.Store(maxUnauthenticatedBytes)
+		c.idleTimer.Reset(idleTimeout)
 	}
 }
 
-// Read implements net.Conn. After maxBytes it waits for Trust or Allow, because a client with a valid credential may send a
+// Read implements net.Conn. After maxUnauthenticatedBytes it waits for Trust or Allow, because a client with a valid credential may send a
 // large request before the server has looked at its headers.
 func (c *Conn) Read(b []byte) (int, error) {
 	for !c.Trusted() && c.readAllowance.Load() <= 0 {
@@ -108,7 +108,7 @@ func (c *Conn) Read(b []byte) (int, error) {
 		case <-c.allowed:
 			continue
 		case <-c.dequeued:
-		case <-time.After(trustWait):
+		case <-time.After(trustTimeout):
 			c.timeOut("bytes")
 		}
 

@@ -25,14 +25,14 @@ const (
 const (
 	// connectionCost is how many requests a new connection counts as, because of its handshake.
 	connectionCost = 10
-	// burst is the rate limiter's burst size, expressed as time at the configured rate.
-	burst = 4 * time.Second
-	// buckets is the size of the rate limiter's hash table. Addresses that collide share a rate limit.
-	buckets = 1 << 14
-	// minAge is how long an unauthenticated connection is protected from eviction after its last activity.
-	minAge = 50 * time.Millisecond
-	// minAgeSameAddress is the same protection when the connection's own address is at its limit.
-	minAgeSameAddress = time.Second
+	// burstWindow is the rate limiter's burst size, expressed as time at the configured rate.
+	burstWindow = 4 * time.Second
+	// numBuckets is the size of the rate limiter's hash table. Addresses that collide share a rate limit.
+	numBuckets = 1 << 14
+	// evictionGracePeriod is how long an unauthenticated connection is protected from eviction after its last activity.
+	evictionGracePeriod = 50 * time.Millisecond
+	// sameAddressGracePeriod is how long a connection is protected from eviction by a new connection from its own address.
+	sameAddressGracePeriod = time.Second
 )
 
 // Limits apply to each IPv4 address and each IPv6 /64 network. Zero selects the default.
@@ -57,10 +57,10 @@ type Listener struct {
 
 	mu              sync.Mutex
 	closed          bool
-	unauthenticated list.List               // of *Conn, least recently active first
-	addresses       map[netip.Addr]*address // only those with open connections
-	proxied         map[netip.Addr]int      // unauthenticated requests in progress, per client behind a proxy
-	paidUntil       [buckets]time.Duration  // theoretical arrival times of the generic cell rate algorithm (GCRA), relative to epoch
+	unauthenticated list.List                 // of *Conn, least recently active first
+	addresses       map[netip.Addr]*address   // only those with open connections
+	proxied         map[netip.Addr]int        // unauthenticated requests in progress, per client behind a proxy
+	paidUntil       [numBuckets]time.Duration // theoretical arrival times of the generic cell rate algorithm (GCRA), relative to epoch
 }
 
 // address is the state of one client address. Listener.mu guards it.
@@ -142,7 +142,7 @@ func (l *Listener) admitAddress(c *Conn) (reason string) {
 		if len(a.unauthenticated) > 0 {
 			oldest = slices.MinFunc(a.unauthenticated, func(x, y *Conn) int { return x.lastActive.Compare(y.lastActive) })
 		}
-		if oldest == nil || time.Since(oldest.lastActive) < minAgeSameAddress {
+		if oldest == nil || time.Since(oldest.lastActive) < sameAddressGracePeriod {
 			return "connections"
 		}
 	}
@@ -167,10 +167,10 @@ func (l *Listener) charge(a *address, n int) bool {
 		return true
 	}
 
-	paid := &l.paidUntil[maphash.Comparable(l.seed, a.key)%buckets]
+	paid := &l.paidUntil[maphash.Comparable(l.seed, a.key)%numBuckets]
 	now := time.Since(l.epoch)
 	until := max(*paid, now) + time.Duration(n)*time.Second/time.Duration(l.limits.Rate)
-	if until > now+burst {
+	if until > now+burstWindow {
 		return false
 	}
 
@@ -179,7 +179,7 @@ func (l *Listener) charge(a *address, n int) bool {
 }
 
 // enqueue adds c to the unauthenticated connections, evicting the least recently active one if the list is full. If that one
-// is still protected by minAge, enqueue returns how long to wait before retrying.
+// is still protected by evictionGracePeriod, enqueue returns how long to wait before retrying.
 func (l *Listener) enqueue(c *Conn) (wait time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -193,7 +193,7 @@ func (l *Listener) enqueue(c *Conn) (wait time.Duration) {
 		return 0
 	case l.unauthenticated.Len() >= l.maxUnauthenticated:
 		oldest, _ := l.unauthenticated.Front().Value.(*Conn)
-		if wait := minAge - time.Since(oldest.lastActive); wait > 0 {
+		if wait := evictionGracePeriod - time.Since(oldest.lastActive); wait > 0 {
 			return wait
 		}
 		oldest.evict("displaced")
@@ -201,8 +201,8 @@ func (l *Listener) enqueue(c *Conn) (wait time.Duration) {
 
 	c.elem = l.unauthenticated.PushBack(c)
 	c.lastActive = time.Now()
-	c.readAllowance.Store(maxBytes)
-	c.idleTimer = time.AfterFunc(maxInactive, func() { c.timeOut("inactive") })
+	c.readAllowance.Store(maxUnauthenticatedBytes)
+	c.idleTimer = time.AfterFunc(idleTimeout, func() { c.timeOut("inactive") })
 
 	if c.from != nil {
 		c.from.unauthenticated = append(c.from.unauthenticated, c)
@@ -215,7 +215,6 @@ func (l *Listener) enqueue(c *Conn) (wait time.Duration) {
 func (l *Listener) Close() error {
 	l.mu.Lock()
 	l.closed = true
-
 	for e := l.unauthenticated.Front(); e != nil; {
 		c, _ := e.Value.(*Conn)
 		e = e.Next() // before close removes the element
@@ -223,7 +222,7 @@ func (l *Listener) Close() error {
 			_ = c.close()
 		}
 	}
-
 	l.mu.Unlock()
+
 	return l.Listener.Close()
 }

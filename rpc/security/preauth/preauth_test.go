@@ -12,40 +12,40 @@ import (
 	"time"
 )
 
-// port is a Listener in memory.
-type port struct {
+// fakeListener feeds in-memory connections to the Listener under test.
+type fakeListener struct {
 	net.Listener
 	l    *Listener
 	next net.Conn
 }
 
-func open(places int, limits Limits) *port {
-	p := &port{}
-	p.l = Listen(p, places, limits, func(string) {})
+func newFakeListener(maxUnauthenticated int, limits Limits) *fakeListener {
+	p := &fakeListener{}
+	p.l = Listen(p, maxUnauthenticated, limits, func(string) {})
 	return p
 }
 
-func (p *port) Accept() (c net.Conn, _ error) {
+func (p *fakeListener) Accept() (c net.Conn, _ error) {
 	if c, p.next = p.next, nil; c == nil {
 		return nil, io.EOF
 	}
 	return c, nil
 }
 
-type from struct {
+type addrConn struct {
 	net.Conn
 	ip string
 }
 
-func (f from) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.ParseIP(f.ip), Port: 1} }
+func (f addrConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.ParseIP(f.ip), Port: 1} }
 
-// connect returns both ends of a connection. That of the server is nil if it was rejected.
-func (p *port) connect(ip string) (*Conn, net.Conn) {
-	here, there := net.Pipe()
-	p.next = from{there, ip}
+// connect returns the server and client ends of a new connection from ip. The server end is nil if the connection was rejected.
+func (p *fakeListener) connect(ip string) (*Conn, net.Conn) {
+	clientEnd, serverEnd := net.Pipe()
+	p.next = addrConn{serverEnd, ip}
 	accepted, _ := p.l.Accept()
 	c, _ := accepted.(*Conn)
-	return c, here
+	return c, clientEnd
 }
 
 func isOpen(c net.Conn) bool {
@@ -62,9 +62,9 @@ func count(l *Listener) (unauthenticated, addresses int) {
 
 func TestOnlyUnauthenticatedConnectionsAreEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := open(8, Limits{})
-		known, client := p.connect("10.0.0.1")
-		known.Trust()
+		p := newFakeListener(8, Limits{})
+		trustedConn, client := p.connect("10.0.0.1")
+		trustedConn.Trust()
 
 		_, first := p.connect("10.0.0.2")
 		for i := range 200 {
@@ -75,19 +75,19 @@ func TestOnlyUnauthenticatedConnectionsAreEvicted(t *testing.T) {
 			t.Errorf("got trusted open %v, unauthenticated open %v, %d unauthenticated; want true, false, 8", isOpen(client), isOpen(first), n)
 		}
 
-		time.Sleep(maxInactive + time.Second)
+		time.Sleep(idleTimeout + time.Second)
 		if !isOpen(client) {
 			t.Error("the trusted connection timed out")
 		}
 
-		_ = known.Close()
+		_ = trustedConn.Close()
 		if n, addresses := count(p.l); n+addresses != 0 {
 			t.Errorf("got %d unauthenticated and %d addresses in the end, want none", n, addresses)
 		}
 	})
 }
 
-func TestConnectionsOfAnAddress(t *testing.T) {
+func TestPerAddressConnectionLimit(t *testing.T) {
 	for _, test := range []struct {
 		name  string
 		ip    func(i int) string
@@ -101,7 +101,7 @@ func TestConnectionsOfAnAddress(t *testing.T) {
 		{"loopback", func(int) string { return "::1" }, false, 40},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			p := open(100, Limits{Connections: 16, Proxies: []netip.Prefix{netip.MustParsePrefix("192.168.0.0/16")}})
+			p := newFakeListener(100, Limits{Connections: 16, Proxies: []netip.Prefix{netip.MustParsePrefix("192.168.0.0/16")}})
 			got := 0
 			for i := range 40 {
 				if c, _ := p.connect(test.ip(i)); c != nil {
@@ -115,7 +115,7 @@ func TestConnectionsOfAnAddress(t *testing.T) {
 				t.Errorf("%s: got %d connections, another address accepted %v; want %d, true", test.name, got, other != nil, test.want)
 			}
 
-			time.Sleep(minAgeSameAddress)
+			time.Sleep(sameAddressGracePeriod)
 			if c, _ := p.connect(test.ip(0)); (c == nil) != test.trust {
 				t.Errorf("%s: got a later connection rejected %v, want %v", test.name, c == nil, test.trust)
 			}
@@ -125,7 +125,7 @@ func TestConnectionsOfAnAddress(t *testing.T) {
 
 func TestOnlyUnauthenticatedClientsAreRateLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := open(100, Limits{Rate: 10})
+		p := newFakeListener(100, Limits{Rate: 10})
 		for i := range 100 {
 			c, _ := p.connect("10.0.0.1")
 			if c == nil || !c.Begin(1) {
@@ -154,12 +154,12 @@ func TestOnlyUnauthenticatedClientsAreRateLimited(t *testing.T) {
 }
 
 func TestLargeRequestsWaitForTrust(t *testing.T) {
-	for trust, want := range map[bool]int64{false: maxBytes, true: 1 << 20} {
+	for trust, want := range map[bool]int64{false: maxUnauthenticatedBytes, true: 1 << 20} {
 		synctest.Test(t, func(t *testing.T) {
-			c, client := open(1, Limits{}).connect("10.0.0.1")
+			c, client := newFakeListener(1, Limits{}).connect("10.0.0.1")
 			go func() { _, _ = client.Write(make([]byte, 1<<20)); _ = client.Close() }()
 			if trust {
-				time.AfterFunc(trustWait/2, c.Trust)
+				time.AfterFunc(trustTimeout/2, c.Trust)
 			}
 
 			if got, _ := io.Copy(io.Discard, c); got != want {
@@ -169,20 +169,20 @@ func TestLargeRequestsWaitForTrust(t *testing.T) {
 	}
 }
 
-func TestAllowRaisesTheReadLimit(t *testing.T) {
+func TestAllowRaisesReadLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, client := open(1, Limits{}).connect("10.0.0.1")
+		c, client := newFakeListener(1, Limits{}).connect("10.0.0.1")
 		go func() { _, _ = client.Write(make([]byte, 1<<20)); _ = client.Close() }()
-		time.AfterFunc(trustWait/2, func() { c.Allow(1000) })
-		if got, _ := io.Copy(io.Discard, c); got != maxBytes+1000 {
-			t.Errorf("read %d bytes, want %d", got, maxBytes+1000)
+		time.AfterFunc(trustTimeout/2, func() { c.Allow(1000) })
+		if got, _ := io.Copy(io.Discard, c); got != maxUnauthenticatedBytes+1000 {
+			t.Errorf("read %d bytes, want %d", got, maxUnauthenticatedBytes+1000)
 		}
 	})
 }
 
-func TestAClientBehindAProxyHasTheLimitsOfItsOwnAddress(t *testing.T) {
+func TestProxiedClientIsLimitedByItsOwnAddress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := open(100, Limits{Rate: 10, Connections: 8, Proxies: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8")}})
+		p := newFakeListener(100, Limits{Rate: 10, Connections: 8, Proxies: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8")}})
 		proxy, _ := p.connect("10.0.0.1")
 		proxy.Trust()
 		defer proxy.Close()
@@ -209,7 +209,7 @@ func TestAClientBehindAProxyHasTheLimitsOfItsOwnAddress(t *testing.T) {
 			t.Errorf("got %d requests with a credential, want all 100", got)
 		}
 		if direct, _ := p.connect("192.0.2.2"); direct != nil {
-			t.Error("a client has a second rate when it bypasses the proxy")
+			t.Error("a rate-limited client was accepted when it bypassed the proxy")
 		}
 
 		for _, request := range unfinished {

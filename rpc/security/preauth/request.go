@@ -11,8 +11,8 @@ type Request struct {
 	client   netip.Addr // as returned by keyOf
 
 	// Guarded by listener.mu.
-	holdsSlot bool
-	refunded  bool
+	holdsSlot bool // the request is counted in listener.proxied
+	refunded  bool // Trust has refunded the request to the rate limit
 }
 
 // BeginRequest charges a request that arrived on c to the client's rate limit. If needsSlot is true, the request occupies a

@@ -11,8 +11,8 @@ import (
 // client tracks the client certificate of an open connection. TLS verifies the certificate only during the handshake, but the
 // connection must be closed when the certificate expires or its CA is removed.
 type client struct {
-	chain    []*x509.Certificate
-	admitted func() bool // from Port.Admit
+	chain         []*x509.Certificate
+	stillAdmitted func() bool // from Port.Admit
 	// roots is the CA bundle that the chain was last verified against. That result holds until expiry.
 	roots  *certs.Bundle
 	expiry time.Time
@@ -43,7 +43,7 @@ func (c *Certificates) checkClients() {
 }
 
 func (c *client) valid(roots *certs.Bundle) bool {
-	if c.admitted != nil && !c.admitted() {
+	if c.stillAdmitted != nil && !c.stillAdmitted() {
 		return false
 	}
 	if roots == c.roots && time.Now().Before(c.expiry) {

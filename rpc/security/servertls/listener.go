@@ -22,7 +22,7 @@ const handshakeRecord = 0x16
 // Port configures a listener.
 type Port struct {
 	Config *tls.Config
-	// Optional also accepts clients without TLS.
+	// Optional makes the listener also accept clients without TLS.
 	Optional bool
 	// PlaintextResponse is the message sent to plaintext clients if TLS is required.
 	PlaintextResponse string
@@ -42,7 +42,7 @@ type listener struct {
 	errs     chan error
 	closed   <-chan struct{}
 	stop     context.CancelFunc
-	work     sync.WaitGroup
+	wg       sync.WaitGroup
 }
 
 // Listen returns a listener whose connections are of type *tls.Conn, unless TLS is optional and the client uses none.
@@ -50,11 +50,11 @@ type listener struct {
 func (c *Certificates) Listen(inner net.Listener, port Port) net.Listener {
 	ctx, stop := context.WithCancel(context.Background())
 	l := &listener{Listener: inner, certs: c, port: port, accepted: make(chan net.Conn), errs: make(chan error), closed: ctx.Done(), stop: stop}
-	l.work.Go(func() {
+	l.wg.Go(func() {
 		for {
 			raw, err := inner.Accept()
 			if err == nil {
-				l.work.Go(func() { l.deliver(ctx, &conn{Conn: raw, certs: c}) })
+				l.wg.Go(func() { l.handshakeAndDeliver(ctx, &conn{Conn: raw, certs: c}) })
 				continue
 			}
 
@@ -69,13 +69,14 @@ func (c *Certificates) Listen(inner net.Listener, port Port) net.Listener {
 	return l
 }
 
-func (l *listener) deliver(ctx context.Context, raw *conn) {
+// handshakeAndDeliver performs the handshake on raw and passes the connection to Accept, or closes it on failure or timeout.
+func (l *listener) handshakeAndDeliver(ctx context.Context, raw *conn) {
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 	defer cancel()
 
-	keep := context.AfterFunc(ctx, func() { _ = raw.Close() })
+	stopCloseOnTimeout := context.AfterFunc(ctx, func() { _ = raw.Close() })
 	c, err := l.handshake(ctx, raw)
-	if keep() && err == nil {
+	if stopCloseOnTimeout() && err == nil {
 		select {
 		case l.accepted <- c:
 			return
@@ -91,6 +92,7 @@ func (l *listener) deliver(ctx context.Context, raw *conn) {
 	_ = raw.Close()
 }
 
+// withoutAddresses strips the client's IP address from a network error, to keep it out of the log.
 func withoutAddresses(err error) error {
 	if op, ok := errors.AsType[*net.OpError](err); ok {
 		return op.Err
@@ -126,7 +128,7 @@ func (l *listener) handshake(ctx context.Context, raw *conn) (net.Conn, error) {
 		valid, err = l.port.Admit(ctx, raw.Conn, state)
 	}
 	if len(state.VerifiedChains) > 0 {
-		l.certs.watch(raw, &client{chain: state.PeerCertificates, admitted: valid})
+		l.certs.watch(raw, &client{chain: state.PeerCertificates, stillAdmitted: valid})
 	}
 	return c, err
 }
@@ -154,7 +156,7 @@ func (l *listener) Accept() (net.Conn, error) {
 func (l *listener) Close() error {
 	l.stop()
 	err := l.Listener.Close()
-	l.work.Wait()
+	l.wg.Wait()
 	return err
 }
 
@@ -162,7 +164,7 @@ func (l *listener) Close() error {
 type conn struct {
 	net.Conn
 	certs  *Certificates
-	peeked []byte
+	peeked []byte // the first byte, which was read to detect TLS
 }
 
 // Read implements net.Conn.
@@ -183,14 +185,15 @@ func (c *conn) Close() error {
 
 // GRPC returns transport credentials for a gRPC server whose listener comes from Listen. They expose the TLS connection state to
 // handlers.
-func GRPC() credentials.TransportCredentials { return handshaken{insecure.NewCredentials()} }
+func GRPC() credentials.TransportCredentials { return passthrough{insecure.NewCredentials()} }
 
-type handshaken struct {
+// passthrough is the gRPC transport credentials for connections whose TLS handshake the listener has already done.
+type passthrough struct {
 	credentials.TransportCredentials
 }
 
 // ServerHandshake implements credentials.TransportCredentials.
-func (h handshaken) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, error) {
+func (h passthrough) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	secure, ok := c.(*tls.Conn)
 	if !ok {
 		return h.TransportCredentials.ServerHandshake(c)
@@ -202,4 +205,4 @@ func (h handshaken) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo,
 }
 
 // Clone implements credentials.TransportCredentials.
-func (h handshaken) Clone() credentials.TransportCredentials { return h }
+func (h passthrough) Clone() credentials.TransportCredentials { return h }

@@ -74,15 +74,16 @@ type ACME struct {
 	Cache string
 }
 
-// maxWaiting limits the handshakes that wait for the certificate of a domain. autocert cannot cancel them.
-const maxWaiting = 256
+// maxWaitingHandshakes limits the handshakes that wait for the certificate of a domain. autocert cannot cancel them.
+const maxWaitingHandshakes = 256
 
+// acmeSource obtains and renews certificates through ACME.
 type acmeSource struct {
-	manager *autocert.Manager
-	waiting map[string]*semaphore.Weighted // by domain
-	expiry  *prometheus.GaugeVec
-	log     *slog.Logger
-	warned  atomic.Int64 // minutes since 1970
+	manager     *autocert.Manager
+	waiting     map[string]*semaphore.Weighted // by domain
+	expiry      *prometheus.GaugeVec
+	log         *slog.Logger
+	lastWarning atomic.Int64 // Unix time in minutes of the last logged error, to log at most one per minute
 }
 
 func newACME(cfg ACME, expiry *prometheus.GaugeVec, log *slog.Logger) *acmeSource {
@@ -92,7 +93,7 @@ func newACME(cfg ACME, expiry *prometheus.GaugeVec, log *slog.Logger) *acmeSourc
 	}}
 
 	for _, domain := range cfg.Domains {
-		a.waiting[strings.ToLower(domain)] = semaphore.NewWeighted(maxWaiting)
+		a.waiting[strings.ToLower(domain)] = semaphore.NewWeighted(maxWaitingHandshakes)
 	}
 	return a
 }
@@ -131,7 +132,7 @@ func (a *acmeSource) obtain(domain string) (*tls.Certificate, error) {
 	cert, err := a.manager.GetCertificate(&tls.ClientHelloInfo{ServerName: domain, CipherSuites: []uint16{tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256}})
 	if err == nil {
 		a.expiry.WithLabelValues("acme:" + domain).Set(float64(cert.Leaf.NotAfter.Unix()))
-	} else if minute := time.Now().Unix() / 60; a.warned.Swap(minute) != minute {
+	} else if minute := time.Now().Unix() / 60; a.lastWarning.Swap(minute) != minute {
 		a.log.Error("cannot get a certificate by ACME", "domain", domain, "error", err)
 	}
 	return cert, err

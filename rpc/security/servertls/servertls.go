@@ -19,8 +19,9 @@ import (
 // Pair names the PEM files of a certificate and its key.
 type Pair struct{ Cert, Key string }
 
-// Config says where the certificates are. All fields are optional.
+// Config locates a node's certificates. A zero field means that the node has no certificate of that kind.
 type Config struct {
+	// Node is the certificate for the API ports.
 	Node Pair
 	// ClientCA is a file with the authorities of client certificates.
 	ClientCA string
@@ -49,11 +50,11 @@ type Certificates struct {
 
 // file is a pair or a bundle that Run reloads.
 type file struct {
-	path     string
-	reload   func() (bool, error)
-	expiry   func() time.Time
-	failures int       // consecutive failed reloads
-	warned   time.Time // time of the last expiry warning
+	path        string
+	reload      func() (bool, error)
+	expiry      func() time.Time
+	failures    int       // consecutive failed reloads
+	lastWarning time.Time // time of the last expiry warning
 }
 
 // Load reads the files.
@@ -82,7 +83,7 @@ func Load(cfg Config, log *slog.Logger) (_ *Certificates, err error) {
 	}
 
 	for i, p := range cfg.Public {
-		if slices.Index(cfg.Public, p) < i { // two listeners use it
+		if slices.Index(cfg.Public, p) < i { // already loaded for another listener
 			continue
 		}
 
@@ -175,21 +176,22 @@ func (c *Certificates) reload(f *file) {
 	}
 }
 
+// report updates a file's metrics, and logs once a day while its certificate is expired or about to expire.
 func (c *Certificates) report(f *file) {
 	expiry := f.expiry()
 	c.expiry.WithLabelValues(f.path).Set(float64(expiry.Unix()))
 	c.failing.WithLabelValues(f.path).Set(float64(min(f.failures/maxReloadFailures, 1)))
 
-	switch left, due := time.Until(expiry), time.Since(f.warned) >= 24*time.Hour; {
-	case left < 0 && (due || !f.warned.After(expiry)):
+	switch remaining, warningDue := time.Until(expiry), time.Since(f.lastWarning) >= 24*time.Hour; {
+	case remaining < 0 && (warningDue || !f.lastWarning.After(expiry)):
 		c.log.Error("a certificate has expired: replace the file", "file", f.path, "expired", expiry)
-	case left < certs.ExpiryWarning && due:
+	case remaining < certs.ExpiryWarning && warningDue:
 		c.log.Warn("a certificate expires soon: replace the file", "file", f.path, "expires", expiry)
 	default:
 		return
 	}
 
-	f.warned = time.Now()
+	f.lastWarning = time.Now()
 }
 
 // Private returns the TLS configuration for a listener that uses the node's certificate. It requests a client certificate only if

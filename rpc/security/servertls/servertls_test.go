@@ -36,8 +36,8 @@ func must[T any](v T, err error) T {
 	return v
 }
 
-// site is an echo server with certificates in a directory.
-type site struct {
+// testServer is an echo server with certificates in a directory.
+type testServer struct {
 	t     *testing.T
 	dir   string
 	ca    *authority.Authority
@@ -47,28 +47,28 @@ type site struct {
 	lis   *memnet.Listener
 }
 
-func newSite(t *testing.T) *site {
-	s := &site{t: t, dir: t.TempDir(), ca: must(authority.New(year)), roots: x509.NewCertPool(), lis: memnet.Listen(1 << 16)}
+func newTestServer(t *testing.T) *testServer {
+	s := &testServer{t: t, dir: t.TempDir(), ca: must(authority.New(year)), roots: x509.NewCertPool(), lis: memnet.Listen(1 << 16)}
 	s.roots.AppendCertsFromPEM(s.ca.Cert)
 	s.cfg = Config{Node: s.writePair("node", s.issue("first", "node")), ClientCA: s.write("ca.crt", s.ca.Cert)}
 	return s
 }
 
-func (s *site) issue(name, host string) authority.Issued {
+func (s *testServer) issue(name, host string) authority.Issued {
 	return must(s.ca.Node(name, []string{host}, year))
 }
 
-func (s *site) write(name string, text ...[]byte) string {
+func (s *testServer) write(name string, text ...[]byte) string {
 	path := filepath.Join(s.dir, name)
 	must(0, os.MkdirAll(filepath.Dir(path), 0o700))
 	return must(path, os.WriteFile(path, slices.Concat(text...), 0o600))
 }
 
-func (s *site) writePair(name string, c authority.Issued) Pair {
+func (s *testServer) writePair(name string, c authority.Issued) Pair {
 	return Pair{s.write(name+".crt", c.Cert), s.write(name+".key", c.Key)}
 }
 
-func (s *site) start(port Port) {
+func (s *testServer) start(port Port) {
 	s.certs = must(Load(s.cfg, slog.New(slog.NewTextHandler(must(os.Create(s.write("log"))), nil))))
 	if port.Config, port.Failed = s.certs.Private(tls.VerifyClientCertIfGiven), func() {}; s.cfg.HasPublic() {
 		port.Config = s.certs.Public(s.cfg.Public, len(s.cfg.ACME.Domains) > 0)
@@ -85,18 +85,18 @@ func (s *site) start(port Port) {
 	}()
 }
 
-func (s *site) logged(text string) int {
+func (s *testServer) countLogged(text string) int {
 	return bytes.Count(must(os.ReadFile(filepath.Join(s.dir, "log"))), []byte(text))
 }
 
-func (s *site) dial() net.Conn {
+func (s *testServer) dial() net.Conn {
 	c := must(s.lis.DialContext(s.t.Context()))
 	s.t.Cleanup(func() { _ = c.Close() })
 	return c
 }
 
-// shown returns the common name of the verified certificate for a host, or the error.
-func (s *site) shown(host string) string {
+// servedCertName returns the common name of the verified certificate for a host, or the error.
+func (s *testServer) servedCertName(host string) string {
 	c := tls.Client(s.dial(), &tls.Config{RootCAs: s.roots, ServerName: host})
 	if err := c.Handshake(); err != nil {
 		return err.Error()
@@ -104,15 +104,17 @@ func (s *site) shown(host string) string {
 	return c.ConnectionState().PeerCertificates[0].Subject.CommonName
 }
 
-func (s *site) expect(when, want string) {
+// expectCert waits for a reload and checks the common name of the certificate that the server presents.
+func (s *testServer) expectCert(when, want string) {
 	s.t.Helper()
 	time.Sleep(3 * certs.ReloadInterval)
 	synctest.Wait() // a reload is due at this instant too, and must not see the test's next step half done
-	if got := s.shown("node"); got != want {
+	if got := s.servedCertName("node"); got != want {
 		s.t.Errorf("%s: got certificate %q, want %q", when, got, want)
 	}
 }
 
+// echoes reports whether the server echoes a byte on c, which shows that it accepted the connection and has kept it open.
 func echoes(c net.Conn) bool {
 	_, _ = c.Write([]byte("x"))
 	b := []byte{0}
@@ -122,24 +124,24 @@ func echoes(c net.Conn) bool {
 
 func TestOnlyCompleteAndValidPairsAreUsed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newSite(t)
+		s := newTestServer(t)
 		s.start(Port{})
 		next := s.issue("second", "node")
 		s.write("node.crt", next.Cert)
-		s.expect("with the old key", "first")
+		s.expectCert("with the old key", "first")
 		must(0, os.Remove(s.cfg.Node.Key))
-		s.expect("without a key", "first")
+		s.expectCert("without a key", "first")
 		s.write("node.key", next.Key)
 		s.write("node.crt", next.Cert, s.ca.Cert[:100])
-		s.expect("with half a chain", "first")
+		s.expectCert("with half a chain", "first")
 		s.writePair("node", must(s.ca.Node("expired", []string{"node"}, -time.Minute)))
-		s.expect("expired", "first")
+		s.expectCert("expired", "first")
 		s.writePair("node", must(s.ca.Client(pkix.Name{CommonName: "client"}, year)))
-		s.expect("with a client certificate", "first")
+		s.expectCert("with a client certificate", "first")
 		s.writePair("node", next)
 
-		s.expect("complete", "second")
-		if got := s.logged("cannot reload"); got != 1 {
+		s.expectCert("complete", "second")
+		if got := s.countLogged("cannot reload"); got != 1 {
 			t.Errorf("got %d errors in the log, want 1", got)
 		}
 	})
@@ -177,9 +179,9 @@ func rsaChain(roots *x509.CertPool) (c authority.Issued) {
 	return c
 }
 
-func TestAKubernetesSecretIsReloaded(t *testing.T) {
+func TestKubernetesSecretIsReloaded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newSite(t)
+		s := newTestServer(t)
 		link := func(target, name string) string {
 			temp := filepath.Join(s.dir, "temp")
 			path := filepath.Join(s.dir, name)
@@ -192,15 +194,15 @@ func TestAKubernetesSecretIsReloaded(t *testing.T) {
 		link("..1", "..data")
 		s.cfg.Node = Pair{link("..data/tls.crt", "tls.crt"), link("..data/tls.key", "tls.key")}
 		s.start(Port{})
-		s.expect("before the swap", "first")
+		s.expectCert("before the swap", "first")
 		link("..2", "..data")
-		s.expect("after the swap", "rsa")
+		s.expectCert("after the swap", "rsa")
 	})
 }
 
-func TestConnectionsEndWithTheirClientCertificate(t *testing.T) {
+func TestConnectionClosesWhenClientCertificateBecomesInvalid(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newSite(t)
+		s := newTestServer(t)
 		other := must(authority.New(year))
 		s.start(Port{})
 
@@ -243,30 +245,30 @@ func TestConnectionsEndWithTheirClientCertificate(t *testing.T) {
 	})
 }
 
-func TestThePublicListenerSelectsByName(t *testing.T) {
+func TestPublicListenerSelectsCertificateBySNI(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newSite(t)
+		s := newTestServer(t)
 		s.cfg.Public = []Pair{s.writePair("a", s.issue("a", "a.example")), s.writePair("b", s.issue("b", "*.b.example"))}
 		cached := s.issue("acme", "c.example")
 		s.cfg.ACME = ACME{Domains: []string{"c.example"}, Cache: filepath.Dir(s.write("acme/c.example", cached.Key, cached.Cert)), Directory: "unused:"}
 		s.start(Port{})
 
 		for host, want := range map[string]string{"a.example": "a", "go.b.example": "b", "c.example": "acme"} {
-			if got := s.shown(host); got != want {
+			if got := s.servedCertName(host); got != want {
 				t.Errorf("%s: got certificate %q, want %q", host, got, want)
 			}
 		}
 
-		if got := s.shown("node"); !strings.Contains(got, "valid for a.example") {
+		if got := s.servedCertName("node"); !strings.Contains(got, "valid for a.example") {
 			t.Errorf("another name: got %q, want the first public certificate", got)
 		}
 	})
 }
 
-func TestWhoIsAccepted(t *testing.T) {
+func TestListenerEnforcesTLSVersionAndHandshakeTimeout(t *testing.T) {
 	for _, optional := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			s := newSite(t)
+			s := newTestServer(t)
 			s.start(Port{Optional: optional})
 			slow := s.dial()
 			began := time.Now()
@@ -289,16 +291,16 @@ func TestWhoIsAccepted(t *testing.T) {
 	}
 }
 
-func TestTheLogWarnsOfExpiry(t *testing.T) {
+func TestExpiryWarningIsLoggedOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newSite(t)
+		s := newTestServer(t)
 		c := must(s.ca.Node("first", []string{"node"}, certs.ExpiryWarning+15*time.Second))
 		s.writePair("node", c)
 		s.start(Port{})
 
 		for _, want := range []int{0, 1, 1} {
 			time.Sleep(10 * time.Second)
-			if got := s.logged("expires soon"); got != want || !s.certs.Expiry().Equal(c.Expiry) {
+			if got := s.countLogged("expires soon"); got != want || !s.certs.Expiry().Equal(c.Expiry) {
 				t.Errorf("got %d warnings and expiry %v, want %d and %v", got, s.certs.Expiry(), want, c.Expiry)
 			}
 		}

@@ -8,10 +8,10 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-func TestQueuesSchedulesAndWorkflowsHaveNames(t *testing.T) {
+func TestGrantsAreScopedByQueueScheduleAndWorkflow(t *testing.T) {
 	withTenants(t, func(shop, bank, _ caller) {
-		bank.each(200, `POST queues/bank%2Fq/tasks {}`, `PUT schedules/bank%2Fs {"cron":"0 0 * * *","queue":"bank/q"}`)
-		shop.own(
+		bank.wantEach(200, `POST queues/bank%2Fq/tasks {}`, `PUT schedules/bank%2Fs {"cron":"0 0 * * *","queue":"bank/q"}`)
+		shop.wantIsolated(
 			`POST queues/@%2Fq/tasks {}`, `POST queues/@%2Fq/tasks:batch {"tasks":[{}]}`, `POST lease:wait {"queue":"@/q"}`,
 			`POST lease {"queues":["shop/q","@/r"]}`, `GET queues/@%2Fq`, `GET queues/@%2Fq/tasks`, `POST queues/@%2Fq/pause {}`,
 			`POST queues/@%2Fq/dead/redrive {}`, `GET queues/@%2Fq/jobs/1`,
@@ -22,19 +22,19 @@ func TestQueuesSchedulesAndWorkflowsHaveNames(t *testing.T) {
 		)
 
 		shop.want(403, `PUT schedules/shop%2Fs {"cron":"0 0 * * *"}`, "queues:default")
-		shop.with("admin:*:p*").want(403, `PATCH queues/pq {"rate_policy":"p1"}`)
+		shop.withGrants("admin:*:p*").want(403, `PATCH queues/pq {"rate_policy":"p1"}`)
 		shop.want(200, "GET queues?page_size=1", "shop/q", `"next_page_token":""`)
 		shop.want(200, "GET schedules?page_size=1", "shop/s", `"next_page_token":""`)
 	})
 }
 
-func TestTasksOfOthersDoNotExist(t *testing.T) {
+func TestOtherTenantsTasksAreNotFound(t *testing.T) {
 	withTenants(t, func(shop, bank, _ caller) {
 		id := bank.field("task_id", `POST queues/bank%2Fq/tasks {}`)
 		leased := bank.want(200, `POST lease {"queue":"bank/q"}`)["tasks"].([]any)[0].(map[string]any)
 		task, token := " tasks/"+id, fmt.Sprintf(` {"lease_token":%q`, leased["lease_token"])
-		shop.each(404, "GET"+task, "GET"+task+"?queue=shop/q", "DELETE"+task, "POST"+task+"/cancel {}", "POST"+task+"/retry {}")
-		shop.with("write:queues:shop/*", "read:queues").want(404, "POST"+task+"/cancel {}")
+		shop.wantEach(404, "GET"+task, "GET"+task+"?queue=shop/q", "DELETE"+task, "POST"+task+"/cancel {}", "POST"+task+"/retry {}")
+		shop.withGrants("write:queues:shop/*", "read:queues").want(404, "POST"+task+"/cancel {}")
 		for _, verb := range []string{"/complete", "/fail", "/extend", "/release"} {
 			shop.want(409, "POST"+task+verb+token+"}", "LEASE_LOST")
 		}

@@ -15,14 +15,15 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-const frameCreate, frameRevoke = 1, 5 // of sessions
+const frameCreate, frameRevoke = 1, 5 // method numbers of the sessions type
 
-func opOf(typeID, method uint32, q proto.Message) *corepb.Op {
-	request, _ := proto.Marshal(q)
+func opOf(typeID, method uint32, req proto.Message) *corepb.Op {
+	request, _ := proto.Marshal(req)
 	return &corepb.Op{Type: typeID, Method: method, Request: request}
 }
 
-// frame returns a frame for the shard of a name. Its number is that of the data type.
+// frame returns a frame for the shard of a name. It uses the op's type id as the sequence number, so sending an op of
+// the same type again is a retry.
 func (c caller) frame(name string, op *corepb.Op) *corepb.PackedFrame {
 	return &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: c.cluster.Of(name).ID, Seq: uint64(op.Type), Ops: servetest.Packed(op)}
 }
@@ -31,7 +32,7 @@ func (c caller) send(name string, op *corepb.Op) *corepb.OpResult {
 	return c.cluster.As(c.principal).Frames(c.frame(name, op))[0].Results[0]
 }
 
-func TestARetryWithMoreGrantsGetsTheFirstResult(t *testing.T) {
+func TestRetryWithMoreGrantsReturnsOriginalResult(t *testing.T) {
 	withTenants(t, func(shop, _, root caller) {
 		parent := shop.field("task_id", `POST queues/shop%2Fa/tasks {"type":"t"}`)
 		session := shop.field("session_id", `POST sessions {"user_id":"shop/a"}`)
@@ -46,8 +47,8 @@ func TestARetryWithMoreGrantsGetsTheFirstResult(t *testing.T) {
 	})
 }
 
-// Callers can make fingerprints collide, and so have the result of one request read as that of another.
-func TestAStoredResultGivesNoAccessToOtherNames(t *testing.T) {
+// A malicious client can make request fingerprints collide, so that the stored result of one request is returned for another.
+func TestIdempotencyRecordDoesNotLeakAcrossTenants(t *testing.T) {
 	withTenants(t, func(shop, bank, _ caller) {
 		c := shop.cluster
 		t := shop.t
@@ -67,10 +68,10 @@ func TestAStoredResultGivesNoAccessToOtherNames(t *testing.T) {
 			},
 		} {
 			op := opFor("bank/a")
-			q := bank.frame(own, op)
-			call, err := c.Conn.Type(op.Type).Begin(1).Prepare(0, op.Method, op.Request, serve.Who{Frame: q, Principal: bank.principal})
+			req := bank.frame(own, op)
+			call, err := c.Conn.Type(op.Type).Begin(1).Prepare(0, op.Method, op.Request, serve.Who{Frame: req, Principal: bank.principal})
 			if err == nil {
-				_, err = c.Propose(t.Context(), q.Shard, &fsm.Frame{Client: [16]byte(q.Client), Seq: q.Seq, Deadline: servetest.Now(), Calls: []fsm.Call{call}})
+				_, err = c.Propose(t.Context(), req.Shard, &fsm.Frame{Client: [16]byte(req.Client), Seq: req.Seq, Deadline: servetest.Now(), Calls: []fsm.Call{call}})
 			}
 			if err != nil {
 				t.Fatal(err)

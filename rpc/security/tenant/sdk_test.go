@@ -24,18 +24,18 @@ func wantError(t *testing.T, got, want error) {
 	}
 }
 
-func second[T any](_ T, err error) error { return err }
+func errOf[T any](_ T, err error) error { return err }
 
-func eventually(t *testing.T, what string, happened func() bool) {
+func eventually(t *testing.T, what string, condition func() bool) {
 	t.Helper()
-	for begin := time.Now(); !happened(); time.Sleep(10 * time.Millisecond) {
+	for begin := time.Now(); !condition(); time.Sleep(10 * time.Millisecond) {
 		if time.Since(begin) > time.Minute {
-			t.Fatalf("waited in vain for %s", what)
+			t.Fatalf("timed out waiting for %s", what)
 		}
 	}
 }
 
-func TestTenantsUseTheSDK(t *testing.T) {
+func TestSDKEnforcesTenantIsolation(t *testing.T) {
 	cluster := holdfasttest.Start(t, 1)
 	dial := func(name string) *client.Client {
 		key, err := cluster.Client().Keys().Create(t.Context(), &keys.CreateRequest{Name: name, Owner: name, Grants: []string{"admin:*:" + name + "/*"}})
@@ -66,18 +66,18 @@ func useLimits(t *testing.T, shop, bank *client.Client) {
 		{Name: "shop/slots", RateLimit: 1, TimeWindow: 3600, Algorithm: "concurrency"},
 	}})
 	wantError(t, err, nil)
-	q := limits.Request{Client: "shop/a"}
-	if d, err := shop.Limits().Async(ctx, q); err != nil || !d.Allowed {
+	req := limits.Request{Client: "shop/a"}
+	if d, err := shop.Limits().Async(ctx, req); err != nil || !d.Allowed {
 		t.Errorf("got %+v, %v, want an allowed request", d, err)
 	}
-	wantError(t, second(bank.Limits().Async(ctx, q)), client.ErrPermission)
-	wantError(t, second(bank.Limits().Check(ctx, q)), client.ErrPermission)
+	wantError(t, errOf(bank.Limits().Async(ctx, req)), client.ErrPermission)
+	wantError(t, errOf(bank.Limits().Check(ctx, req)), client.ErrPermission)
 
-	q.Policies = []string{"shop/slots"}
-	d, err := shop.Limits().Check(ctx, q)
+	req.Policies = []string{"shop/slots"}
+	d, err := shop.Limits().Check(ctx, req)
 	wantError(t, err, nil)
-	wantError(t, bank.Limits().Release(ctx, q, d.ReleaseToken), client.ErrPermission)
-	wantError(t, shop.Limits().Release(ctx, q, d.ReleaseToken), nil)
+	wantError(t, bank.Limits().Release(ctx, req, d.ReleaseToken), client.ErrPermission)
+	wantError(t, shop.Limits().Release(ctx, req, d.ReleaseToken), nil)
 }
 
 func useSessions(t *testing.T, shop, bank *sessions.Sessions) {
@@ -94,27 +94,27 @@ func useSessions(t *testing.T, shop, bank *sessions.Sessions) {
 		t.Errorf("another tenant has found the session: ended %t, error %v", ended, err)
 	}
 
-	wantError(t, second(bank.Saved().Drop(ctx, sessions.KeyOf("token"))), client.ErrPermission)
+	wantError(t, errOf(bank.Saved().Drop(ctx, sessions.KeyOf("token"))), client.ErrPermission)
 	eventually(t, "a cached validation", func() bool { return validate(shop).Age > 0 })
-	wantError(t, second(shop.Logout(ctx, login.Token)), nil)
+	wantError(t, errOf(shop.Logout(ctx, login.Token)), nil)
 	eventually(t, "the end of the session", func() bool { return !validate(shop).Valid })
 }
 
 func useLinks(t *testing.T, shop, bank *links.Links) {
 	ctx := t.Context()
-	q := &links.CreateRequest{LongUrl: "https://example.org/", UserId: "shop/a", Alias: "sale"}
-	wantError(t, second(bank.Create(ctx, q)), client.ErrPermission)
-	wantError(t, second(shop.Create(ctx, q)), nil)
-	wantError(t, second(bank.Resolve(ctx, &links.ResolveRequest{ShortCode: "sale"})), client.ErrNotFound)
-	wantError(t, second(bank.Delete(ctx, &links.DeleteRequest{ShortCode: "sale"})), client.ErrNotFound)
-	wantError(t, second(shop.Delete(ctx, &links.DeleteRequest{ShortCode: "sale"})), nil)
+	req := &links.CreateRequest{LongUrl: "https://example.org/", UserId: "shop/a", Alias: "sale"}
+	wantError(t, errOf(bank.Create(ctx, req)), client.ErrPermission)
+	wantError(t, errOf(shop.Create(ctx, req)), nil)
+	wantError(t, errOf(bank.Resolve(ctx, &links.ResolveRequest{ShortCode: "sale"})), client.ErrNotFound)
+	wantError(t, errOf(bank.Delete(ctx, &links.DeleteRequest{ShortCode: "sale"})), client.ErrNotFound)
+	wantError(t, errOf(shop.Delete(ctx, &links.DeleteRequest{ShortCode: "sale"})), nil)
 }
 
 func useFlags(t *testing.T, shop, bank *flags.Flags) {
-	wantError(t, second(shop.Put(t.Context(), &flags.PutRequest{Key: "f", Definition: flag})), nil)
+	wantError(t, errOf(shop.Put(t.Context(), &flags.PutRequest{Key: "f", Definition: flag})), nil)
 	eventually(t, "the flag", func() bool { return shop.Bool(t.Context(), "f", false, flags.Context{}) })
 	if bank.Bool(t.Context(), "f", false, flags.Context{}) {
-		t.Error("another tenant has got the flag")
+		t.Error("another tenant can read the flag")
 	}
 }
 
@@ -123,9 +123,9 @@ func useQueues(t *testing.T, shop, bank *queues.Queues) {
 	defer stop()
 	first, err := shop.Enqueue(ctx, queues.NewTask{Queue: "shop/q", Type: "first"})
 	wantError(t, err, nil)
-	wantError(t, second(bank.Enqueue(ctx, queues.NewTask{Queue: "shop/q"})), client.ErrPermission)
-	wantError(t, second(bank.Cancel(ctx, first)), client.ErrNotFound)
-	wantError(t, second(shop.Enqueue(ctx, queues.NewTask{Queue: "shop/q", Type: "last", DependsOn: []string{first}})), nil)
+	wantError(t, errOf(bank.Enqueue(ctx, queues.NewTask{Queue: "shop/q"})), client.ErrPermission)
+	wantError(t, errOf(bank.Cancel(ctx, first)), client.ErrNotFound)
+	wantError(t, errOf(shop.Enqueue(ctx, queues.NewTask{Queue: "shop/q", Type: "last", DependsOn: []string{first}})), nil)
 
 	w := shop.NewWorker(queues.WorkerConfig{Queues: []string{"shop/q"}})
 	w.Handle("first", func(context.Context, *queues.Task) error { return nil })

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestSessionsOfOthersDoNotExist(t *testing.T) {
+func TestOtherTenantsSessionsAreNotFound(t *testing.T) {
 	withTenants(t, func(shop, bank, _ caller) {
 		login := bank.want(200, `POST sessions {"user_id":"bank/bob","remember_me":true}`)
 		session := fmt.Sprint(" sessions/", login["session_id"])
@@ -14,30 +14,30 @@ func TestSessionsOfOthersDoNotExist(t *testing.T) {
 		byID := []string{"GET" + session, "DELETE" + session + "/flag", "PATCH" + session + `/attributes {"set":{"a":1}}`}
 		byToken := []string{"POST sessions/refresh" + refresh, "POST sessions/logout" + refresh}
 
-		shop.each(404, byID...)
-		shop.each(401, append(byToken, "POST sessions/rotate"+token)...)
+		shop.wantEach(404, byID...)
+		shop.wantEach(401, append(byToken, "POST sessions/rotate"+token)...)
 		shop.want(200, "POST sessions/validate"+token, `"reason":"unknown"`)
-		shop.with("write:sessions:shop/*", "read").want(200, "DELETE"+session, `"revoked":0`)
+		shop.withGrants("write:sessions:shop/*", "read").want(200, "DELETE"+session, `"revoked":0`)
 
 		bank.want(200, "POST sessions/validate"+token, `"valid":true`)
-		bank.each(200, append(byID, byToken...)...)
+		bank.wantEach(200, append(byID, byToken...)...)
 		bank.want(200, "GET"+session, "logged_out")
 		shop.want(404, "GET"+session)
 		bank.want(200, fmt.Sprintf(`POST sessions/rotate {"token":%q}`, bank.want(200, `POST sessions {"user_id":"bank/bob"}`)["token"]))
 	})
 }
 
-func TestUsersOfSessionsAreNames(t *testing.T) {
+func TestSessionGrantsAreScopedByUser(t *testing.T) {
 	withTenants(t, func(shop, _, _ caller) {
-		shop.own(
+		shop.wantIsolated(
 			`POST sessions {"user_id":"@/a"}`, "GET users/@%2Fa/sessions", "GET users/@%2Fa/sessions/history", "GET sessions?user_id=@/a",
 			"DELETE users/@%2Fa/sessions", "DELETE users/@%2Fa",
 		)
-		shop.each(403, "GET sessions", "GET session-stats", `POST sessions:revoke {"type":"web"}`, "PUT session-policies/web {}")
+		shop.wantEach(403, "GET sessions", "GET session-stats", `POST sessions:revoke {"type":"web"}`, "PUT session-policies/web {}")
 	})
 }
 
-func TestARepeatedCommandOfATenantGetsItsFirstResult(t *testing.T) {
+func TestTenantRetryReturnsOriginalResult(t *testing.T) {
 	withTenants(t, func(shop, _, _ caller) {
 		id := shop.field("session_id", `POST sessions {"user_id":"shop/a"}`)
 		for attempt := range 2 {

@@ -19,7 +19,7 @@ type Names struct {
 // Of returns the names in area for which p has role.
 func Of(p *access.Principal, role access.Role, area access.Area) Names { return Names{p, role, area} }
 
-// From is like Of for the principal in ctx.
+// From returns the names in area for which the principal in ctx has role.
 func From(ctx context.Context, role access.Role, area access.Area) Names {
 	return Of(access.From(ctx), role, area)
 }
@@ -54,7 +54,7 @@ func (n Names) Patterns() (patterns []string) {
 		return nil
 	}
 	if !n.caller.MaySome(n.role, n.area) {
-		return []string{"\x00"} // names contain no NUL
+		return []string{"\x00"} // matches nothing, because names contain no NUL
 	}
 
 	for _, g := range n.caller.Grants {
@@ -65,7 +65,7 @@ func (n Names) Patterns() (patterns []string) {
 	return patterns
 }
 
-// Given removes the empty names, for serve.OnAll.
+// Given returns the non-empty names, so that serve.OnAll authorizes only the optional fields that a request sets.
 func Given(names ...string) []string {
 	return slices.DeleteFunc(names, func(name string) bool { return name == "" })
 }

@@ -14,12 +14,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// caller sends REST requests. No response may contain the name other, unless its request does.
+// caller sends REST requests. A response must not mention otherTenant unless the request does.
 type caller struct {
-	t         *testing.T
-	cluster   *servetest.Cluster
-	principal *access.Principal
-	other     string
+	t           *testing.T
+	cluster     *servetest.Cluster
+	principal   *access.Principal
+	otherTenant string
 }
 
 // withTenants runs a test with the admins of shop/* and bank/*, and the admin of everything.
@@ -34,7 +34,7 @@ func withTenants(t *testing.T, test func(shop, bank, root caller)) {
 	})
 }
 
-func (c caller) with(grants ...string) caller {
+func (c caller) withGrants(grants ...string) caller {
 	c.principal = servetest.Principal(c.t, c.principal.Person, grants...)
 	return c
 }
@@ -54,8 +54,8 @@ func (c caller) want(status int, request string, parts ...string) map[string]any
 	if got != status {
 		c.t.Errorf("%s: got %d %s, want %d", request, got, text, status)
 	}
-	if strings.Contains(string(text), c.other) && !strings.Contains(request, c.other) {
-		c.t.Errorf("%s: got %s, want nothing about %s", request, text, c.other)
+	if strings.Contains(string(text), c.otherTenant) && !strings.Contains(request, c.otherTenant) {
+		c.t.Errorf("%s: got %s, want nothing about %s", request, text, c.otherTenant)
 	}
 
 	for _, part := range parts {
@@ -72,16 +72,16 @@ func (c caller) field(name, request string) string {
 	return fmt.Sprint(c.want(200, request)[name])
 }
 
-// each checks the status of several requests.
-func (c caller) each(status int, requests ...string) {
+// wantEach checks the status of several requests.
+func (c caller) wantEach(status int, requests ...string) {
 	c.t.Helper()
 	for _, request := range requests {
 		c.want(status, request)
 	}
 }
 
-// own checks that requests succeed with shop in place of @, and are denied with bank.
-func (c caller) own(requests ...string) {
+// wantIsolated checks that requests succeed with shop in place of @, and are denied with bank.
+func (c caller) wantIsolated(requests ...string) {
 	c.t.Helper()
 	for _, request := range requests {
 		c.want(403, strings.ReplaceAll(request, "@", "bank"))
@@ -89,7 +89,7 @@ func (c caller) own(requests ...string) {
 	}
 }
 
-func TestPatternsAllowWhatGrantsDo(t *testing.T) {
+func TestPatternsMatchSameNamesAsGrants(t *testing.T) {
 	for _, grants := range []string{"", "read", "admin", "write:flags", "write:links:ann admin:*:shop/* read:links:bank/*"} {
 		own := tenant.Of(servetest.Principal(t, "x", strings.Fields(grants)...), access.Write, access.Links)
 		for _, name := range []string{"", "*", "ann", "anna", "shop", "shop/", "shop/a", "bank/a"} {

@@ -70,7 +70,7 @@ func (k *Keeper) stored() *pb.StoredSigningKeys {
 	return setting.Value
 }
 
-// Secret returns a key for hashes that must not change with a rotation, or nil. It must not be used for signatures.
+// Secret returns a key for hashes that must stay stable across rotations, or nil if no key exists. It must not be used for signatures.
 func (k *Keeper) Secret() []byte { return k.stored().GetSecret() }
 
 // Keys returns the keys whose signatures are valid. The caller must not change them.
@@ -98,7 +98,7 @@ func (k *Keeper) HasRevoked() bool {
 // Sign signs a ticket with the current key.
 func (k *Keeper) Sign(t Ticket) string { return Sign(k.SigningKey(), t) }
 
-// Verify is like the function Verify, for all keys that were not revoked.
+// Verify decodes a token that any unrevoked key has signed for this area and action. It returns ErrInvalid or ErrExpired otherwise.
 func (k *Keeper) Verify(area access.Area, action, text string) (Ticket, error) {
 	for _, key := range k.Keys() {
 		t, err := Verify(key, area, action, text)

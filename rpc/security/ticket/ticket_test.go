@@ -10,7 +10,7 @@ import (
 
 var key = []byte("key")
 
-func TestATicketIsValidOnlyForItsKeyAreaActionAndTime(t *testing.T) {
+func TestVerifyChecksKeyAreaActionAndExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		want := Ticket{Area: "files", Action: "read", Name: "a/b", Details: []string{"", "\x00\xff"}, Expires: time.Unix(time.Now().Unix()+60, 0)}
 		text := Sign(key, want)
@@ -31,7 +31,7 @@ func TestATicketIsValidOnlyForItsKeyAreaActionAndTime(t *testing.T) {
 
 		time.Sleep(time.Minute)
 		if _, err := Verify(key, "files", "read", text); !errors.Is(err, ErrExpired) {
-			t.Errorf("after its time: got %v, want ErrExpired", err)
+			t.Errorf("after expiry: got %v, want ErrExpired", err)
 		}
 	})
 }

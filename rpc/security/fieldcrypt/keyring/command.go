@@ -36,11 +36,11 @@ func Run(ctx context.Context, command string) (*Ring, error) {
 	return r, nil
 }
 
-// output collects up to maxFile bytes.
+// output collects up to maxKeysetBytes bytes.
 type output []byte
 
 func (o *output) Write(b []byte) (int, error) {
-	if len(*o)+len(b) > maxFile {
+	if len(*o)+len(b) > maxKeysetBytes {
 		return 0, ErrInvalid
 	}
 	*o = append(*o, b...)

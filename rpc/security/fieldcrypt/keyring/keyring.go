@@ -30,8 +30,8 @@ var ErrInvalid = errors.New("not a JSON keyset with AES-256-GCM keys")
 var ErrExposed = errors.New("other users can access the keys: run chmod 600 on the file")
 
 const (
-	keyBytes = 32
-	maxFile  = 1 << 20
+	keyBytes       = 32
+	maxKeysetBytes = 1 << 20
 	// mountedMode is the mode of systemd's credentials, and of Kubernetes secrets with an fsGroup.
 	mountedMode = 0o440
 )
@@ -134,12 +134,12 @@ func (r *Ring) Keys() []Key {
 // Primary returns the id of the key that encrypts.
 func (r *Ring) Primary() uint32 { return r.handle.KeysetInfo().GetPrimaryKeyId() }
 
-// Has reports whether the ring can decrypt with a key.
+// Has reports whether the ring can decrypt with the key that has the given id.
 func (r *Ring) Has(id uint32) bool {
 	return slices.ContainsFunc(r.Keys(), func(k Key) bool { return k.ID == id && k.Enabled })
 }
 
-// Remove returns the ring without a key.
+// Remove returns a copy of the ring without the key that has the given id, which must not be the primary key.
 func (r *Ring) Remove(id uint32) (*Ring, error) {
 	if id == r.Primary() {
 		return nil, fmt.Errorf("key %d is the one that encrypts: rotate first", id)
@@ -185,7 +185,7 @@ type cipher struct {
 	ring *Ring
 }
 
-// Has is Ring.Has.
+// Has reports whether the ring can decrypt with the key that has the given id.
 func (c cipher) Has(id uint32) bool { return c.ring.Has(id) }
 
 // Parse decodes a ring. Errors never quote the input, because it may contain keys.
@@ -223,7 +223,7 @@ func Read(path string) (*Ring, error) {
 	switch {
 	case info.Mode().Perm()&0o077 != 0 && info.Mode().Perm() != mountedMode:
 		return nil, fmt.Errorf("%s has mode %#o: %w", path, info.Mode().Perm(), ErrExposed)
-	case info.Size() > maxFile:
+	case info.Size() > maxKeysetBytes:
 		return nil, fmt.Errorf("%s: %w", path, ErrInvalid)
 	}
 

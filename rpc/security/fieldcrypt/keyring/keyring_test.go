@@ -32,7 +32,7 @@ func cipherFor(t *testing.T, r *keyring.Ring) *fieldcrypt.Cipher {
 	return fieldcrypt.New(a)
 }
 
-func step(t *testing.T, f func() (*keyring.Ring, error)) *keyring.Ring {
+func mustRing(t *testing.T, f func() (*keyring.Ring, error)) *keyring.Ring {
 	t.Helper()
 	r, err := f()
 	if err != nil {
@@ -41,17 +41,17 @@ func step(t *testing.T, f func() (*keyring.Ring, error)) *keyring.Ring {
 	return r
 }
 
-func mustEncrypt(t *testing.T, s *fieldcrypt.Cipher, text, place string) []byte {
+func mustEncrypt(t *testing.T, s *fieldcrypt.Cipher, text, associated string) []byte {
 	t.Helper()
-	b, err := s.Encrypt([]byte(text), []byte(place))
+	b, err := s.Encrypt([]byte(text), []byte(associated))
 	if err != nil {
 		t.Fatal(err)
 	}
 	return b
 }
 
-func decrypts(s *fieldcrypt.Cipher, ciphertext []byte, place, want string) bool {
-	text, err := s.Decrypt(ciphertext, []byte(place))
+func decrypts(s *fieldcrypt.Cipher, ciphertext []byte, associated, want string) bool {
+	text, err := s.Decrypt(ciphertext, []byte(associated))
 	return err == nil && string(text) == want
 }
 
@@ -77,7 +77,7 @@ func TestDecryptNeedsSameKeyAndAssociatedData(t *testing.T) {
 	}
 
 	if _, err := own.Decrypt(a, []byte("there")); !errors.Is(err, fieldcrypt.ErrUnreadable) {
-		t.Errorf("another place: got error %v, want ErrUnreadable", err)
+		t.Errorf("other associated data: got error %v, want ErrUnreadable", err)
 	}
 
 	for name, s := range map[string]*fieldcrypt.Cipher{"other keys": other, "no keys": fieldcrypt.New(nil)} {
@@ -96,9 +96,9 @@ func TestUnencryptedDataStaysReadable(t *testing.T) {
 
 func TestOldKeysStillDecryptAfterRotation(t *testing.T) {
 	first := newRing(t)
-	second := step(t, first.Rotate)
+	second := mustRing(t, first.Rotate)
 
-	third := step(t, second.Rotate)
+	third := mustRing(t, second.Rotate)
 	if keys := third.Keys(); len(keys) != 3 || keys[0].ID != first.Keys()[0].ID || keys[0].Primary || !keys[2].Primary || keys[1].Primary {
 		t.Errorf("got keys %v, want three with the last one primary", keys)
 	}
@@ -116,12 +116,12 @@ func TestOldKeysStillDecryptAfterRotation(t *testing.T) {
 // A cluster rotates keys in two steps, so that nodes can always decrypt each other's data.
 func TestPreparedKeyDecryptsBeforeItEncrypts(t *testing.T) {
 	first := newRing(t)
-	prepared := step(t, first.Prepare)
+	prepared := mustRing(t, first.Prepare)
 	if _, err := prepared.Prepare(); err == nil {
 		t.Error("a second key was prepared")
 	}
 
-	rotated := step(t, prepared.Rotate)
+	rotated := mustRing(t, prepared.Rotate)
 	if len(rotated.Keys()) != 2 || !rotated.Keys()[1].Primary {
 		t.Fatalf("got keys %v, want the prepared one as primary", rotated.Keys())
 	}
@@ -150,12 +150,12 @@ func TestFiles(t *testing.T) {
 		t.Errorf("Create with an existing file: got error %v, want ErrExist", err)
 	}
 
-	read := step(t, func() (*keyring.Ring, error) { return keyring.Read(path) })
+	read := mustRing(t, func() (*keyring.Ring, error) { return keyring.Read(path) })
 	if !slices.Equal(read.Keys(), first.Keys()) {
 		t.Errorf("got keys %v, want %v", read.Keys(), first.Keys())
 	}
 
-	next := step(t, read.Rotate)
+	next := mustRing(t, read.Rotate)
 	if err := os.WriteFile(path+".new", []byte("left behind"), 0o644); err != nil {
 		t.Fatal(err)
 	}
@@ -164,7 +164,7 @@ func TestFiles(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	read = step(t, func() (*keyring.Ring, error) { return keyring.Read(path) })
+	read = mustRing(t, func() (*keyring.Ring, error) { return keyring.Read(path) })
 	if !slices.Equal(read.Keys(), next.Keys()) || !decrypts(cipherFor(t, read), mustEncrypt(t, cipherFor(t, first), "x", "p"), "p", "x") {
 		t.Errorf("after Replace: got keys %v, want %v", read.Keys(), next.Keys())
 	}

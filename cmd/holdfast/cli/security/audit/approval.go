@@ -13,40 +13,40 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// NewApproval returns the command approval.
+// NewApproval returns the "holdfast approval" command.
 func NewApproval(c *cli.CLI) *cobra.Command {
 	const service, example = "holdfast.approvals.v1.Approvals/", "  holdfast approval "
-	protection := []string{"kind", "pattern"}
-	id := []string{"id"}
+	protectionFields := []string{"kind", "pattern"}
+	idArg := []string{"id"}
 
 	columns := []string{"id", "state", "target", "person", "created_at", "decided_by"}
-	reason := help{"reason": "the reason for the decision"}
+	reasonFlag := flagHelp{"reason": "the reason for the decision"}
 	return c.Parent("approval", "Require a second person for changes to flags and policies",
 		cli.Verb{
 			Use: "protect KIND PATTERN", Short: "Protect a name or a prefix; KIND is flag, policy, envoy or session-policy",
 			Example: example + "protect flag 'shop/prod/*'\n" + example + "protect policy login",
-			Method:  service + "Protect", Args: protection, Columns: protection,
+			Method:  service + "Protect", Args: protectionFields, Columns: protectionFields,
 		},
 		cli.Verb{
 			Use: "unprotect KIND PATTERN", Short: "Request the removal of a protection", Example: example + "unprotect policy login",
-			Method: service + "Unprotect", Args: protection, Columns: protection,
+			Method: service + "Unprotect", Args: protectionFields, Columns: protectionFields,
 		},
-		cli.Verb{Use: "protections", Short: "List the protections", Example: example + "protections", Method: service + "ListProtections", Columns: protection},
+		cli.Verb{Use: "protections", Short: "List the protections", Example: example + "protections", Method: service + "ListProtections", Columns: protectionFields},
 		cli.Verb{
 			Use: "list", Short: "List the requests, newest first", Example: example + "list --state pending",
-			Method: service + "ListApprovals", Flags: help{"state": "pending, applying, applied, rejected, expired, failed or unknown"}, Columns: columns,
+			Method: service + "ListApprovals", Flags: flagHelp{"state": "pending, applying, applied, rejected, expired, failed or unknown"}, Columns: columns,
 		},
 		cli.Verb{
 			Use: "get ID", Short: "Show what a request changes; -o json includes the whole request", Example: example + "get 7",
-			Method: service + "GetApproval", Args: id, Table: approvalTable,
+			Method: service + "GetApproval", Args: idArg, Table: approvalTable,
 		},
 		cli.Verb{
 			Use: "approve ID", Short: "Approve and apply another person's request", Example: example + "approve 7",
-			Method: service + "Approve", Args: id, Flags: reason, Columns: columns,
+			Method: service + "Approve", Args: idArg, Flags: reasonFlag, Columns: columns,
 		},
 		cli.Verb{
 			Use: "reject ID", Short: "Reject or withdraw a request", Example: example + "reject 7 --reason 'not before the release'",
-			Method: service + "Reject", Args: id, Flags: reason, Columns: columns,
+			Method: service + "Reject", Args: idArg, Flags: reasonFlag, Columns: columns,
 		},
 	)
 }

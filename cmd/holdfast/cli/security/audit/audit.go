@@ -18,9 +18,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-type help = map[string]string
+// flagHelp maps the request fields that become command-line flags to their help texts.
+type flagHelp = map[string]string
 
-var filters = help{
+var filterFlags = flagHelp{
 	"kind": "config, data, read, denial or eviction", "who": "a principal such as key:deploy, or a person",
 	"area": serve.Enumerate(all.Types.Areas(), "or"), "operation": "an operation such as Kill",
 	"target": "a part of the target", "subject": "the id of a user, client or session", "outcome": "OK, STARTED or the reason of an error",
@@ -28,10 +29,10 @@ var filters = help{
 	"after_id": "only records with a greater id",
 }
 
-// New returns the command audit.
+// New returns the "holdfast audit" command.
 func New(c *cli.CLI) *cobra.Command {
-	flags := help{"page_size": "records per page (default 100)", "page_token": "continue an earlier list"}
-	maps.Copy(flags, filters)
+	flags := flagHelp{"page_size": "records per page (default 100)", "page_token": "continue an earlier list"}
+	maps.Copy(flags, filterFlags)
 
 	cmd := c.Parent("audit", "Show who changed or read what", cli.Verb{
 		Use: "list", Short: "List records, newest first; -o json includes their differences",
@@ -77,7 +78,7 @@ func newExport(c *cli.CLI) *cobra.Command {
 		},
 	}
 
-	cli.AddFlags(cmd, req, filters)
+	cli.AddFlags(cmd, req, filterFlags)
 	return cmd
 }
 

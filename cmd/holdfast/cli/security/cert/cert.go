@@ -1,4 +1,4 @@
-// Package cert has the commands that create a CA and issue certificates. They only work on files.
+// Package cert has the commands that create a CA and issue certificates. They work on local files and never contact a cluster.
 package cert
 
 import (
@@ -30,21 +30,22 @@ var (
 	clientName = regexp.MustCompile(`^\w[\w.@/-]{0,127}$`)
 )
 
-// written describes a certificate in the output.
-type written struct {
+// certInfo describes a written certificate in a command's output.
+type certInfo struct {
 	Name      string    `json:"name"`
 	Directory string    `json:"directory"`
 	ExpiresAt time.Time `json:"expires_at"`
 }
 
+// commands holds the state that the subcommands share.
 type commands struct {
 	*cli.CLI
 	store
 }
 
-// New returns the command cert.
+// New returns the "holdfast cert" command.
 func New(c *cli.CLI) *cobra.Command {
-	x := &commands{CLI: c}
+	cc := &commands{CLI: c}
 	cmd := &cobra.Command{
 		Use: "cert", Short: "Create a CA, and certificates for nodes and clients",
 		Example: `  holdfast cert init
@@ -52,13 +53,13 @@ func New(c *cli.CLI) *cobra.Command {
   holdfast cert client shop --grant 'write:flags:shop/*'`,
 	}
 
-	cmd.PersistentFlags().StringVar(&x.dir, "dir", "certs", "directory of the CA")
-	cmd.AddCommand(x.newInit(), x.newNode(), x.newClient(), x.newRotate(), x.newRetire())
+	cmd.PersistentFlags().StringVar(&cc.dir, "dir", "certs", "directory of the CA")
+	cmd.AddCommand(cc.newInit(), cc.newNode(), cc.newClient(), cc.newRotate(), cc.newRetire())
 	return cmd
 }
 
-// issuing adds the --days flag to cmd and makes it call issue and print the resulting certificates.
-func (x *commands) issuing(cmd *cobra.Command, days int, issue func(args []string, lifetime time.Duration) ([]written, error)) *cobra.Command {
+// withIssue adds the --days flag to cmd, and makes cmd call issue and print the resulting certificates.
+func (cc *commands) withIssue(cmd *cobra.Command, days int, issue func(args []string, lifetime time.Duration) ([]certInfo, error)) *cobra.Command {
 	cmd.Flags().IntVar(&days, "days", days, "days until the certificate expires")
 	cmd.RunE = func(_ *cobra.Command, args []string) error {
 		if days < 1 || days > maxDays {
@@ -69,20 +70,20 @@ func (x *commands) issuing(cmd *cobra.Command, days int, issue func(args []strin
 		if err != nil {
 			return err
 		}
-		return x.print(list...)
+		return cc.print(list...)
 	}
 	return cmd
 }
 
-func (x *commands) print(list ...written) error {
+func (cc *commands) print(list ...certInfo) error {
 	t := &cli.Table{Header: []string{"name", "directory", "expires"}}
 	for _, w := range list {
 		t.Add(w.Name, w.Directory, w.ExpiresAt.Format(time.DateOnly))
 	}
-	return x.PrintValue(map[string]any{"certificates": list}, t)
+	return cc.PrintValue(map[string]any{"certificates": list}, t)
 }
 
-func (x *commands) newInit() *cobra.Command {
+func (cc *commands) newInit() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "init", Short: "Create a CA and a join secret", Args: cobra.NoArgs,
 		Long: `init writes ca.crt, ca.key and join-secret. Clients need ca.crt, which is public. Keep ca.key off the nodes:
@@ -91,10 +92,10 @@ whoever has it can issue certificates with any grants.`,
 	}
 
 	secretFile := cmd.Flags().String("join-secret-file", "", "file with the join secret of an existing cluster")
-	return x.issuing(cmd, caDays, func(_ []string, lifetime time.Duration) ([]written, error) {
+	return cc.withIssue(cmd, caDays, func(_ []string, lifetime time.Duration) ([]certInfo, error) {
 		for _, name := range []string{caKeyFile, CAFile} {
-			if _, err := os.Stat(x.path(name)); err == nil {
-				return nil, fmt.Errorf("%s exists already: choose another --dir, or replace the CA with holdfast cert rotate-ca", x.path(name))
+			if _, err := os.Stat(cc.path(name)); err == nil {
+				return nil, fmt.Errorf("%s exists already: choose another --dir, or replace the CA with holdfast cert rotate-ca", cc.path(name))
 			}
 		}
 
@@ -103,10 +104,10 @@ whoever has it can issue certificates with any grants.`,
 			return nil, err
 		}
 
-		if err := write(x.dir, file{JoinSecretFile, secret}); err != nil {
+		if err := write(cc.dir, file{JoinSecretFile, secret}); err != nil {
 			return nil, err
 		}
-		return x.createCA(lifetime, nil)
+		return cc.createCA(lifetime, nil)
 	})
 }
 
@@ -129,78 +130,78 @@ func joinSecret(path string) ([]byte, error) {
 	return text, nil
 }
 
-// createCA creates a CA and makes it the issuer of new certificates. The CAs in earlier stay trusted.
-func (x *commands) createCA(lifetime time.Duration, earlier []byte) ([]written, error) {
+// createCA creates a CA and makes it the issuer of new certificates. The CAs in previousBundle stay trusted.
+func (cc *commands) createCA(lifetime time.Duration, previousBundle []byte) ([]certInfo, error) {
 	ca, err := authority.New(lifetime)
 	if err != nil {
 		return nil, err
 	}
 
-	if err := x.writeBundle(slices.Concat(ca.Cert, earlier)); err != nil {
+	if err := cc.writeBundle(slices.Concat(ca.Cert, previousBundle)); err != nil {
 		return nil, err
 	}
-	return []written{{"CA", x.dir, ca.Expiry}}, write(x.dir, file{caKeyFile, slices.Concat(ca.Key, ca.Cert)})
+	return []certInfo{{"CA", cc.dir, ca.Expiry}}, write(cc.dir, file{caKeyFile, slices.Concat(ca.Key, ca.Cert)})
 }
 
-func (x *commands) newRotate() *cobra.Command {
-	return x.issuing(&cobra.Command{
+func (cc *commands) newRotate() *cobra.Command {
+	return cc.withIssue(&cobra.Command{
 		Use: "rotate-ca", Short: "Create a new CA and add it to ca.crt", Args: cobra.NoArgs, Example: "  holdfast cert rotate-ca",
 		Long: `rotate-ca is the first step of replacing the CA. Copy the new ca.crt to all nodes and clients. Then issue and copy
 all certificates again, and finish with retire-ca.`,
-	}, caDays, func(_ []string, lifetime time.Duration) ([]written, error) {
-		bundle, err := x.read(CAFile)
+	}, caDays, func(_ []string, lifetime time.Duration) ([]certInfo, error) {
+		bundle, err := cc.read(CAFile)
 		if err != nil {
 			return nil, err
 		}
-		return x.createCA(lifetime, bundle)
+		return cc.createCA(lifetime, bundle)
 	})
 }
 
-func (x *commands) newRetire() *cobra.Command {
+func (cc *commands) newRetire() *cobra.Command {
 	return &cobra.Command{
 		Use: "retire-ca", Short: "Remove all earlier CAs from ca.crt", Args: cobra.NoArgs, Example: "  holdfast cert retire-ca",
 		Long: "retire-ca is the last step of replacing the CA. Nodes and clients with the new ca.crt reject the certificates of earlier CAs.",
 		RunE: func(*cobra.Command, []string) error {
-			ca, _, err := x.authority()
+			ca, _, err := cc.authority()
 			if err != nil {
 				return err
 			}
 
-			if err := x.writeBundle(ca.Cert); err != nil {
+			if err := cc.writeBundle(ca.Cert); err != nil {
 				return err
 			}
-			return x.print(written{"CA", x.dir, ca.Expiry})
+			return cc.print(certInfo{"CA", cc.dir, ca.Expiry})
 		},
 	}
 }
 
-func (x *commands) newNode() *cobra.Command {
-	return x.issuing(&cobra.Command{
+func (cc *commands) newNode() *cobra.Command {
+	return cc.withIssue(&cobra.Command{
 		Use: "node NAME[=HOST,...]...", Short: "Issue or renew the certificates of nodes", Args: cobra.MinimumNArgs(1),
 		Long: `node writes a directory for each node. Copy it to the node's machine and pass it as --tls-dir. It includes the join secret.
 
 List every host name and IP address that clients use, including the one that the node advertises. Without a list, a
 renewed certificate keeps its hosts, and a new one is for the host NAME. All are valid for localhost.`,
 		Example: "  holdfast cert node n1=10.0.0.1 n2=10.0.0.2,db2.example.com\n  holdfast cert node n1 n2     # renew them",
-	}, leafDays, x.issueNodes)
+	}, leafDays, cc.issueNodes)
 }
 
-func (x *commands) issueNodes(args []string, lifetime time.Duration) (list []written, _ error) {
+func (cc *commands) issueNodes(args []string, lifetime time.Duration) (list []certInfo, _ error) {
 	names := make([]string, len(args))
 	hosts := make([][]string, len(args))
 	for i, arg := range args {
 		var err error
-		if names[i], hosts[i], err = x.parseNode(arg); err != nil {
+		if names[i], hosts[i], err = cc.parseNode(arg); err != nil {
 			return nil, err
 		}
 	}
 
-	ca, bundle, err := x.authority()
+	ca, bundle, err := cc.authority()
 	if err != nil {
 		return nil, err
 	}
 
-	secret, err := x.read(JoinSecretFile)
+	secret, err := cc.read(JoinSecretFile)
 	if err != nil {
 		return nil, err
 	}
@@ -211,24 +212,25 @@ func (x *commands) issueNodes(args []string, lifetime time.Duration) (list []wri
 			return nil, err
 		}
 
-		dir := x.path(nodesDir, name)
+		dir := cc.path(nodesDir, name)
 		if err := write(dir, file{CAFile, bundle}, file{JoinSecretFile, secret}, file{NodeKeyFile, c.Key}, file{NodeCertFile, c.Cert}); err != nil {
 			return nil, err
 		}
-		list = append(list, written{name, dir, c.Expiry})
+		list = append(list, certInfo{name, dir, c.Expiry})
 	}
 
 	return list, nil
 }
 
-func (x *commands) parseNode(arg string) (name string, hosts []string, err error) {
-	name, list, listed := strings.Cut(arg, "=")
+// parseNode parses NAME[=HOST,...]. Without a host list, it uses hostsOf. The loopback names are always added.
+func (cc *commands) parseNode(arg string) (name string, hosts []string, err error) {
+	name, list, hasHosts := strings.Cut(arg, "=")
 	if !hostName.MatchString(name) || name[0] == '*' {
 		return "", nil, cli.UsageErrorf("node %q: use NAME=HOST,HOST with a name of letters, digits, dots and dashes", arg)
 	}
 
-	if hosts = strings.Split(list, ","); !listed {
-		if hosts, err = x.hostsOf(name); err != nil {
+	if hosts = strings.Split(list, ","); !hasHosts {
+		if hosts, err = cc.hostsOf(name); err != nil {
 			return "", nil, err
 		}
 	}
@@ -244,7 +246,7 @@ func (x *commands) parseNode(arg string) (name string, hosts []string, err error
 	return name, slices.Compact(hosts), nil
 }
 
-func (x *commands) newClient() *cobra.Command {
+func (cc *commands) newClient() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "client NAME", Short: "Issue a client certificate", Args: cobra.ExactArgs(1),
 		Long:    "client writes a directory with ca.crt, client.crt and client.key. The certificate replaces an API key, and contains its grants.",
@@ -255,13 +257,13 @@ func (x *commands) newClient() *cobra.Command {
 	owner := cmd.Flags().String("owner", "", "person who is responsible for the certificate, for approvals")
 	_ = cmd.MarkFlagRequired("grant")
 
-	return x.issuing(cmd, leafDays, func(args []string, lifetime time.Duration) ([]written, error) {
+	return cc.withIssue(cmd, leafDays, func(args []string, lifetime time.Duration) ([]certInfo, error) {
 		subject, err := subjectOf(args[0], *owner, *grants)
 		if err != nil {
 			return nil, err
 		}
 
-		ca, bundle, err := x.authority()
+		ca, bundle, err := cc.authority()
 		if err != nil {
 			return nil, err
 		}
@@ -271,8 +273,8 @@ func (x *commands) newClient() *cobra.Command {
 			return nil, err
 		}
 
-		dir := x.path(clientsDir, url.PathEscape(args[0]))
-		return []written{{args[0], dir, c.Expiry}}, write(dir, file{CAFile, bundle}, file{"client.key", c.Key}, file{"client.crt", c.Cert})
+		dir := cc.path(clientsDir, url.PathEscape(args[0]))
+		return []certInfo{{args[0], dir, c.Expiry}}, write(dir, file{CAFile, bundle}, file{"client.key", c.Key}, file{"client.crt", c.Cert})
 	})
 }
 

@@ -56,7 +56,7 @@ func (s *store) authority() (ca *authority.Authority, bundle []byte, err error) 
 	return ca, bundle, nil
 }
 
-// writeBundle replaces all copies of CAFile.
+// writeBundle replaces CAFile in the CA's directory and in every node and client directory.
 func (s *store) writeBundle(bundle []byte) error {
 	err := write(s.dir, file{CAFile, bundle})
 	for _, kind := range []string{nodesDir, clientsDir} {
@@ -94,7 +94,7 @@ type file struct {
 	text []byte
 }
 
-// write replaces each file atomically. Only certificates are readable by others.
+// write replaces each file atomically. Only certificates are readable by other users.
 func write(dir string, files ...file) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err

@@ -81,10 +81,10 @@ func newList(c *cli.CLI, parent string) *cobra.Command {
 	}
 }
 
-// keysError returns a usage error if the key file is the problem.
+// keysError turns err into a usage error if the key file is missing, already exists, is invalid or has the wrong permissions.
 func keysError(err error) error {
-	for _, one := range []error{fs.ErrNotExist, fs.ErrExist, fs.ErrPermission, keyring.ErrExposed, keyring.ErrInvalid} {
-		if errors.Is(err, one) {
+	for _, target := range []error{fs.ErrNotExist, fs.ErrExist, fs.ErrPermission, keyring.ErrExposed, keyring.ErrInvalid} {
+		if errors.Is(err, target) {
 			return cli.UsageErrorf("%w", err)
 		}
 	}

@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// New returns the command key.
+// New returns the "holdfast key" command.
 func New(c *cli.CLI) *cobra.Command {
 	const service = "holdfast.keys.v1.Keys/"
 	cmd := c.Parent("key", "API keys and the grants of certificates: create, list, rotate, rotate-signing, access-key, quota, revoke, effects, whoami",
@@ -37,13 +37,13 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.Verb{
 			Use: "effects NAME", Short: "List the resources that a key created: schedules, webhooks, logout receivers and other keys",
 			Example: "  holdfast key effects shop", Method: service + "ListEffects", Args: []string{"name"},
-			Flags: map[string]string{"certificate": "NAME is the common name of client certificates"}, Table: effectsTable, Rejected: incomplete,
+			Flags: map[string]string{"certificate": "NAME is the common name of client certificates"}, Table: effectsTable, Rejected: isIncomplete,
 		},
 		cli.Verb{
 			Use: "stop-effects NAME", Short: "Pause the resources that a key created, or free its idempotency records, even after revocation",
 			Example: "  holdfast key stop-effects shop --pause --free-records", Method: service + "StopEffects", Args: []string{"name"},
 			Flags: map[string]string{"certificate": "NAME is the common name of client certificates", "pause": pauseHelp, "free_records": freeHelp},
-			Table: effectsTable, Rejected: incomplete,
+			Table: effectsTable, Rejected: isIncomplete,
 		},
 		cli.Verb{
 			Use: "rotate-signing", Short: "Replace the keys that sign tickets, share links and the links in notifications",
@@ -183,10 +183,10 @@ and expire with its current secret. A second call replaces them at once; to repl
 	}
 }
 
-// printSecret prints a table with nothing but the secret, so that it can be redirected to a file.
+// printSecret prints only the secret, so that the output can be redirected to a file. A certificate name has no secret.
 func printSecret(c *cli.CLI, key *pb.Key) error {
 	if key.Certificate {
-		return c.Print(key, table(key))
+		return c.Print(key, keysTable(key))
 	}
 	fmt.Fprintln(c.Stderr, "Save the secret now. It cannot be shown again.")
 	return c.Print(key, &cli.Table{Rows: [][]string{{key.Secret}}})
@@ -201,13 +201,13 @@ func newList(c *cli.CLI) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return c.Print(&pb.ListKeysResponse{Keys: list}, table(list...))
+				return c.Print(&pb.ListKeysResponse{Keys: list}, keysTable(list...))
 			})
 		},
 	}
 }
 
-func table(list ...*pb.Key) *cli.Table {
+func keysTable(list ...*pb.Key) *cli.Table {
 	t := &cli.Table{Header: []string{"name", "kind", "state", "grants", "owner", "expires", "last used"}}
 	for _, key := range list {
 		kind := "key"
@@ -246,7 +246,7 @@ func rotatedTable(m proto.Message) *cli.Table {
 func revokedTable(m proto.Message) *cli.Table {
 	key := m.(*pb.Key)
 	if key.Effects.GetTotal() == 0 && key.Effects.GetFreedRecords() == 0 && !key.Effects.GetIncomplete() {
-		return &cli.Table{Rows: [][]string{{"Revoked " + key.Name + ". " + noEffects}}}
+		return &cli.Table{Rows: [][]string{{"Revoked " + key.Name + ". " + noEffectsMessage}}}
 	}
 
 	t := effectsTable(key.Effects)
@@ -261,10 +261,11 @@ func revokedTable(m proto.Message) *cli.Table {
 
 func isKey(e *pb.Effect) bool { return e.Kind == "key" }
 
-const noEffects = "Nothing that you may read was set up under this name."
+const noEffectsMessage = "Nothing that you may read was set up under this name."
 
-func incomplete(m proto.Message) bool { return m.(*pb.Effects).Incomplete }
+func isIncomplete(m proto.Message) bool { return m.(*pb.Effects).Incomplete }
 
+// effectsTable lists a key's effects: the resources that it created and that stay active after it is revoked.
 func effectsTable(m proto.Message) *cli.Table {
 	effects := m.(*pb.Effects)
 	t := &cli.Table{Header: []string{"kind", "name", "author", "state"}}
@@ -285,7 +286,7 @@ func effectsTable(m proto.Message) *cli.Table {
 		t.Add(fmt.Sprintf("There are %d more.", more))
 	}
 	if effects.Total == 0 && !effects.Incomplete {
-		t.Add(noEffects)
+		t.Add(noEffectsMessage)
 	}
 	if effects.FreedRecords > 0 {
 		t.Add(fmt.Sprintf("Freed %d idempotency records.", effects.FreedRecords))
