@@ -15,9 +15,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// scanTime is how long a count, sweep or long search keeps starting new calls. The last call must finish before the request times
-// out.
-const scanTime = 6 * time.Second
+// scanBudget is how long a count, bulk revocation or search keeps starting new calls. It leaves time for the last call to finish
+// before the HTTP request times out.
+const scanBudget = 6 * time.Second
 
 var (
 	searchFields = form.Fields{
@@ -44,7 +44,8 @@ func readFilter(r *page.Request, fields form.Fields, req proto.Message) (url.Val
 	return given, fields.Fill(req, given)
 }
 
-func find(r *page.Request) (any, error) {
+// loadSearch loads the search page. It returns a nil listing if the viewer may not search all sessions.
+func loadSearch(r *page.Request) (any, error) {
 	if !r.Principal.MayAll(access.Admin, access.Sessions, "") {
 		return (*listing)(nil), nil
 	}
@@ -58,6 +59,7 @@ func find(r *page.Request) (any, error) {
 	if err != nil { // keep the form on the page
 		return &listing{SearchError: page.Message(err)}, nil
 	}
+	// Offer a bulk revocation only if it supports every condition of the search.
 	if len(given) > 0 && len(sweepFields.Changed(nil, given)) == len(given) {
 		d.Sweep = "session-sweep?" + given.Encode()
 	}
@@ -66,29 +68,29 @@ func find(r *page.Request) (any, error) {
 }
 
 // search loads one page of results. The first page makes a single call, which scans a limited number of sessions. Later pages keep
-// calling until they are full or scanTime has passed.
+// calling until they are full or scanBudget has passed.
 func (d *listing) search(r *page.Request, req *pb.SearchSessionsRequest) error {
-	more := func(ctx context.Context) error {
+	fetchMore := func(ctx context.Context) error {
 		req.PageSize = uint32(pageSize - len(d.Sessions))
 		req.PageToken = d.Next
-		m, err := pb.NewSessionsClient(r.Conn).Search(ctx, req)
+		resp, err := pb.NewSessionsClient(r.Conn).Search(ctx, req)
 		if err == nil {
-			d.Sessions, d.Next, d.Total = append(d.Sessions, m.Sessions...), m.NextPageToken, int(m.GetTotal())
-			d.Unreadable += m.Unreadable
+			d.Sessions, d.Next, d.Total = append(d.Sessions, resp.Sessions...), resp.NextPageToken, int(resp.GetTotal())
+			d.Unreadable += resp.Unreadable
 		}
 		return err
 	}
 
 	first := d.Next == ""
-	r.Need(more)
-	d.addSigns(r)
+	r.Need(fetchMore)
+	d.addSignals(r)
 	if err := r.Wait(); err != nil || first {
 		return err
 	}
 
-	for d.Short() && time.Since(r.Now) < scanTime {
+	for d.Short() && time.Since(r.Now) < scanBudget {
 		ctx, cancel := context.WithTimeout(r.Context(), page.Patience)
-		err := more(ctx)
+		err := fetchMore(ctx)
 		if cancel(); err != nil {
 			r.Miss("further sessions", page.Message(err))
 			break
@@ -100,7 +102,7 @@ func (d *listing) search(r *page.Request, req *pb.SearchSessionsRequest) error {
 // Short reports whether a search has stopped before its page was full.
 func (d *listing) Short() bool { return d.Next != "" && len(d.Sessions) < pageSize }
 
-// progress is the sum of the calls of a sweep.
+// progress accumulates the results of the RevokeMatching calls of a bulk revocation.
 type progress struct {
 	matched, unreadable uint64
 	Percent             float64
@@ -108,27 +110,28 @@ type progress struct {
 	Rest url.Values
 }
 
-// scan continues a sweep until it is complete, fails or has taken scanTime. It leaves its position in req.Next.
-func scan(r *page.Request, req *pb.RevokeMatchingRequest) (p progress, _ error) {
+// runSweep calls RevokeMatching until it has covered all sessions, fails or exceeds scanBudget. It leaves the cursor in req.Next.
+func runSweep(r *page.Request, req *pb.RevokeMatchingRequest) (p progress, _ error) {
 	for {
-		m, err := pb.NewSessionsClient(r.Conn).RevokeMatching(r.Context(), req)
+		resp, err := pb.NewSessionsClient(r.Conn).RevokeMatching(r.Context(), req)
 		if err != nil {
 			return p, err
 		}
 
-		p.matched += uint64(m.Revoked)
-		p.unreadable += uint64(m.Unreadable)
-		if req.Next, p.Percent = m.Next, m.Percent; req.Next == "" || time.Since(r.Now) >= scanTime {
+		p.matched += uint64(resp.Revoked)
+		p.unreadable += uint64(resp.Unreadable)
+		if req.Next, p.Percent = resp.Next, resp.Percent; req.Next == "" || time.Since(r.Now) >= scanBudget {
 			return p, nil
 		}
 	}
 }
 
+// skipped returns a sentence about the sessions that could not be decrypted, or "" if there were none.
 func (p progress) skipped() string {
 	if p.unreadable == 0 {
 		return ""
 	}
-	return " Skipped " + count(p.unreadable) + " that this node cannot decrypt."
+	return " Skipped " + formatSessionCount(p.unreadable) + " that this node cannot decrypt."
 }
 
 func sweepForm(*page.Request) (any, error) { return sweepFields, nil }
@@ -140,52 +143,53 @@ func planSweep(r *page.Request) (page.Plan, error) {
 		return page.Plan{}, err
 	}
 
-	found := r.Get("counted") // the plan is made again before the sweep, which needs the time
-	if found == "" {
-		p, err := scan(r, req)
+	summary := r.Get("counted") // planning runs again on confirmation; reuse the count to save the time budget
+	if summary == "" {
+		p, err := runSweep(r, req)
 		if err != nil {
 			return page.Plan{}, err
 		}
 
-		if found = "The filter matches " + count(p.matched); req.Next != "" {
-			found += fmt.Sprintf(" in the first %s of all sessions, so about %s in total", page.Percent(p.Percent/100), page.Short(float64(p.matched)*100/p.Percent))
+		if summary = "The filter matches " + formatSessionCount(p.matched); req.Next != "" {
+			summary += fmt.Sprintf(" in the first %s of all sessions, so about %s in total", page.Percent(p.Percent/100), page.Short(float64(p.matched)*100/p.Percent))
 		}
-		found += "." + p.skipped()
+		summary += "." + p.skipped()
 	}
 
-	given.Set("counted", found)
+	given.Set("counted", summary)
 	return page.Plan{
 		Title: "End all sessions that match", Command: form.Command("session sweep", sweepFields.Flags(req)), Button: "End sessions", Name: "end sessions",
-		Steps:  []string{found, "Matching sessions that begin after this count can end too.", "Their users must log in again. This cannot be undone."},
+		Steps:  []string{summary, "Matching sessions that begin after this count can end too.", "Their users must log in again. This cannot be undone."},
 		Values: given,
 	}, nil
 }
 
+// sweep revokes the sessions that match the form's filter. If it does not finish, it returns a form that continues from the cursor.
 func sweep(r *page.Request) (page.Done, error) {
 	req := &pb.RevokeMatchingRequest{Next: r.Get("next")}
 	if _, err := readFilter(r, sweepFields, req); err != nil {
 		return page.Done{}, err
 	}
 
-	before, err := r.Uint("ended")
+	alreadyEnded, err := r.Uint("ended")
 	if err != nil {
 		return page.Done{}, err
 	}
 
-	p, err := scan(r, req)
+	p, err := runSweep(r, req)
 	if err != nil && p.matched == 0 {
 		return page.Done{}, err
 	}
 
-	done := page.Done{Message: "Ended " + count(before+p.matched) + "." + p.skipped(), Command: form.Command("session sweep", sweepFields.Flags(req))}
+	done := page.Done{Message: "Ended " + formatSessionCount(alreadyEnded+p.matched) + "." + p.skipped(), Command: form.Command("session sweep", sweepFields.Flags(req))}
 	if err != nil {
 		done.Message += " Then a call failed: " + page.Message(err)
 	}
 
 	if req.Next != "" {
-		p.Rest = maps.Clone(r.Values) // with the confirmation
+		p.Rest = maps.Clone(r.Values) // includes the confirmation
 		p.Rest.Set("next", req.Next)
-		p.Rest.Set("ended", fmt.Sprint(before+p.matched))
+		p.Rest.Set("ended", fmt.Sprint(alreadyEnded+p.matched))
 		done.Show = p
 		done.To = "session-sweep"
 	}

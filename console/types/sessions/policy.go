@@ -12,7 +12,7 @@ import (
 )
 
 var (
-	reactions    = []string{"ignore", "flag", "step_up", "revoke"}
+	riskActions  = []string{"ignore", "flag", "step_up", "revoke"}
 	policyFields = form.Fields{
 		{Name: "idle_timeout", Label: "Idle timeout", Help: "Such as 30m. 0 for never.", Seconds: true},
 		{Name: "absolute_timeout", Label: "Absolute timeout", Seconds: true},
@@ -20,10 +20,10 @@ var (
 		{Name: "max_sessions", Label: "Sessions per user", Help: "0 for the built-in maximum."},
 		{Name: "max_devices", Label: "Devices per user", Help: "0 for no limit."},
 		{Name: "on_limit", Label: "On reaching a limit", Choices: []string{"refuse", "evict_oldest"}},
-		{Name: "on_network_change", Label: "On another network", Choices: reactions},
-		{Name: "on_two_networks", Label: "On two networks at once", Choices: reactions},
-		{Name: "on_device_change", Label: "On another device", Choices: reactions},
-		{Name: "on_burst", Label: "On a burst", Choices: reactions},
+		{Name: "on_network_change", Label: "On another network", Choices: riskActions},
+		{Name: "on_two_networks", Label: "On two networks at once", Choices: riskActions},
+		{Name: "on_device_change", Label: "On another device", Choices: riskActions},
+		{Name: "on_burst", Label: "On a burst", Choices: riskActions},
 		{Name: "burst", Label: "Burst", Help: "Validations in 10 seconds."},
 		{Name: "ip_binding", Label: "Binding to the address", Choices: []string{"off", "subnet", "exact"}},
 		{Name: "refresh_grace", Label: "Grace after a refresh", Help: "10s to 2m.", Seconds: true},
@@ -39,8 +39,8 @@ type policy struct {
 
 func listPolicies(r *page.Request) (list []policy, err error) {
 	r.Need(func(ctx context.Context) error {
-		m, err := pb.NewSessionsClient(r.Conn).ListPolicies(ctx, &pb.ListSessionPoliciesRequest{})
-		for _, p := range m.GetPolicies() {
+		resp, err := pb.NewSessionsClient(r.Conn).ListPolicies(ctx, &pb.ListSessionPoliciesRequest{})
+		for _, p := range resp.GetPolicies() {
 			list = append(list, policy{p, policyFields, policyFields.Values(p)})
 		}
 		return err
@@ -66,18 +66,18 @@ func getPolicy(r *page.Request) (policy, error) {
 
 func policies(r *page.Request) (any, error) { return listPolicies(r) }
 
-func editor(r *page.Request) (any, error) {
+func loadPolicyEditor(r *page.Request) (any, error) {
 	r.Title = "Policy of " + r.Get("type") + " sessions"
 	return getPolicy(r)
 }
 
-// readEdit puts the changed fields into req.
+// readEdit copies the fields that the form changed into req. It returns the current policy and the changed values.
 func readEdit(r *page.Request, req *pb.PutSessionPolicyRequest) (old policy, changed url.Values, err error) {
 	if old, err = getPolicy(r); err != nil {
 		return old, nil, err
 	}
 
-	// The service cannot check this for a policy that has never been changed, whose revision is 0.
+	// Check the revision here as well: a policy that was never changed has revision 0, which the service treats as unconditional.
 	if seen := r.Get("revision"); seen != "" && seen != fmt.Sprint(old.Revision) {
 		return old, nil, serve.Errorf(serve.Conflict, "the policy has changed since you opened it: open it again to see revision %d", old.Revision)
 	}

@@ -1,6 +1,6 @@
 // Package sessions is the console's section for sessions.
 //
-// Reading sessions goes into the audit log. So the first page has only counts and risk signals.
+// Every read of a session is written to the audit log, so the overview page shows only counts and risk signals.
 package sessions
 
 import (
@@ -31,15 +31,15 @@ func Section() page.Section {
 		},
 		Views: []page.View{
 			{Path: "sessions", Title: "Overview", Template: "sessions", Tab: true, Live: page.Numbers, Shared: true, Load: overview},
-			{Path: "session-search", Title: "Find by filter", Template: "session-search", Tab: true, Load: find},
+			{Path: "session-search", Title: "Find by filter", Template: "session-search", Tab: true, Load: loadSearch},
 			{Path: "session-sweep", Title: "End by filter", Template: "session-sweep", Tab: true, Load: sweepForm},
 			{Path: "session-policies", Title: "Policies", Template: "session-policies", Tab: true, Live: page.Catalog, Shared: true, Load: policies},
-			{Path: "session-policy", Title: "Session policy", Template: "session-policy", Load: editor},
-			{Path: "session-user", Title: "User", Template: "session-user", Live: page.Numbers, Load: user},
-			{Path: "session", Title: "Session", Template: "session", Live: page.Numbers, Load: session},
+			{Path: "session-policy", Title: "Session policy", Template: "session-policy", Load: loadPolicyEditor},
+			{Path: "session-user", Title: "User", Template: "session-user", Live: page.Numbers, Load: loadUser},
+			{Path: "session", Title: "Session", Template: "session", Live: page.Numbers, Load: loadSession},
 		},
 		Actions: []page.Action{
-			{Path: "session-end", Do: end}, {Path: "session-step-up", Do: requireStepUp}, {Path: "session-clear", Do: clearFlag},
+			{Path: "session-end", Do: endSession}, {Path: "session-step-up", Do: requireStepUp}, {Path: "session-clear", Do: clearFlag},
 			{Path: "session-end-user", Plan: planEndUser, Do: endUser}, {Path: "session-end-matching", Plan: planSweep, Do: sweep},
 			{Path: "session-policy-save", Plan: planPolicy, Do: savePolicy},
 		},
@@ -76,22 +76,22 @@ func overview(r *page.Request) (any, error) {
 		return err
 	})
 
-	r.Go("the suspicious events", loadSigns(r, &d.Signs))
+	r.Go("the suspicious events", loadSignals(r, &d.Signs))
 	return d, r.Wait()
 }
 
-func loadSigns(r *page.Request, into **pb.ListSignsResponse) func(context.Context) error {
+func loadSignals(r *page.Request, into **pb.ListSignsResponse) func(context.Context) error {
 	return func(ctx context.Context) error {
-		ctx, cancel := context.WithTimeout(ctx, page.Patience*4/5) // the service then returns the responses that it has
+		ctx, cancel := context.WithTimeout(ctx, page.Patience*4/5) // leaves time for the service to return partial results
 		defer cancel()
-		m, err := pb.NewSuspiciousSessionsClient(r.Conn).ListSigns(ctx, &pb.ListSignsRequest{})
-		r.Silent(m.GetMissingNodes()...)
-		*into = m
+		resp, err := pb.NewSuspiciousSessionsClient(r.Conn).ListSigns(ctx, &pb.ListSignsRequest{})
+		r.Silent(resp.GetMissingNodes()...)
+		*into = resp
 		return err
 	}
 }
 
-// search makes no call, because each key that the viewer presses would go into the audit log.
+// search offers links for the console's search box. It makes no API call, because every keystroke would be written to the audit log.
 func search(r *page.Request, text string) (hits []page.Hit, _ error) {
 	if strings.HasPrefix(text, "ses_") {
 		return []page.Hit{{Kind: "Look up session", Title: text, URL: page.URL("session", "id", text)}}, nil

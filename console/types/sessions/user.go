@@ -27,20 +27,20 @@ func device(s *pb.Session) string {
 	return fmt.Sprintf("%.120s", cmp.Or(strings.Join(words, " · "), "Unnamed device"))
 }
 
-// listing is for the pages that show sessions. Each sets the fields that it shows.
+// listing is the template data of the pages that show sessions. Each page sets only the fields that it displays.
 type listing struct {
 	Sessions, Ended []*pb.Session
-	Next            string
+	Next            string // cursor of the next page, or ""
 	Total           int
-	Unreadable      uint32
+	Unreadable      uint32 // sessions that the node could not decrypt
 	Sweep           string // the URL that ends the sessions of a search, if its filter allows that
 	SearchError     string // why a search has failed
 	signals         *pb.ListSignsResponse
 }
 
-func (d *listing) addSigns(r *page.Request) {
+func (d *listing) addSignals(r *page.Request) {
 	if r.Principal.MayAll(access.Read, access.Sessions, "") {
-		r.Go("the suspicious events", loadSigns(r, &d.signals))
+		r.Go("the suspicious events", loadSignals(r, &d.signals))
 	}
 }
 
@@ -54,7 +54,7 @@ func (d *listing) Signs(id string) (list []*pb.SessionSign) {
 	return list
 }
 
-func user(r *page.Request) (any, error) {
+func loadUser(r *page.Request) (any, error) {
 	skip, err := r.Uint("cursor")
 	if err != nil {
 		return nil, err
@@ -64,18 +64,18 @@ func user(r *page.Request) (any, error) {
 	r.Title = "Sessions of " + req.UserId
 
 	r.Need(func(ctx context.Context) error {
-		m, err := sessions.List(ctx, req)
-		d.Sessions, d.Total = m.GetSessions(), len(m.GetSessions())
+		resp, err := sessions.List(ctx, req)
+		d.Sessions, d.Total = resp.GetSessions(), len(resp.GetSessions())
 		return err
 	})
 
 	r.Go("the ended sessions", func(ctx context.Context) error {
-		m, err := sessions.History(ctx, req)
-		d.Ended = m.GetSessions()
+		resp, err := sessions.History(ctx, req)
+		d.Ended = resp.GetSessions()
 		return err
 	})
 
-	d.addSigns(r)
+	d.addSignals(r)
 	err = r.Wait()
 	r.Expensive = d.Total > pageSize // each page reads all sessions
 	slices.SortStableFunc(d.Sessions, func(a, b *pb.Session) int { return b.CreatedAt.AsTime().Compare(a.CreatedAt.AsTime()) })
@@ -87,7 +87,7 @@ func user(r *page.Request) (any, error) {
 	return d, err
 }
 
-func session(r *page.Request) (any, error) {
+func loadSession(r *page.Request) (any, error) {
 	if r.Get("reveal") != "" {
 		r.Live = "" // attributes are shown only when the user asks for them
 	}
@@ -99,20 +99,21 @@ func session(r *page.Request) (any, error) {
 		return err
 	})
 
-	d.addSigns(r)
+	d.addSignals(r)
 	return d, r.Wait()
 }
 
-func count(n uint64) string {
+// formatSessionCount returns "1 session" or "n sessions".
+func formatSessionCount(n uint64) string {
 	if n == 1 {
 		return "1 session"
 	}
 	return page.Number(n) + " sessions"
 }
 
-func end(r *page.Request) (page.Done, error) {
-	m, err := pb.NewSessionsClient(r.Conn).Revoke(r.Context(), &pb.RevokeSessionRequest{SessionId: r.Get("id")})
-	return page.Done{Message: "Ended " + count(uint64(m.GetRevoked())) + ".", Command: form.Command("session revoke", nil, r.Get("id"))}, err
+func endSession(r *page.Request) (page.Done, error) {
+	resp, err := pb.NewSessionsClient(r.Conn).Revoke(r.Context(), &pb.RevokeSessionRequest{SessionId: r.Get("id")})
+	return page.Done{Message: "Ended " + formatSessionCount(uint64(resp.GetRevoked())) + ".", Command: form.Command("session revoke", nil, r.Get("id"))}, err
 }
 
 func requireStepUp(r *page.Request) (page.Done, error) {
@@ -133,6 +134,6 @@ func planEndUser(r *page.Request) (page.Plan, error) {
 }
 
 func endUser(r *page.Request) (page.Done, error) {
-	m, err := pb.NewSessionsClient(r.Conn).RevokeUser(r.Context(), &pb.RevokeUserRequest{UserId: r.Text("user")})
-	return page.Done{Message: "Ended " + count(uint64(m.GetRevoked())) + "."}, err
+	resp, err := pb.NewSessionsClient(r.Conn).RevokeUser(r.Context(), &pb.RevokeUserRequest{UserId: r.Text("user")})
+	return page.Done{Message: "Ended " + formatSessionCount(uint64(resp.GetRevoked())) + "."}, err
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// TouchRequest records when sessions were last used. Sessions that have expired stay expired.
+// TouchRequest records when sessions were last used, which resets their idle timeouts. It does not revive expired sessions.
 type TouchRequest struct{ Uses []Use }
 
 // Use is the last use of a session.
@@ -49,18 +49,18 @@ func (req *TouchRequest) Decode(b []byte) error {
 func touch(tx *fsm.Tx, req *TouchRequest) (*Count, error) {
 	var c Count
 	for _, u := range req.Uses {
-		r, err := load(tx, u.Session)
+		r, err := loadSession(tx, u.Session)
 		if err != nil {
 			return nil, err
 		}
 
 		at := min(u.At, tx.Now())
-		if r == nil || at <= r.seen || tx.Now() >= r.accessEnd() {
+		if r == nil || at <= r.lastSeen || tx.Now() >= r.accessExpiry() {
 			continue
 		}
 
 		r.upgradeFormat()
-		r.seen = at
+		r.lastSeen = at
 		r.access.dropExpired(tx.Now())
 		r.refresh.dropExpired(tx.Now())
 		r.put(tx, u.Session)
@@ -74,13 +74,13 @@ func touch(tx *fsm.Tx, req *TouchRequest) (*Count, error) {
 // immediately, but can still be used to log out.
 type RotateRequest struct {
 	Session Key
-	Token   Hash // presented by the client
-	Access  Hash // the new token
+	Token   Hash // the access token that the client presented
+	Access  Hash // the new access token
 	Proved  bool // the user has authenticated again, which completes a required step-up and removes the flag
-	// Family and Refresh replace all refresh tokens, if the session has some. Before fsm.RulesLevel they are zero, and the
-	// refresh tokens stay.
+	// Family and Refresh are the new family secret and refresh token. They replace the session's refresh tokens, if it has any.
+	// Below fsm.RulesLevel both are zero, and the existing refresh tokens stay valid.
 	Family, Refresh Hash
-	// Profile replaces the session's profile unless it is empty. It needs a Family.
+	// Profile replaces the session's profile unless it is empty. It requires Family.
 	Profile []byte
 	// Device replaces the device hash used for device limits, unless it is 0. It requires Family.
 	Device uint64
@@ -115,7 +115,7 @@ func (req *RotateRequest) Decode(b []byte) error {
 }
 
 func rotate(tx *fsm.Tx, req *RotateRequest) (*RefreshResult, error) {
-	r, err := load(tx, req.Session)
+	r, err := loadSession(tx, req.Session)
 	if err != nil {
 		return nil, err
 	}
@@ -128,43 +128,45 @@ func rotate(tx *fsm.Tx, req *RotateRequest) (*RefreshResult, error) {
 	switch verdict := r.accessVerdict(&req.Token, now); {
 	case verdict != Valid && verdict != StepUp:
 		return &RefreshResult{Verdict: verdict}, nil
-	case find(r.access.current, &req.Token) == nil: // tokens in their grace period can be used but not exchanged
+	case findToken(r.access.current, &req.Token) == nil: // tokens in their grace period can be used but not exchanged
 		return &RefreshResult{Verdict: RotatedAway}, nil
 	}
 
 	if req.Device != 0 && req.Device != r.device {
-		if err := r.moveTo(tx, req.Session, req.Device); err != nil {
+		if err := r.changeDevice(tx, req.Session, req.Device); err != nil {
 			return nil, err
 		}
 	}
 
 	r.upgradeFormat()
-	next := *find(r.access.current, &req.Token)
+	// The new access token inherits the line and the expiry of the presented token.
+	newToken := *findToken(r.access.current, &req.Token)
+	newToken.Hash = req.Access
 
-	next.Hash = req.Access
 	if req.Family != (Hash{}) && r.refreshUntil != 0 {
 		r.replaced = append(r.replaced, hashPrefixOf(&r.family))
 		r.family = req.Family
-		r.refresh = ring{current: []token{{Hash: req.Refresh, line: next.line}}}
+		r.refresh = ring{current: []token{{Hash: req.Refresh, line: newToken.line}}}
 	}
 
 	if len(req.Profile) > 0 {
 		r.profile = append([]byte(nil), req.Profile...)
 	}
 
+	// Unlike a refresh, a rotation grants no grace period.
 	r.retireAccess(now, func(*token) bool { return true })
 	r.flagged = r.flagged && !req.Proved
-	r.access = ring{current: []token{next}}
+	r.access = ring{current: []token{newToken}}
 	r.stepUp = r.stepUp && !req.Proved
-	r.seen = now
+	r.lastSeen = now
 	r.issued = now
 	r.put(tx, req.Session)
 	r.emit(tx, Event{Kind: EventChanged, Session: req.Session})
-	return &RefreshResult{Verdict: Valid, Until: cmp.Or(next.end, r.until), RefreshUntil: r.refreshUntil}, nil
+	return &RefreshResult{Verdict: Valid, Until: cmp.Or(newToken.expiry, r.until), RefreshUntil: r.refreshUntil}, nil
 }
 
-// moveTo changes the device of a session, also in its user's record. The caller stores r.
-func (r *row) moveTo(tx *fsm.Tx, k Key, device uint64) error {
+// changeDevice sets the device hash in the session and in its user's record. The caller must store r.
+func (r *row) changeDevice(tx *fsm.Tx, k Key, device uint64) error {
 	u, err := loadUser(tx, k.User)
 	if err != nil {
 		return err
@@ -236,15 +238,15 @@ func decodeAttributes(b []byte) (fsm.Row, error) {
 	return a, nil
 }
 
-// attributesOf returns a session's attributes, or version 0 if it has none. The caller must not change them.
+// attributesOf returns a session's attributes, or version 0 if hasAttributes is false. The caller must not modify the result.
 func attributesOf(r interface {
 	Row(key []byte, decode func([]byte) (fsm.Row, error)) (fsm.Row, error)
-}, k Key, has bool) (attributes, error) {
-	if !has {
+}, k Key, hasAttributes bool) (attributes, error) {
+	if !hasAttributes {
 		return attributes{}, nil
 	}
 
-	stored, err := r.Row(k.under(prefixAttributes), decodeAttributes)
+	stored, err := r.Row(k.storageKey(prefixAttributes), decodeAttributes)
 	if err != nil {
 		return attributes{}, fmt.Errorf("read attributes: %w", err)
 	}
@@ -257,15 +259,15 @@ func attributesOf(r interface {
 }
 
 func setAttributes(tx *fsm.Tx, req *SetAttributesRequest) (*Version, error) {
-	r, err := load(tx, req.Session)
+	r, err := loadSession(tx, req.Session)
 	if err != nil {
 		return nil, err
 	}
 	if r == nil {
-		return nil, errEnded
+		return nil, errNoSession
 	}
 
-	old, err := attributesOf(tx, req.Session, r.attributes)
+	old, err := attributesOf(tx, req.Session, r.hasAttributes)
 	if err != nil {
 		return nil, err
 	}
@@ -273,9 +275,9 @@ func setAttributes(tx *fsm.Tx, req *SetAttributesRequest) (*Version, error) {
 		return nil, fsm.Errorf(fsm.Conflict, "the attributes are at version %d, not %d", old.version, req.Version)
 	}
 
-	tx.PutRow(req.Session.under(prefixAttributes), &attributes{old.version + 1, append([]byte(nil), req.Sealed...)})
-	if !r.attributes {
-		r.attributes = true
+	tx.PutRow(req.Session.storageKey(prefixAttributes), &attributes{old.version + 1, append([]byte(nil), req.Sealed...)})
+	if !r.hasAttributes {
+		r.hasAttributes = true
 		r.put(tx, req.Session)
 	}
 
@@ -283,7 +285,7 @@ func setAttributes(tx *fsm.Tx, req *SetAttributesRequest) (*Version, error) {
 	return &Version{old.version + 1}, nil
 }
 
-var errEnded = fsm.Errorf(fsm.NotFound, "there is no such session, or it has ended")
+var errNoSession = fsm.Errorf(fsm.NotFound, "there is no such session, or it has ended")
 
 // MarkRequest records a risk signal and applies the policy's action.
 type MarkRequest struct {
@@ -322,14 +324,14 @@ func (req *MarkRequest) Decode(b []byte) error {
 }
 
 func mark(tx *fsm.Tx, req *MarkRequest) (*Done, error) {
-	r, err := load(tx, req.Session)
+	r, err := loadSession(tx, req.Session)
 	if err != nil || r == nil {
 		return &Done{}, err
 	}
 
 	r.emit(tx, Event{Kind: EventMarked, Session: req.Session, Mark: req.Signal})
 	if req.Action == EndSession {
-		return &Done{true}, end(tx, req.Session, r, Suspicious)
+		return &Done{true}, endSession(tx, req.Session, r, Suspicious)
 	}
 
 	r.flagged = true
@@ -346,7 +348,7 @@ func mark(tx *fsm.Tx, req *MarkRequest) (*Done, error) {
 // AmendRequest changes a session without recording a risk signal.
 type AmendRequest struct {
 	Session Key
-	// Unflag removes the flag, after an operator has looked at the session.
+	// Unflag removes the flag, that a risk signal set, typically after an operator's review.
 	Unflag bool
 	// Profile replaces the session's profile unless it is empty.
 	Profile []byte
@@ -366,7 +368,7 @@ func (req *AmendRequest) Decode(b []byte) error {
 }
 
 func amend(tx *fsm.Tx, req *AmendRequest) (*Done, error) {
-	r, err := load(tx, req.Session)
+	r, err := loadSession(tx, req.Session)
 	if err != nil || r == nil {
 		return &Done{}, err
 	}
@@ -381,9 +383,9 @@ func amend(tx *fsm.Tx, req *AmendRequest) (*Done, error) {
 	return &Done{true}, nil
 }
 
-// requireStepUp makes a session invalid until its user has authenticated again, without a risk signal.
+// requireStepUp makes a session invalid until its user reauthenticates. It does not record a risk signal.
 func requireStepUp(tx *fsm.Tx, req *GetRequest) (*Done, error) {
-	r, err := load(tx, req.Session)
+	r, err := loadSession(tx, req.Session)
 	if err != nil || r == nil {
 		return &Done{}, err
 	}

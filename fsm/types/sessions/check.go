@@ -12,8 +12,8 @@ import (
 // check verifies that users' records, sessions, ended sessions and counts agree; see fsm.Type.
 func check(r kv.Reader, now fsm.Time) error {
 	v := fsm.ViewOf(r, TypeID, now)
-	var active [kinds + 1]uint64
-	err := each(v, prefixSession, func(_, value []byte) error {
+	var active [numKinds + 1]uint64
+	err := forEachKey(v, prefixSession, func(_, value []byte) error {
 		stored, err := decodeRow(value)
 		if err != nil {
 			return err
@@ -35,14 +35,14 @@ func check(r kv.Reader, now fsm.Time) error {
 		return err
 	}
 
-	// After a split, only the sum over all shards agrees.
+	// Skip this check after a split: the parent keeps the counts, so they are only correct when summed over all shards.
 	if c, _ := stored.(*counts); applied.Half.Index == 0 && cmp.Or(c, &counts{}).active != active {
 		return fmt.Errorf("%v sessions are stored, but %v are counted", active, stored)
 	}
 
 	isLive := make(map[Key]bool)
 	isEnded := make(map[Key]bool)
-	err = each(v, prefixUser, func(key, value []byte) error {
+	err = forEachKey(v, prefixUser, func(key, value []byte) error {
 		var k UserKey
 		copy(k[:], key)
 		return checkUser(k, value, isLive, isEnded)
@@ -54,7 +54,7 @@ func check(r kv.Reader, now fsm.Time) error {
 	for _, part := range [...]struct {
 		prefix byte
 		listed map[Key]bool
-		all    bool // all listed sessions must be stored
+		all    bool // every listed session must have a row under prefix
 	}{{prefixSession, isLive, true}, {prefixEnded, isEnded, true}, {prefixAttributes, isLive, false}} {
 		if err := checkListed(v, part.prefix, part.listed, part.all); err != nil {
 			return err
@@ -72,7 +72,7 @@ func checkUser(k UserKey, value []byte, isLive, isEnded map[Key]bool) error {
 	}
 
 	u := stored.(*user)
-	if n := len(u.live); n > MaxSessions || n+len(u.ended) == 0 || len(u.ended) > maxEnded {
+	if n := len(u.live); n > MaxSessions || n+len(u.ended) == 0 || len(u.ended) > maxHistory {
 		return fmt.Errorf("%d live and %d ended sessions are listed", n, len(u.ended))
 	}
 
@@ -89,25 +89,25 @@ func checkUser(k UserKey, value []byte, isLive, isEnded map[Key]bool) error {
 	return nil
 }
 
-// checkListed verifies that each session stored under prefix is listed in its user's record. If all is true, each
+// checkListed verifies that each session stored under prefix is listed in its user's record. If mustExist is true, each
 // listed session must also be stored.
-func checkListed(v *fsm.View, prefix byte, listed map[Key]bool, all bool) error {
+func checkListed(v *fsm.View, prefix byte, listed map[Key]bool, mustExist bool) error {
 	n := 0
-	err := each(v, prefix, func(key, _ []byte) error {
+	err := forEachKey(v, prefix, func(key, _ []byte) error {
 		n++
 		if !listed[DecodeKey(key)] {
 			return errors.New("not listed in the user's record")
 		}
 		return nil
 	})
-	if err == nil && all && n != len(listed) {
+	if err == nil && mustExist && n != len(listed) {
 		err = fmt.Errorf("%d keys are stored under %c, and users' records list %d", n, prefix, len(listed))
 	}
 	return err
 }
 
-// each calls do for each key under prefix. The keys are passed without the prefix.
-func each(v *fsm.View, prefix byte, do func(key, value []byte) error) error {
+// forEachKey calls fn for each key that starts with prefix. It strips the prefix from the key.
+func forEachKey(v *fsm.View, prefix byte, fn func(key, value []byte) error) error {
 	it, err := v.Iter([]byte{prefix}, []byte{prefix + 1})
 	if err != nil {
 		return err
@@ -115,7 +115,7 @@ func each(v *fsm.View, prefix byte, do func(key, value []byte) error) error {
 	defer it.Close()
 
 	for it.Next() {
-		if err := do(it.Key()[1:], it.Value()); err != nil {
+		if err := fn(it.Key()[1:], it.Value()); err != nil {
 			return fmt.Errorf("%c %x: %w", prefix, it.Key()[1:], err)
 		}
 	}

@@ -8,14 +8,15 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// counts are the session statistics of a shard. active includes expired sessions that were not swept yet. It is signed,
-// in two's complement, because the child of a split ends sessions that its parent counted.
+// counts are the session statistics of a shard. active includes expired sessions that have not been swept yet. Its values are two's
+// complement and can be negative, because after a split the child shard ends sessions that its parent counted.
 type counts struct {
-	active  [kinds + 1]uint64   // by Kind
-	created [kinds + 1]uint64   // by Kind
-	ended   [reasons + 1]uint64 // by Reason
+	active  [numKinds + 1]uint64   // by Kind
+	created [numKinds + 1]uint64   // by Kind
+	ended   [numReasons + 1]uint64 // by Reason
 }
 
+// each calls f for every counter, in encoding order.
 func (c *counts) each(f func(*uint64)) {
 	for i := range c.active[1:] {
 		f(&c.active[1+i])
@@ -43,6 +44,7 @@ func decodeCounts(b []byte) (fsm.Row, error) {
 	return c, nil
 }
 
+// changeCounts applies change to the shard's counts and stores them.
 func changeCounts(tx *fsm.Tx, change func(*counts)) error {
 	stored, err := tx.Row([]byte(keyCounts), decodeCounts)
 	if err != nil {

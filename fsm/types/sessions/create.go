@@ -14,15 +14,15 @@ import (
 type CreateRequest struct {
 	User       UserKey
 	Kind       Kind
-	Idle, Life fsm.Millis
-	Access     Hash
-	Device     uint64
-	Login      uint64
-	Profile    []byte
-	Attributes []byte // encrypted; may be empty
+	Idle, Life fsm.Millis // idle timeout (0 for none) and access token lifetime
+	Access     Hash       // the first access token
+	Device     uint64     // hash of the device fingerprint, or 0
+	Login      uint64     // hash of the login name, or 0
+	Profile    []byte     // encrypted
+	Attributes []byte     // encrypted; may be empty
 	// RefreshLife is how long refresh tokens are valid, or 0 for a session without refresh tokens.
 	RefreshLife     fsm.Millis
-	Family, Refresh Hash
+	Family, Refresh Hash // the family secret and the first refresh token
 	// Sessions and Devices limit how many sessions and devices the user may have, including this one; 0 means no limit
 	// except MaxSessions. If a limit is exceeded and Evict is true, the user's oldest sessions end. Otherwise the new
 	// session is rejected.
@@ -34,19 +34,19 @@ type CreateRequest struct {
 }
 
 const (
-	createRefresh = 1 << iota
+	createRefresh = 1 << iota // flags in the first byte of an encoded CreateRequest
 	createEvict
 	createSessionsOfKind
 	createDevicesOfKind
 	createGuest
-	createUnused
+	createUnused // lowest undefined bit
 )
 
 // Append appends the encoding.
 func (req *CreateRequest) Append(dst []byte) []byte {
-	bits := bit(req.RefreshLife > 0, createRefresh) | bit(req.Evict, createEvict) | bit(req.Guest, createGuest)
-	bits |= bit(req.SessionsOfKind, createSessionsOfKind) | bit(req.DevicesOfKind, createDevicesOfKind)
-	dst = append(dst, bits, byte(req.Kind))
+	flags := bit(req.RefreshLife > 0, createRefresh) | bit(req.Evict, createEvict) | bit(req.Guest, createGuest)
+	flags |= bit(req.SessionsOfKind, createSessionsOfKind) | bit(req.DevicesOfKind, createDevicesOfKind)
+	dst = append(dst, flags, byte(req.Kind))
 	dst = append(dst, req.User[:]...)
 	dst = appendMillis(appendMillis(dst, req.Idle), req.Life)
 	dst = append(dst, req.Access[:]...)
@@ -65,11 +65,11 @@ func (req *CreateRequest) Append(dst []byte) []byte {
 // Decode decodes what Append encoded.
 func (req *CreateRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	bits := d.Byte()
-	req.Evict = bits&createEvict != 0
-	req.Guest = bits&createGuest != 0
-	req.SessionsOfKind = bits&createSessionsOfKind != 0
-	req.DevicesOfKind = bits&createDevicesOfKind != 0
+	flags := d.Byte()
+	req.Evict = flags&createEvict != 0
+	req.Guest = flags&createGuest != 0
+	req.SessionsOfKind = flags&createSessionsOfKind != 0
+	req.DevicesOfKind = flags&createDevicesOfKind != 0
 	req.Kind = Kind(d.Byte())
 	req.User = decodeUser(&d)
 	req.Idle, req.Life = decodeMillis(&d), decodeMillis(&d)
@@ -78,7 +78,7 @@ func (req *CreateRequest) Decode(b []byte) error {
 	req.Profile, req.Attributes = decodeCiphertext(&d, MaxProfile), decodeCiphertext(&d, MaxAttributes)
 	req.Sessions, req.Devices = d.Uint32(), d.Uint32()
 
-	if bits&createRefresh != 0 {
+	if flags&createRefresh != 0 {
 		req.RefreshLife = decodeMillis(&d)
 		req.Family, req.Refresh = decodeHash(&d), decodeHash(&d)
 		if req.RefreshLife == 0 {
@@ -86,7 +86,7 @@ func (req *CreateRequest) Decode(b []byte) error {
 		}
 	}
 
-	if bits >= createUnused || req.Kind < Web || req.Kind > kinds || req.Life == 0 {
+	if flags >= createUnused || req.Kind < Web || req.Kind > numKinds || req.Life == 0 {
 		d.Fail()
 	}
 	return d.End("create session")
@@ -121,25 +121,24 @@ func create(tx *fsm.Tx, req *CreateRequest) (*CreateResult, error) {
 		return nil, err
 	}
 
-	leaving, err := admit(tx, u, req)
+	toEnd, err := selectSessionsToEnd(tx, u, req)
 	if err != nil {
 		return nil, err
 	}
 
-	for _, l := range leaving {
-		if err := finish(tx, u, l.key, l.row, l.reason); err != nil {
+	for _, victim := range toEnd {
+		if err := moveToHistory(tx, u, victim.key, victim.row, victim.reason); err != nil {
 			return nil, err
 		}
 	}
 
 	now := tx.Now()
-	k := Key{req.User, number(tx)}
+	k := Key{req.User, newSessionNumber(tx)}
 
 	r := &row{
-		kind: req.Kind, created: now, seen: now, idle: req.Idle, life: req.Life, until: now + fsm.Time(req.Life), issued: now,
+		kind: req.Kind, created: now, lastSeen: now, idleTimeout: req.Idle, accessTTL: req.Life, until: now + fsm.Time(req.Life), issued: now,
 		lines: 1, impersonated: req.Guest, device: req.Device, login: req.Login, profile: append([]byte(nil), req.Profile...),
 	}
-
 	r.access.add(req.Access, r.lines)
 	if req.RefreshLife > 0 {
 		r.refreshUntil = now + fsm.Time(req.RefreshLife)
@@ -147,14 +146,14 @@ func create(tx *fsm.Tx, req *CreateRequest) (*CreateResult, error) {
 		r.refresh.add(req.Refresh, r.lines)
 	}
 
-	r.attributes = len(req.Attributes) > 0
+	r.hasAttributes = len(req.Attributes) > 0
 	r.put(tx, k)
-	tx.ExpireAt(k.under(prefixSession), sweepAt(tx, r.end()))
-	if r.attributes {
-		tx.PutRow(k.under(prefixAttributes), &attributes{1, append([]byte(nil), req.Attributes...)})
+	tx.ExpireAt(k.storageKey(prefixSession), sweepAt(tx, r.expiry()))
+	if r.hasAttributes {
+		tx.PutRow(k.storageKey(prefixAttributes), &attributes{1, append([]byte(nil), req.Attributes...)})
 	}
 
-	u.live = append(u.live, entry{k.Number, req.Device})
+	u.live = append(u.live, liveSession{k.Number, req.Device})
 	u.put(tx, req.User)
 
 	if err := changeCounts(tx, func(c *counts) {
@@ -166,16 +165,16 @@ func create(tx *fsm.Tx, req *CreateRequest) (*CreateResult, error) {
 
 	r.emit(tx, Event{Kind: EventCreated, Session: k})
 	evicted := 0
-	for _, l := range leaving {
-		if l.reason == Evicted {
+	for _, victim := range toEnd {
+		if victim.reason == Evicted {
 			evicted++
 		}
 	}
 	return &CreateResult{Session: k, Until: r.until, RefreshUntil: r.refreshUntil, Evicted: uint32(evicted)}, nil
 }
 
-// number returns the number of a new session. It is unique in the shard and greater than all earlier ones.
-func number(tx *fsm.Tx) uint64 { return tx.Index()*fsm.MaxOps + uint64(tx.Op()) }
+// newSessionNumber derives a session number from the command's position in the log, so numbers are unique and increasing.
+func newSessionNumber(tx *fsm.Tx) uint64 { return tx.Index()*fsm.MaxOps + uint64(tx.Op()) }
 
 // sessionToEnd is a session that must end before another can start.
 type sessionToEnd struct {
@@ -184,37 +183,39 @@ type sessionToEnd struct {
 	reason Reason
 }
 
-// admit returns the sessions that must end before the new one can start: first expired ones that were not swept yet,
-// then those beyond the limits. It changes nothing, and reads the user's sessions only if a limit may be exceeded.
-func admit(tx *fsm.Tx, u *user, req *CreateRequest) ([]sessionToEnd, error) {
+// selectSessionsToEnd enforces the session and device limits. It returns the sessions that must end before the new one can start:
+// first expired sessions that have not been swept, then the sessions to evict. It writes nothing, and reads the user's sessions only
+// if a limit may be exceeded.
+func selectSessionsToEnd(tx *fsm.Tx, u *user, req *CreateRequest) ([]sessionToEnd, error) {
 	sessions := int(req.Sessions)
 	devices := int(req.Devices)
 	if sessions == 0 || sessions > MaxSessions {
 		sessions = MaxSessions
 	}
-	if len(u.excess(req.Device, sessions, devices)) == 0 {
+	if len(u.sessionsOverLimit(req.Device, sessions, devices)) == 0 {
 		return nil, nil
 	}
 
-	var leaving []sessionToEnd
-	var alive user
+	var toEnd []sessionToEnd
+	var unexpired user
 	rows := make(map[uint64]*row, len(u.live))
 	for _, e := range u.live {
 		k := Key{req.User, e.number}
-		r, err := listed(tx, k)
+		r, err := loadListed(tx, k)
 		if err != nil {
 			return nil, err
 		}
 
 		if reason := r.expiryReason(tx.Now()); reason != 0 {
-			leaving = append(leaving, sessionToEnd{k, r, reason})
+			toEnd = append(toEnd, sessionToEnd{k, r, reason})
 			continue
 		}
 
 		rows[e.number] = r
-		alive.live = append(alive.live, e)
+		unexpired.live = append(unexpired.live, e)
 	}
 
+	// Apply the device limit, the session limit and the hard cap in that order. Each ignores sessions that are already evicted.
 	var excess []uint64
 	for _, limit := range [...]struct {
 		sessions, devices int
@@ -225,27 +226,27 @@ func admit(tx *fsm.Tx, u *user, req *CreateRequest) ([]sessionToEnd, error) {
 		{MaxSessions, 0, func(*row) bool { return true }},
 	} {
 		var counted user
-		for _, e := range alive.live {
+		for _, e := range unexpired.live {
 			if limit.counts(rows[e.number]) && !slices.Contains(excess, e.number) {
 				counted.live = append(counted.live, e)
 			}
 		}
-		excess = append(excess, counted.excess(req.Device, limit.sessions, limit.devices)...)
+		excess = append(excess, counted.sessionsOverLimit(req.Device, limit.sessions, limit.devices)...)
 	}
 
 	if len(excess) > 0 && !req.Evict {
-		return nil, fsm.Errorf(fsm.Exhausted, "the user has %d sessions, and these or their devices are as many as allowed: end one first", len(alive.live))
+		return nil, fsm.Errorf(fsm.Exhausted, "the user has %d sessions, and these or their devices are as many as allowed: end one first", len(unexpired.live))
 	}
 
 	for _, n := range excess {
-		leaving = append(leaving, sessionToEnd{Key{req.User, n}, rows[n], Evicted})
+		toEnd = append(toEnd, sessionToEnd{Key{req.User, n}, rows[n], Evicted})
 	}
-	return leaving, nil
+	return toEnd, nil
 }
 
-// listed returns a session that is listed in its user's record. It may have expired.
-func listed(tx *fsm.Tx, k Key) (*row, error) {
-	stored, err := tx.Row(k.under(prefixSession), decodeRow)
+// loadListed returns a session that its user's record lists, even if it has expired. A missing row is reported as corruption.
+func loadListed(tx *fsm.Tx, k Key) (*row, error) {
+	stored, err := tx.Row(k.storageKey(prefixSession), decodeRow)
 	if err != nil {
 		return nil, fmt.Errorf("read session: %w", err)
 	}

@@ -9,29 +9,29 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-func TestCreateStoresTheRequestedSession(t *testing.T) {
+func TestCreateStoresRequestFields(t *testing.T) {
 	s := newShard(t)
-	l := s.create("ada", func(q *CreateRequest) {
-		remembered(q)
-		q.Kind = Mobile
-		q.Login = 5
-		q.Device = 9
-		q.Attributes = []byte("attributes")
+	l := s.create("ada", func(req *CreateRequest) {
+		withRefreshTokens(req)
+		req.Kind = Mobile
+		req.Login = 5
+		req.Device = 9
+		req.Attributes = []byte("attributes")
 	})
 
-	s.emitted(Event{Kind: EventCreated, Session: l.Key})
+	s.wantEvents(Event{Kind: EventCreated, Session: l.Key})
 	if l.User != keyOf("ada") || l.until != s.now+fsm.Time(hour) || l.refreshUntil != s.now+fsm.Time(30*day) {
-		t.Errorf("got %+v", l)
+		t.Errorf("create = %+v, want the requested user and expiries", l)
 	}
 
 	i := s.get(l.Key)
 	if i.Verdict != Valid || i.Kind != Mobile || i.Login != 5 || string(i.Profile) != "sealed ada" || i.Created != s.now ||
 		i.Seen != s.now || i.Until != l.until || i.RefreshUntil != l.refreshUntil || i.Flagged || i.StepUp {
-		t.Errorf("get returns %+v", i)
+		t.Errorf("get = %+v, want the fields of the create request", i)
 	}
 
 	if i.Version != 1 || string(i.Attributes) != "attributes" {
-		t.Errorf("attributes %q at version %d", i.Attributes, i.Version)
+		t.Errorf("got attributes %q at version %d, want the initial attributes at version 1", i.Attributes, i.Version)
 	}
 
 	s.check()
@@ -44,12 +44,12 @@ func TestSessionsOfOneEntryHaveAscendingNumbers(t *testing.T) {
 		calls = append(calls, call(OpCreate, s.request("ada", nil)))
 	}
 
-	out := s.entry(fsm.Entry{Frames: []fsm.Frame{{Calls: calls[:2]}, {Calls: calls[2:]}}})
+	out := s.applyEntry(fsm.Entry{Frames: []fsm.Frame{{Calls: calls[:2]}, {Calls: calls[2:]}}})
 	last := uint64(0)
 	for _, f := range out.Frames {
 		for _, r := range f.Results {
-			if n := into[CreateResult](s, r).Session.Number; n <= last {
-				t.Errorf("number %d after %d", n, last)
+			if n := must[CreateResult](s, r).Session.Number; n <= last {
+				t.Errorf("got session number %d after %d, want increasing numbers", n, last)
 			} else {
 				last = n
 			}
@@ -63,17 +63,17 @@ func TestSessionsOfOneEntryHaveAscendingNumbers(t *testing.T) {
 	s.check()
 }
 
-// limited sets the device and the limits of a new session.
-func limited(device uint64, sessions, devices uint32, evict bool) func(*CreateRequest) {
-	return func(q *CreateRequest) {
-		q.Device = device
-		q.Sessions = sessions
-		q.Devices = devices
-		q.Evict = evict
+// withLimits sets the device and the limits of a new session.
+func withLimits(device uint64, sessions, devices uint32, evict bool) func(*CreateRequest) {
+	return func(req *CreateRequest) {
+		req.Device = device
+		req.Sessions = sessions
+		req.Devices = devices
+		req.Evict = evict
 	}
 }
 
-func TestSessionsBeyondTheLimitsAreEvicted(t *testing.T) {
+func TestCreateEvictsSessionsOverLimit(t *testing.T) {
 	tests := map[string]struct {
 		have              []uint64 // devices of the existing sessions, oldest first
 		device            uint64
@@ -99,64 +99,64 @@ func TestSessionsBeyondTheLimitsAreEvicted(t *testing.T) {
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
 			s := newShard(t)
-			var had []*login
+			var existing []*client
 			for _, device := range test.have {
-				had = append(had, s.create("ada", limited(device, 0, 0, false)))
+				existing = append(existing, s.create("ada", withLimits(device, 0, 0, false)))
 			}
-			leaves := make(map[*login]bool)
+			isEvicted := make(map[*client]bool)
 			for _, i := range test.leave {
-				leaves[had[i]] = true
+				isEvicted[existing[i]] = true
 			}
-			other := s.create("bob", limited(test.device, 1, 1, true))
+			other := s.create("bob", withLimits(test.device, 1, 1, true))
 
-			r := s.do(OpCreate, s.request("ada", limited(test.device, test.sessions, test.devices, false)))
+			r := s.do(OpCreate, s.request("ada", withLimits(test.device, test.sessions, test.devices, false)))
 			if len(test.leave) > 0 {
-				s.rejected(r, fsm.Exhausted)
-				s.emitted()
-				s.lists("ada", had...)
-				q := s.request("ada", limited(test.device, test.sessions, test.devices, true))
-				r = s.do(OpCreate, q)
+				s.wantCode(r, fsm.Exhausted)
+				s.wantEvents()
+				s.wantSessions("ada", existing...)
+				req := s.request("ada", withLimits(test.device, test.sessions, test.devices, true))
+				r = s.do(OpCreate, req)
 			}
-			made := into[CreateResult](s, r)
-			if int(made.Evicted) != len(test.leave) {
-				t.Errorf("%d sessions were evicted, want %d", made.Evicted, len(test.leave))
+			created := must[CreateResult](s, r)
+			if int(created.Evicted) != len(test.leave) {
+				t.Errorf("%d sessions were evicted, want %d", created.Evicted, len(test.leave))
 			}
-			var stay []*login
-			for _, l := range had {
-				if leaves[l] {
-					s.ended(l, Evicted)
+			var survivors []*client
+			for _, l := range existing {
+				if isEvicted[l] {
+					s.wantEnded(l, Evicted)
 				} else {
-					stay = append(stay, l)
+					survivors = append(survivors, l)
 				}
 			}
-			s.lists("ada", append(stay, &login{Key: made.Session})...)
-			s.lists("bob", other)
+			s.wantSessions("ada", append(survivors, &client{Key: created.Session})...)
+			s.wantSessions("bob", other)
 			s.check()
 		})
 	}
 }
 
-// Expired sessions make room first, even if they were not swept yet.
-func TestExpiredSessionsMakeRoomFirst(t *testing.T) {
+// Expired sessions do not count toward the limit, even if they have not been swept yet.
+func TestCreateEndsExpiredSessionsBeforeEvicting(t *testing.T) {
 	for _, evict := range []bool{false, true} {
 		t.Run(fmt.Sprintf("evict=%v", evict), func(t *testing.T) {
 			s := newShard(t)
 			oldest := s.create("ada", nil)
-			idle := s.create("ada", func(q *CreateRequest) { q.Idle = minute })
-			short := s.create("ada", func(q *CreateRequest) { q.Idle, q.Life = 0, minute })
+			idle := s.create("ada", func(req *CreateRequest) { req.Idle = minute })
+			short := s.create("ada", func(req *CreateRequest) { req.Idle, req.Life = 0, minute })
 			s.now += fsm.Time(minute)
-			q := s.request("ada", limited(0, 3, 0, evict))
+			req := s.request("ada", withLimits(0, 3, 0, evict))
 
-			r := into[CreateResult](s, s.do(OpCreate, q))
+			r := must[CreateResult](s, s.do(OpCreate, req))
 			if r.Evicted != 0 {
 				t.Errorf("%d sessions were evicted, want 0", r.Evicted)
 			}
 
-			s.emitted(Event{Kind: EventEnded, Session: idle.Key, Reason: Idle},
+			s.wantEvents(Event{Kind: EventEnded, Session: idle.Key, Reason: Idle},
 				Event{Kind: EventEnded, Session: short.Key, Reason: Expired}, Event{Kind: EventCreated, Session: r.Session})
-			s.lists("ada", oldest, &login{Key: r.Session})
+			s.wantSessions("ada", oldest, &client{Key: r.Session})
 			s.sweep()
-			s.emitted()
+			s.wantEvents()
 			s.check()
 		})
 	}
@@ -166,20 +166,20 @@ func TestUserHasAtMostMaxSessions(t *testing.T) {
 	s := newShard(t)
 	var calls []fsm.Call
 	for range MaxSessions {
-		calls = append(calls, call(OpCreate, s.request("ada", func(q *CreateRequest) { q.Sessions = MaxSessions + 5 })))
+		calls = append(calls, call(OpCreate, s.request("ada", func(req *CreateRequest) { req.Sessions = MaxSessions + 5 })))
 	}
 
 	for len(calls) > 0 {
 		n := min(len(calls), fsm.MaxOps)
-		s.entry(fsm.Entry{Frames: []fsm.Frame{{Calls: calls[:n]}}})
+		s.applyEntry(fsm.Entry{Frames: []fsm.Frame{{Calls: calls[:n]}}})
 		calls = calls[n:]
 	}
 
 	for _, sessions := range []uint32{0, MaxSessions, MaxSessions + 5} {
-		s.rejected(s.do(OpCreate, s.request("ada", func(q *CreateRequest) { q.Sessions = sessions })), fsm.Exhausted)
+		s.wantCode(s.do(OpCreate, s.request("ada", func(req *CreateRequest) { req.Sessions = sessions })), fsm.Exhausted)
 	}
 
-	s.create("ada", func(q *CreateRequest) { q.Evict = true })
+	s.create("ada", func(req *CreateRequest) { req.Evict = true })
 	if n := len(s.list("ada")); n != MaxSessions {
 		t.Errorf("%d sessions, want %d", n, MaxSessions)
 	}
@@ -189,19 +189,19 @@ func TestUserHasAtMostMaxSessions(t *testing.T) {
 
 func TestInvalidCreateRequestsAreNotDecoded(t *testing.T) {
 	tests := map[string]func(*CreateRequest){
-		"no kind":         func(q *CreateRequest) { q.Kind = 0 },
-		"unknown kind":    func(q *CreateRequest) { q.Kind = kinds + 1 },
-		"no life":         func(q *CreateRequest) { q.Life = 0 },
-		"long life":       func(q *CreateRequest) { q.Life = MaxLife + 1 },
-		"long idleness":   func(q *CreateRequest) { q.Idle = MaxLife + 1 },
-		"long refresh":    func(q *CreateRequest) { q.RefreshLife = MaxLife + 1 },
-		"much profile":    func(q *CreateRequest) { q.Profile = make([]byte, MaxProfile+1) },
-		"many attributes": func(q *CreateRequest) { q.Attributes = make([]byte, MaxAttributes+1) },
+		"no kind":         func(req *CreateRequest) { req.Kind = 0 },
+		"unknown kind":    func(req *CreateRequest) { req.Kind = numKinds + 1 },
+		"no life":         func(req *CreateRequest) { req.Life = 0 },
+		"long life":       func(req *CreateRequest) { req.Life = MaxLife + 1 },
+		"long idleness":   func(req *CreateRequest) { req.Idle = MaxLife + 1 },
+		"long refresh":    func(req *CreateRequest) { req.RefreshLife = MaxLife + 1 },
+		"much profile":    func(req *CreateRequest) { req.Profile = make([]byte, MaxProfile+1) },
+		"many attributes": func(req *CreateRequest) { req.Attributes = make([]byte, MaxAttributes+1) },
 	}
 
 	for name, change := range tests {
-		q := newShard(t).request("ada", change)
-		if err := new(CreateRequest).Decode(q.Append(nil)); !errors.Is(err, wire.ErrCorrupt) {
+		req := newShard(t).request("ada", change)
+		if err := new(CreateRequest).Decode(req.Append(nil)); !errors.Is(err, wire.ErrCorrupt) {
 			t.Errorf("%s: got error %v, want ErrCorrupt", name, err)
 		}
 	}

@@ -13,20 +13,21 @@ import (
 
 type codec = fsmtest.Codec[encoder]
 
-// formatOf returns the codec of a request or result, which decodes itself.
-func formatOf[Q any, P interface {
+// messageCodec returns the codec of a request or result, which decodes itself.
+func messageCodec[Q any, P interface {
 	*Q
 	encoder
 	decoder
 }](samples map[string]encoder) codec {
 	return codec{Decode: func(b []byte) (encoder, error) {
-		q := P(new(Q))
-		err := q.Decode(b)
-		return q, err
+		req := P(new(Q))
+		err := req.Decode(b)
+		return req, err
 	}, Samples: samples}
 }
 
-func stored(decode func([]byte) (fsm.Row, error), samples map[string]encoder) codec {
+// rowCodec returns the codec of a stored row.
+func rowCodec(decode func([]byte) (fsm.Row, error), samples map[string]encoder) codec {
 	return codec{Decode: func(b []byte) (encoder, error) {
 		r, err := decode(b)
 		return r, err
@@ -36,7 +37,7 @@ func stored(decode func([]byte) (fsm.Row, error), samples map[string]encoder) co
 // tokensOf returns tokens without a line that expire at end.
 func tokensOf(end fsm.Time, hashes ...Hash) (list []token) {
 	for _, h := range hashes {
-		list = append(list, token{Hash: h, end: end})
+		list = append(list, token{Hash: h, expiry: end})
 	}
 	return list
 }
@@ -70,24 +71,24 @@ func codecs() map[string]codec {
 			"ended":  &eventCodec{Event{Kind: EventEnded, Session: sampleKey, Reason: Reused}},
 			"marked": &eventCodec{Event{Kind: EventMarked, Session: sampleKey, Mark: Burst}},
 		}},
-		"row_session": stored(decodeRow, map[string]encoder{
-			"plain": &row{kind: Web, created: epoch, seen: epoch, life: day, until: epoch + fsm.Time(day), issued: epoch, access: ring{current: tokensOf(0, sampleHash)}},
+		"row_session": rowCodec(decodeRow, map[string]encoder{
+			"plain": &row{kind: Web, created: epoch, lastSeen: epoch, accessTTL: day, until: epoch + fsm.Time(day), issued: epoch, access: ring{current: tokensOf(0, sampleHash)}},
 			"whole": &row{
-				kind: API, flagged: true, stepUp: true, created: epoch, seen: epoch + 300, idle: minute, life: hour, until: epoch + 5, issued: epoch + 200,
+				kind: API, flagged: true, stepUp: true, created: epoch, lastSeen: epoch + 300, idleTimeout: minute, accessTTL: hour, until: epoch + 5, issued: epoch + 200,
 				access: ring{tokensOf(0, sampleHash, otherHash), tokensOf(epoch+7+fsm.Time(Grace), otherHash)}, device: 1 << 63, login: 5, profile: []byte("sealed"),
 				refreshUntil: epoch + fsm.Time(day), family: otherHash, refresh: ring{tokensOf(0, otherHash), tokensOf(epoch+9+fsm.Time(Grace), sampleHash, otherHash)},
 			},
 			"lines": &row{
-				kind: Mobile, created: epoch, seen: epoch + 300, life: hour, until: epoch + fsm.Time(hour), issued: epoch + 200, lines: 300,
+				kind: Mobile, created: epoch, lastSeen: epoch + 300, accessTTL: hour, until: epoch + fsm.Time(hour), issued: epoch + 200, lines: 300,
 				access: ring{[]token{{sampleHash, 1, epoch + 9}, {otherHash, 300, 0}}, []token{{otherHash, 2, epoch + 5}}}, replaced: []hashPrefix{{1, 7: 8}},
 				profile: []byte("sealed"), refreshUntil: epoch + fsm.Time(day), family: otherHash, refresh: ring{current: []token{{otherHash, 300, 0}}},
 			},
 		}),
-		"row_user": stored(decodeUserRow, map[string]encoder{
-			"live": &user{live: []entry{{1 << 40, 1 << 63}, {1<<40 + 1, 0}}, ended: []uint64{}},
-			"both": &user{live: []entry{{300, 4}}, ended: []uint64{7, 5}},
+		"row_user": rowCodec(decodeUserRow, map[string]encoder{
+			"live": &user{live: []liveSession{{1 << 40, 1 << 63}, {1<<40 + 1, 0}}, ended: []uint64{}},
+			"both": &user{live: []liveSession{{300, 4}}, ended: []uint64{7, 5}},
 		}),
-		"row_counts": stored(decodeCounts, map[string]encoder{
+		"row_counts": rowCodec(decodeCounts, map[string]encoder{
 			"some": &counts{active: [4]uint64{0, 1, 2, 300}, created: [4]uint64{0, 4, 5, 1 << 40}, ended: [9]uint64{0, 7, 8, 9, 10, 11, 12, 13, 14}},
 		}),
 		"row_ended": {Decode: func(b []byte) (encoder, error) {
@@ -98,7 +99,7 @@ func codecs() map[string]codec {
 			"lapsed": &endedCodec{ended{Web, Idle, epoch, epoch, epoch, [8]byte{1, 7: 8}, []byte("sealed"), nil, 7, true}},
 			"others": &endedCodec{ended{Web, LoggedOut, epoch, epoch, epoch, [8]byte{1, 7: 8}, []byte("sealed"), []hashPrefix{{2, 7: 9}, {3}}, 0, false}},
 		}},
-		"row_saved": stored(decodeSaved, map[string]encoder{
+		"row_saved": rowCodec(decodeSaved, map[string]encoder{
 			"alive": &saved{until: epoch + 5, ciphertext: []byte("sealed")},
 			"dead":  &saved{tombstone: true, until: epoch},
 		}),
@@ -116,7 +117,7 @@ func codecs() map[string]codec {
 
 func requests() map[string]codec {
 	return map[string]codec{
-		"create_request": formatOf[CreateRequest](map[string]encoder{
+		"create_request": messageCodec[CreateRequest](map[string]encoder{
 			"plain": &CreateRequest{User: sampleKey.User, Kind: Web, Life: 1, Access: sampleHash, Profile: []byte{}, Attributes: []byte{}},
 			"whole": &CreateRequest{
 				User: sampleKey.User, Kind: API, Idle: MaxLife, Life: MaxLife, Access: sampleHash, Device: 1 << 63, Login: 7,
@@ -124,68 +125,68 @@ func requests() map[string]codec {
 				Sessions: 300, Devices: 1<<32 - 1, Evict: true,
 			},
 		}),
-		"reissue_request": formatOf[ReissueRequest](map[string]encoder{"both": &ReissueRequest{sampleKey, epoch, sampleHash, otherHash}}),
-		"touch_request": formatOf[TouchRequest](map[string]encoder{
+		"reissue_request": messageCodec[ReissueRequest](map[string]encoder{"both": &ReissueRequest{sampleKey, epoch, sampleHash, otherHash}}),
+		"touch_request": messageCodec[TouchRequest](map[string]encoder{
 			"two": &TouchRequest{[]Use{{sampleKey, epoch}, {Key{Number: 1}, -1}}},
 		}),
-		"refresh_request": formatOf[RefreshRequest](map[string]encoder{
+		"refresh_request": messageCodec[RefreshRequest](map[string]encoder{
 			"one":   &RefreshRequest{Session: sampleKey, Family: sampleHash, Token: otherHash, Access: Hash{1}, Next: Hash{2}},
-			"grace": &RefreshRequest{sampleKey, sampleHash, otherHash, Hash{1}, Hash{2}, [kinds]fsm.Millis{0, MaxGrace, 300}, 0},
-			"again": &RefreshRequest{sampleKey, sampleHash, otherHash, Hash{1}, Hash{2}, [kinds]fsm.Millis{}, epoch},
+			"grace": &RefreshRequest{sampleKey, sampleHash, otherHash, Hash{1}, Hash{2}, [numKinds]fsm.Millis{0, MaxGrace, 300}, 0},
+			"again": &RefreshRequest{sampleKey, sampleHash, otherHash, Hash{1}, Hash{2}, [numKinds]fsm.Millis{}, epoch},
 		}),
-		"amend_request": formatOf[AmendRequest](map[string]encoder{
+		"amend_request": messageCodec[AmendRequest](map[string]encoder{
 			"flag": &AmendRequest{sampleKey, true, []byte{}}, "profile": &AmendRequest{sampleKey, false, []byte("sealed")},
 		}),
-		"rotate_request": formatOf[RotateRequest](map[string]encoder{
+		"rotate_request": messageCodec[RotateRequest](map[string]encoder{
 			"plain":  &RotateRequest{Session: sampleKey, Token: sampleHash, Access: otherHash},
 			"proved": &RotateRequest{Session: sampleKey, Token: sampleHash, Access: otherHash, Proved: true},
 			"family": &RotateRequest{sampleKey, sampleHash, otherHash, true, Hash{1}, Hash{2}, []byte("sealed"), 7},
 		}),
-		"logout_request": formatOf[LogoutRequest](map[string]encoder{
+		"logout_request": messageCodec[LogoutRequest](map[string]encoder{
 			"session": &LogoutRequest{sampleKey, sampleHash, ThisSession}, "all": &LogoutRequest{sampleKey, sampleHash, Everywhere},
 		}),
-		"revoke_request": formatOf[RevokeRequest](map[string]encoder{"two": &RevokeRequest{Revoked, []Key{sampleKey, {}}}}),
-		"revoke_user_request": formatOf[RevokeUserRequest](map[string]encoder{
+		"revoke_request": messageCodec[RevokeRequest](map[string]encoder{"two": &RevokeRequest{Revoked, []Key{sampleKey, {}}}}),
+		"revoke_user_request": messageCodec[RevokeUserRequest](map[string]encoder{
 			"all": &RevokeUserRequest{User: sampleKey.User, Reason: LoggedOut}, "some": &RevokeUserRequest{sampleKey.User, Erased, 1 << 40, 1 << 63},
 		}),
-		"purge_user_request": formatOf[PurgeUserRequest](map[string]encoder{"one": &PurgeUserRequest{sampleKey.User}}),
-		"set_attributes_request": formatOf[SetAttributesRequest](map[string]encoder{
+		"purge_user_request": messageCodec[PurgeUserRequest](map[string]encoder{"one": &PurgeUserRequest{sampleKey.User}}),
+		"set_attributes_request": messageCodec[SetAttributesRequest](map[string]encoder{
 			"some": &SetAttributesRequest{sampleKey, 300, []byte("sealed")},
 		}),
-		"mark_request": formatOf[MarkRequest](map[string]encoder{
+		"mark_request": messageCodec[MarkRequest](map[string]encoder{
 			"end":     &MarkRequest{sampleKey, Burst, EndSession, []byte{}},
 			"profile": &MarkRequest{sampleKey, NetworkChanged, Flag, []byte("sealed")},
 		}),
-		"save_request":       formatOf[SaveRequest](map[string]encoder{"one": &SaveRequest{sampleHash, epoch, []byte("sealed")}}),
-		"drop_request":       formatOf[DropRequest](map[string]encoder{"one": &DropRequest{sampleHash}}),
-		"validate_request":   formatOf[ValidateRequest](map[string]encoder{"one": &ValidateRequest{sampleKey, sampleHash, true, false}, "family": &ValidateRequest{sampleKey, sampleHash, false, true}}),
-		"get_request":        formatOf[GetRequest](map[string]encoder{"one": &GetRequest{sampleKey}}),
-		"list_request":       formatOf[ListRequest](map[string]encoder{"one": &ListRequest{sampleKey.User}}),
-		"scan_request":       formatOf[ScanRequest](map[string]encoder{"one": &ScanRequest{sampleKey, MaxScan}}),
-		"counts_request":     formatOf[CountsRequest](map[string]encoder{"one": &CountsRequest{}}),
-		"scan_saved_request": formatOf[ScanSavedRequest](map[string]encoder{"one": &ScanSavedRequest{sampleHash, 1}}),
+		"save_request":       messageCodec[SaveRequest](map[string]encoder{"one": &SaveRequest{sampleHash, epoch, []byte("sealed")}}),
+		"drop_request":       messageCodec[DropRequest](map[string]encoder{"one": &DropRequest{sampleHash}}),
+		"validate_request":   messageCodec[ValidateRequest](map[string]encoder{"one": &ValidateRequest{sampleKey, sampleHash, true, false}, "family": &ValidateRequest{sampleKey, sampleHash, false, true}}),
+		"get_request":        messageCodec[GetRequest](map[string]encoder{"one": &GetRequest{sampleKey}}),
+		"list_request":       messageCodec[ListRequest](map[string]encoder{"one": &ListRequest{sampleKey.User}}),
+		"scan_request":       messageCodec[ScanRequest](map[string]encoder{"one": &ScanRequest{sampleKey, MaxScan}}),
+		"counts_request":     messageCodec[CountsRequest](map[string]encoder{"one": &CountsRequest{}}),
+		"scan_saved_request": messageCodec[ScanSavedRequest](map[string]encoder{"one": &ScanSavedRequest{sampleHash, 1}}),
 	}
 }
 
 func responses() map[string]codec {
 	return map[string]codec{
-		"create_result": formatOf[CreateResult](map[string]encoder{"one": &CreateResult{sampleKey, epoch, epoch + 5, 300}}),
-		"done":          formatOf[Done](map[string]encoder{"found": &Done{true}, "missing": &Done{}}),
-		"count":         formatOf[Count](map[string]encoder{"many": &Count{1<<32 - 1}}),
-		"version":       formatOf[Version](map[string]encoder{"one": &Version{1<<64 - 1}}),
-		"logout_result": formatOf[LogoutResult](map[string]encoder{
+		"create_result": messageCodec[CreateResult](map[string]encoder{"one": &CreateResult{sampleKey, epoch, epoch + 5, 300}}),
+		"done":          messageCodec[Done](map[string]encoder{"found": &Done{true}, "missing": &Done{}}),
+		"count":         messageCodec[Count](map[string]encoder{"many": &Count{1<<32 - 1}}),
+		"version":       messageCodec[Version](map[string]encoder{"one": &Version{1<<64 - 1}}),
+		"logout_result": messageCodec[LogoutResult](map[string]encoder{
 			"ended": &LogoutResult{Valid, Count{300}}, "unknown": &LogoutResult{Verdict: UnknownToken},
 		}),
-		"refresh_result": formatOf[RefreshResult](map[string]encoder{
+		"refresh_result": messageCodec[RefreshResult](map[string]encoder{
 			"valid":  &RefreshResult{Verdict: Valid, Until: epoch, RefreshUntil: epoch + 5},
 			"reused": &RefreshResult{Verdict: ReusedToken},
 		}),
-		"info": formatOf[Info](map[string]encoder{"whole": &sampleInfo, "unknown": &emptyInfo}),
-		"infos": formatOf[Infos](map[string]encoder{
+		"info": messageCodec[Info](map[string]encoder{"whole": &sampleInfo, "unknown": &emptyInfo}),
+		"infos": messageCodec[Infos](map[string]encoder{
 			"none": &Infos{List: []Info{}}, "more": &Infos{List: []Info{sampleInfo, emptyInfo}, More: true, Next: sampleKey},
 		}),
-		"saved": formatOf[Saved](map[string]encoder{"one": &Saved{true, sampleHash, epoch, []byte("sealed")}}),
-		"saved_list": formatOf[SavedList](map[string]encoder{
+		"saved": messageCodec[Saved](map[string]encoder{"one": &Saved{true, sampleHash, epoch, []byte("sealed")}}),
+		"saved_list": messageCodec[SavedList](map[string]encoder{
 			"none": &SavedList{List: []Saved{}},
 			"more": &SavedList{[]Saved{{true, sampleHash, epoch, []byte("sealed")}, {true, otherHash, epoch, []byte{}}}, true, otherHash},
 		}),
@@ -198,8 +199,8 @@ func TestGolden(t *testing.T) { fsmtest.Golden(t, codecs()) }
 func TestKeysDoNotChange(t *testing.T) {
 	var got []string
 	for _, key := range [][]byte{
-		sampleKey.under(prefixSession), sampleKey.User.under(prefixUser), sampleKey.under(prefixAttributes),
-		sampleKey.under(prefixEnded), sampleHash.under(prefixSaved), []byte(keyCounts),
+		sampleKey.storageKey(prefixSession), sampleKey.User.storageKey(prefixUser), sampleKey.storageKey(prefixAttributes),
+		sampleKey.storageKey(prefixEnded), sampleHash.storageKey(prefixSaved), []byte(keyCounts),
 	} {
 		got = append(got, hex.EncodeToString(key))
 	}
@@ -221,13 +222,13 @@ func TestTruncatedAndTrailing(t *testing.T) { fsmtest.Truncated(t, codecs()) }
 
 func TestInvalidRequestsAreNotDecoded(t *testing.T) {
 	tests := map[string]struct {
-		q    encoder
+		req  encoder
 		into decoder
 	}{
 		"too many uses":       {&TouchRequest{make([]Use, MaxTouch+1)}, &TouchRequest{}},
 		"too many sessions":   {&RevokeRequest{LoggedOut, make([]Key, MaxRevoke+1)}, &RevokeRequest{}},
 		"no reason":           {&RevokeRequest{0, nil}, &RevokeRequest{}},
-		"unknown reason":      {&RevokeRequest{reasons + 1, nil}, &RevokeRequest{}},
+		"unknown reason":      {&RevokeRequest{numReasons + 1, nil}, &RevokeRequest{}},
 		"no reason for all":   {&RevokeUserRequest{}, &RevokeUserRequest{}},
 		"many attributes":     {&SetAttributesRequest{Sealed: make([]byte, MaxAttributes+1)}, &SetAttributesRequest{}},
 		"no sign":             {&MarkRequest{Action: Flag}, &MarkRequest{}},
@@ -235,14 +236,14 @@ func TestInvalidRequestsAreNotDecoded(t *testing.T) {
 		"unknown scope":       {&LogoutRequest{Scope: Everywhere + 1}, &LogoutRequest{}},
 		"no act":              {&MarkRequest{Signal: Burst}, &MarkRequest{}},
 		"unknown act":         {&MarkRequest{Signal: Burst, Action: EndSession + 1}, &MarkRequest{}},
-		"a long grace":        {&RefreshRequest{Grace: [kinds]fsm.Millis{0, MaxGrace + 1, 0}}, &RefreshRequest{}},
+		"a long grace":        {&RefreshRequest{Grace: [numKinds]fsm.Millis{0, MaxGrace + 1, 0}}, &RefreshRequest{}},
 		"much profile, amend": {&AmendRequest{Profile: make([]byte, MaxProfile+1)}, &AmendRequest{}},
 		"much profile":        {&MarkRequest{Signal: Burst, Action: Flag, Profile: make([]byte, MaxProfile+1)}, &MarkRequest{}},
 		"much content, saved": {&SaveRequest{Sealed: make([]byte, MaxSaved+1)}, &SaveRequest{}},
 	}
 
 	for name, test := range tests {
-		if err := test.into.Decode(test.q.Append(nil)); !errors.Is(err, wire.ErrCorrupt) {
+		if err := test.into.Decode(test.req.Append(nil)); !errors.Is(err, wire.ErrCorrupt) {
 			t.Errorf("%s: got error %v, want ErrCorrupt", name, err)
 		}
 	}
@@ -254,7 +255,7 @@ func fuzz(f *testing.F, kind string) {
 		case *row:
 			exercise(r)
 		case *user:
-			r.excess(1, 2, 3)
+			r.sessionsOverLimit(1, 2, 3)
 		}
 	})
 }
@@ -266,7 +267,7 @@ func exercise(r *row) {
 	i := r.info(sampleKey)
 	i.Append(nil)
 	r.upgradeFormat()
-	r.endLine(1, epoch, epoch+5)
+	r.retireLine(1, epoch, epoch+5)
 	r.access.add(sampleHash, 1)
 	r.hashPrefixes()
 	r.refresh.dropExpired(epoch)

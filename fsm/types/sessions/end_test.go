@@ -8,33 +8,33 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-func TestRevokeEndsOnlyTheGivenSessions(t *testing.T) {
+func TestRevokeEndsOnlyListedSessions(t *testing.T) {
 	s := newShard(t)
 	a := s.create("ada", nil)
-	b := s.create("bob", remembered)
+	b := s.create("bob", withRefreshTokens)
 	c := s.create("bob", nil)
 
-	unknown := &login{Key: Key{keyOf("eve"), a.Number}}
+	unknown := &client{Key: Key{keyOf("eve"), a.Number}}
 	if n := s.revoke(Revoked, a, b, a, unknown); n != 2 {
 		t.Errorf("%d sessions were revoked, want 2", n)
 	}
 
-	s.emitted(Event{Kind: EventEnded, Session: a.Key, Reason: Revoked}, Event{Kind: EventEnded, Session: b.Key, Reason: Revoked})
-	s.ended(a, Revoked)
-	s.ended(b, Revoked)
-	s.verdict(c, c.access, Valid)
-	s.lists("ada")
+	s.wantEvents(Event{Kind: EventEnded, Session: a.Key, Reason: Revoked}, Event{Kind: EventEnded, Session: b.Key, Reason: Revoked})
+	s.wantEnded(a, Revoked)
+	s.wantEnded(b, Revoked)
+	s.wantVerdict(c, c.access, Valid)
+	s.wantSessions("ada")
+	s.wantSessions("bob", c)
 
-	s.lists("bob", c)
 	if r := s.refresh(b, b.refresh); r.Verdict != UnknownToken {
-		t.Errorf("refresh: %+v", r)
+		t.Errorf("refresh of a revoked session = %+v, want UnknownToken", r)
 	}
 
 	if n := s.revoke(LoggedOut, a, b); n != 0 {
 		t.Errorf("%d sessions were revoked again", n)
 	}
 
-	s.ended(a, Revoked)
+	s.wantEnded(a, Revoked)
 	s.check()
 }
 
@@ -47,14 +47,14 @@ func TestExpiredSessionCannotBeRevoked(t *testing.T) {
 		t.Errorf("%d sessions were revoked, want 0", n)
 	}
 
-	s.verdict(l, l.access, IdleTooLong)
+	s.wantVerdict(l, l.access, IdleTooLong)
 	s.sweep()
-	s.ended(l, Idle)
+	s.wantEnded(l, Idle)
 }
 
-func TestRevokeUserEndsAllSessionsOrThoseOfALogin(t *testing.T) {
+func TestRevokeUserFiltersByLoginAndExcept(t *testing.T) {
 	inLogin := func(loginHash uint64) func(*CreateRequest) {
-		return func(q *CreateRequest) { q.Login = loginHash }
+		return func(req *CreateRequest) { req.Login = loginHash }
 	}
 
 	tests := map[string]struct {
@@ -73,35 +73,35 @@ func TestRevokeUserEndsAllSessionsOrThoseOfALogin(t *testing.T) {
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
 			s := newShard(t)
-			logins := []*login{nil, s.create("ada", nil), s.create("ada", inLogin(7)), s.create("ada", inLogin(7)), s.create("ada", inLogin(8))}
+			logins := []*client{nil, s.create("ada", nil), s.create("ada", inLogin(7)), s.create("ada", inLogin(7)), s.create("ada", inLogin(8))}
 			other := s.create("bob", inLogin(7))
-			over := s.create("ada", func(q *CreateRequest) { q.Idle, q.Login = minute, 7 })
+			expired := s.create("ada", func(req *CreateRequest) { req.Idle, req.Login = minute, 7 })
 			s.now += fsm.Time(minute)
 
-			q := &RevokeUserRequest{User: keyOf("ada"), Reason: LoggedOut, Login: test.loginHash}
+			req := &RevokeUserRequest{User: keyOf("ada"), Reason: LoggedOut, Login: test.loginHash}
 			if test.except > 0 {
-				q.Except = logins[test.except].Number
+				req.Except = logins[test.except].Number
 			}
 
-			if n := into[Count](s, s.do(OpRevokeUser, q)).N; int(n) != len(test.ends) {
+			if n := must[Count](s, s.do(OpRevokeUser, req)).N; int(n) != len(test.ends) {
 				t.Errorf("%d sessions ended, want %d", n, len(test.ends))
 			}
 
 			ends := make(map[int]bool)
 			for _, i := range test.ends {
 				ends[i] = true
-				s.ended(logins[i], LoggedOut)
+				s.wantEnded(logins[i], LoggedOut)
 			}
 
 			for i, l := range logins[1:] {
 				if !ends[i+1] {
-					s.verdict(l, l.access, Valid)
+					s.wantVerdict(l, l.access, Valid)
 				}
 			}
 
 			s.sweep()
-			s.ended(over, Idle)
-			s.verdict(other, other.access, Valid)
+			s.wantEnded(expired, Idle)
+			s.wantVerdict(other, other.access, Valid)
 			s.check()
 		})
 	}
@@ -109,68 +109,68 @@ func TestRevokeUserEndsAllSessionsOrThoseOfALogin(t *testing.T) {
 
 func TestPurgeUserDeletesEverything(t *testing.T) {
 	s := newShard(t)
-	secrets := func(q *CreateRequest) { q.Attributes = []byte("secret") }
+	secrets := func(req *CreateRequest) { req.Attributes = []byte("secret") }
 	a := s.create("ada", secrets)
-	b := s.create("ada", remembered)
+	b := s.create("ada", withRefreshTokens)
 	gone := s.create("ada", secrets)
 
 	s.revoke(LoggedOut, gone)
-	if n := into[Count](s, s.do(OpPurgeUser, &PurgeUserRequest{keyOf("ada")})).N; n != 2 {
+	if n := must[Count](s, s.do(OpPurgeUser, &PurgeUserRequest{keyOf("ada")})).N; n != 2 {
 		t.Errorf("%d sessions ended, want 2", n)
 	}
 
-	s.emitted(Event{Kind: EventEnded, Session: a.Key, Reason: Erased}, Event{Kind: EventEnded, Session: b.Key, Reason: Erased})
-	for _, l := range []*login{a, b, gone} {
-		s.verdict(l, l.access, UnknownToken)
-		s.rejected(s.query(OpGet, &GetRequest{l.Key}), fsm.NotFound)
+	s.wantEvents(Event{Kind: EventEnded, Session: a.Key, Reason: Erased}, Event{Kind: EventEnded, Session: b.Key, Reason: Erased})
+	for _, l := range []*client{a, b, gone} {
+		s.wantVerdict(l, l.access, UnknownToken)
+		s.wantCode(s.query(OpGet, &GetRequest{l.Key}), fsm.NotFound)
 	}
 
 	if h := s.history("ada"); len(h) != 0 {
-		t.Errorf("history: %+v", h)
+		t.Errorf("history after the purge = %+v, want empty", h)
 	}
-	if keys := s.keys(); len(keys) != 1 || keys[keyCounts[0]] != 1 {
-		t.Errorf("stored: %v", keys)
+	if keys := s.keysByPrefix(); len(keys) != 1 || keys[keyCounts[0]] != 1 {
+		t.Errorf("keys after the purge = %v, want only the counts", keys)
 	}
 
 	c := s.counts()
 	if c.Active[Web] != 0 || c.Created[Web] != 3 || c.Ended[Erased] != 2 || c.Ended[LoggedOut] != 1 {
-		t.Errorf("counts: %+v", c)
+		t.Errorf("counts = %+v, want 0 active, 3 created, 2 erased, 1 logged out", c)
 	}
 
 	s.drain()
-	if n := len(s.kept.Keys); n != 2 { // the counts and the applied index
-		t.Errorf("after the last sweep %d keys are left: %q", n, s.kept.Keys)
+	if n := len(s.cachedStore.Keys); n != 2 { // the counts and the applied index
+		t.Errorf("after the last sweep %d keys are left: %q", n, s.cachedStore.Keys)
 	}
 }
 
 func TestPurgeOfUnknownUserChangesNothing(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", nil)
-	if n := into[Count](s, s.do(OpPurgeUser, &PurgeUserRequest{keyOf("bob")})).N; n != 0 {
+	if n := must[Count](s, s.do(OpPurgeUser, &PurgeUserRequest{keyOf("bob")})).N; n != 0 {
 		t.Errorf("%d sessions ended, want 0", n)
 	}
 
-	s.verdict(l, l.access, Valid)
+	s.wantVerdict(l, l.access, Valid)
 	s.check()
 }
 
 // Only holders of one of the last tokens may learn why a session ended. Others must not even learn that it existed.
-func TestOnlyTokenHoldersLearnTheReason(t *testing.T) {
+func TestValidateRevealsEndReasonOnlyToTokenHolders(t *testing.T) {
 	s := newShard(t)
-	l := s.create("ada", remembered)
+	l := s.create("ada", withRefreshTokens)
 	old := l.access
 	s.refresh(l, l.refresh)
 	s.now += 3
 	s.revoke(Suspicious, l)
 	s.now += 5
-	s.ended(l, Suspicious)
-	s.verdict(l, old, Ended)
-	s.verdict(l, l.refresh, UnknownToken)
-	s.verdict(l, s.secret(), UnknownToken)
+	s.wantEnded(l, Suspicious)
+	s.wantVerdict(l, old, Ended)
+	s.wantVerdict(l, l.refresh, UnknownToken)
+	s.wantVerdict(l, s.secret(), UnknownToken)
 
 	i := s.validate(l.Key, l.access)
 	if i.Created != epoch || i.Until != s.now-5 || string(i.Profile) != "sealed ada" {
-		t.Errorf("validate returns %+v", i)
+		t.Errorf("validate = %+v, want the ended session's times and profile", i)
 	}
 
 	if got := s.get(l.Key); got.Reason != Suspicious {
@@ -195,7 +195,7 @@ func TestHistoryKeepsEndedSessionsFor30Days(t *testing.T) {
 
 	if len(h) != 2 || h[0].Session != a.Key || h[0].Reason != Idle || h[0].Until != s.now ||
 		h[1].Session != b.Key || h[1].Reason != LoggedOut || h[1].Until != epoch || string(h[1].Profile) != "sealed ada" {
-		t.Errorf("got history %+v", h)
+		t.Errorf("history = %+v, want the idle session, then the logged-out session", h)
 	}
 
 	s.now = epoch + historyRetention - 1
@@ -210,18 +210,18 @@ func TestHistoryKeepsEndedSessionsFor30Days(t *testing.T) {
 		t.Errorf("after 30 days the history is %+v", h)
 	}
 
-	s.verdict(b, b.access, UnknownToken)
+	s.wantVerdict(b, b.access, UnknownToken)
 	s.drain()
-	if keys := s.keys(); len(keys) != 1 {
+	if keys := s.keysByPrefix(); len(keys) != 1 {
 		t.Errorf("after the last sweep these keys are left: %v", keys)
 	}
 }
 
-func TestHistoryKeepsOnlyTheLastSessions(t *testing.T) {
+func TestHistoryEvictsOldestWhenFull(t *testing.T) {
 	s := newShard(t)
-	var logins []*login
-	for i := range maxEnded + 5 {
-		logins = append(logins, s.create("ada", func(q *CreateRequest) { q.Profile = fmt.Append(nil, i) }))
+	var logins []*client
+	for i := range maxHistory + 5 {
+		logins = append(logins, s.create("ada", func(req *CreateRequest) { req.Profile = fmt.Append(nil, i) }))
 	}
 
 	last := logins[0]
@@ -229,26 +229,26 @@ func TestHistoryKeepsOnlyTheLastSessions(t *testing.T) {
 	s.revoke(Revoked, last)
 
 	h := s.history("ada")
-	if len(h) != maxEnded || h[0].Session != last.Key || h[1].Session != logins[6].Key {
+	if len(h) != maxHistory || h[0].Session != last.Key || h[1].Session != logins[6].Key {
 		t.Errorf("the history has %d sessions and begins with %+v %+v", len(h), h[0], h[1])
 	}
 
-	s.ended(last, Revoked)
-	s.verdict(logins[5], logins[5].access, UnknownToken)
+	s.wantEnded(last, Revoked)
+	s.wantVerdict(logins[5], logins[5].access, UnknownToken)
 	s.check()
 
 	s.drain()
-	if keys := s.keys(); len(keys) != 1 {
+	if keys := s.keysByPrefix(); len(keys) != 1 {
 		t.Errorf("after the last sweep these keys are left: %v", keys)
 	}
 }
 
-// due returns the number of entries in the expiry index.
-func (s *shard) due() (n int) {
+// expiryIndexLen returns the number of entries in the expiry index.
+func (s *shard) expiryIndexLen() (n int) {
 	s.t.Helper()
 	s.sync()
 
-	for k := range s.kept.Keys {
+	for k := range s.cachedStore.Keys {
 		if k[:2] == "\x00x" {
 			n++
 		}
@@ -256,8 +256,8 @@ func (s *shard) due() (n int) {
 	return n
 }
 
-// pass lets time pass and sweeps sessions when they are due.
-func (s *shard) pass(span fsm.Millis) {
+// advance advances shard time by span, sweeping whenever an expiry is due.
+func (s *shard) advance(span fsm.Millis) {
 	s.t.Helper()
 	for end := s.now + fsm.Time(span); ; s.sweep() {
 		next := s.machine.NextExpiry()
@@ -272,14 +272,14 @@ func (s *shard) pass(span fsm.Millis) {
 // Sessions that end early must stay in the expiry index for a day at most, not until their original expiry. Otherwise,
 // frequent logins and logouts would fill it.
 func TestExpiryIndexStaysSmall(t *testing.T) {
-	const each = 2 * hour
+	const interval = 2 * hour
 	tests := map[string]func(s *shard){
 		"evicted": func(s *shard) {
-			s.create("ada", func(q *CreateRequest) { remembered(q); q.Sessions, q.Evict = 1, true })
+			s.create("ada", func(req *CreateRequest) { withRefreshTokens(req); req.Sessions, req.Evict = 1, true })
 		},
-		"logged out": func(s *shard) { s.revoke(LoggedOut, s.create("ada", remembered)) },
+		"logged out": func(s *shard) { s.revoke(LoggedOut, s.create("ada", withRefreshTokens)) },
 		"erased": func(s *shard) {
-			s.create("ada", remembered)
+			s.create("ada", withRefreshTokens)
 			s.do(OpPurgeUser, &PurgeUserRequest{keyOf("ada")})
 		},
 	}
@@ -287,21 +287,21 @@ func TestExpiryIndexStaysSmall(t *testing.T) {
 	for name, churn := range tests {
 		t.Run(name, func(t *testing.T) {
 			s := newShard(t)
-			for range 40 * day / each {
+			for range 40 * day / interval {
 				churn(s)
-				s.pass(each)
+				s.advance(interval)
 			}
 
-			// The sessions of a day, each also in the history, then the whole history, and the live session.
-			const most = 2*day/each + maxEnded + 1
-			if n := s.due(); n > int(most) {
-				t.Errorf("after 40 days the index has %d entries, want at most %d", n, most)
+			// Two entries per session of the last day (session and history record), a full history, and the live session.
+			const limit = 2*day/interval + maxHistory + 1
+			if n := s.expiryIndexLen(); n > int(limit) {
+				t.Errorf("after 40 days the index has %d entries, want at most %d", n, limit)
 			}
 
 			s.check()
-			s.indexed()
+			s.checkExpiryIndex()
 			s.drain()
-			if n := s.due(); n != 0 {
+			if n := s.expiryIndexLen(); n != 0 {
 				t.Errorf("after the last sweep the index has %d entries", n)
 			}
 		})
@@ -312,23 +312,23 @@ func TestExpiryIndexStaysSmall(t *testing.T) {
 func TestManyExpiredSessionsNeedSeveralSweeps(t *testing.T) {
 	s := newShard(t)
 	for i := range 3 * fsm.MaxSweep / 2 {
-		s.create(fmt.Sprint(i%5), func(q *CreateRequest) { q.Idle = minute })
+		s.create(fmt.Sprint(i%5), func(req *CreateRequest) { req.Idle = minute })
 	}
 
 	s.now += fsm.Time(minute)
 	s.sweep()
 	if n := len(s.events); n != fsm.MaxSweep {
-		t.Errorf("the first sweep ended %d sessions", n)
+		t.Errorf("the first sweep ended %d sessions, want MaxSweep", n)
 	}
 
 	s.check()
 	s.sweep()
 	if n := len(s.events); n != fsm.MaxSweep/2 {
-		t.Errorf("the second sweep ended %d sessions", n)
+		t.Errorf("the second sweep ended %d sessions, want MaxSweep/2", n)
 	}
 
 	if c := s.counts(); c.Active[Web] != 0 || c.Ended[Idle] != 3*fsm.MaxSweep/2 {
-		t.Errorf("counts: %+v", c)
+		t.Errorf("counts = %+v, want all sessions ended as idle", c)
 	}
 
 	s.check()

@@ -13,39 +13,40 @@ import (
 
 // ended is the history record of an ended session. It is stored under the session's Key.
 type ended struct {
-	kind          Kind
-	reason        Reason
-	created, seen fsm.Time
-	at            fsm.Time
-	newest        hashPrefix // newest access token, whose holder may learn the reason
-	profile       []byte
-	others        []hashPrefix // other tokens
-	login         uint64       // same as row.login
-	// lapsed means that the session timed out or was evicted. Its tokens may then be used once more, to log out other sessions.
-	lapsed bool
+	kind              Kind
+	reason            Reason
+	created, lastSeen fsm.Time
+	endedAt           fsm.Time   // when the session ended
+	newestToken       hashPrefix // of the newest access token; only token holders may see why the session ended
+	profile           []byte
+	otherTokens       []hashPrefix // of the token family and of older access tokens
+	login             uint64       // same as row.login
+	// mayLogOutOthers is set if the session timed out or was evicted. Its tokens can then be used once to log out the user's other
+	// sessions.
+	mayLogOutOthers bool
 }
 
-// Bits of the first byte of an ended session, next to its kind.
+// Flags in the first byte of an encoded history record. The low bits hold the Kind.
 const (
-	endedOthers = 0x80 // hash prefixes of other tokens follow
-	endedLogin  = 0x40 // a login follows
-	endedLapsed = 0x20
+	endedOthers          = 0x80 // hash prefixes of other tokens follow
+	endedLogin           = 0x40 // a login follows
+	endedMayLogOutOthers = 0x20
 )
 
 // historyRetention is how long an ended session stays in its user's history, in milliseconds (30 days).
 const historyRetention fsm.Time = 30 * 24 * 3600 * 1000
 
 func (e *ended) append(dst []byte) []byte {
-	head := byte(e.kind) | bit(len(e.others) > 0, endedOthers) | bit(e.login != 0, endedLogin) | bit(e.lapsed, endedLapsed)
+	head := byte(e.kind) | bit(len(e.otherTokens) > 0, endedOthers) | bit(e.login != 0, endedLogin) | bit(e.mayLogOutOthers, endedMayLogOutOthers)
 	dst = append(dst, head, byte(e.reason))
 	dst = binary.AppendVarint(dst, int64(e.created))
-	dst = appendTime(dst, e.seen, e.created)
-	dst = appendTime(dst, e.at, e.created)
-	dst = append(dst, e.newest[:]...)
+	dst = appendTime(dst, e.lastSeen, e.created)
+	dst = appendTime(dst, e.endedAt, e.created)
+	dst = append(dst, e.newestToken[:]...)
 	dst = appendCiphertext(dst, e.profile)
 
-	if len(e.others) > 0 {
-		dst = appendHashPrefixes(dst, e.others)
+	if len(e.otherTokens) > 0 {
+		dst = appendHashPrefixes(dst, e.otherTokens)
 	}
 	if e.login != 0 {
 		dst = binary.LittleEndian.AppendUint64(dst, e.login)
@@ -56,15 +57,15 @@ func (e *ended) append(dst []byte) []byte {
 func decodeEnded(b []byte) (e ended, err error) {
 	d := wire.NewDecoder(b)
 	head := d.Byte()
-	e.kind, e.reason = Kind(head&^(endedOthers|endedLogin|endedLapsed)), Reason(d.Byte())
-	e.lapsed = head&endedLapsed != 0
+	e.kind, e.reason = Kind(head&^(endedOthers|endedLogin|endedMayLogOutOthers)), Reason(d.Byte())
+	e.mayLogOutOthers = head&endedMayLogOutOthers != 0
 	e.created = fsm.Time(d.Varint())
-	e.seen, e.at = decodeTime(&d, e.created), decodeTime(&d, e.created)
-	copy(e.newest[:], d.Bytes(len(e.newest)))
+	e.lastSeen, e.endedAt = decodeTime(&d, e.created), decodeTime(&d, e.created)
+	copy(e.newestToken[:], d.Bytes(len(e.newestToken)))
 	e.profile = decodeCiphertext(&d, MaxProfile)
 
 	if head&endedOthers != 0 {
-		if e.others = decodeHashPrefixes(&d); len(e.others) == 0 {
+		if e.otherTokens = decodeHashPrefixes(&d); len(e.otherTokens) == 0 {
 			d.Fail()
 		}
 	}
@@ -75,18 +76,18 @@ func decodeEnded(b []byte) (e ended, err error) {
 		}
 	}
 
-	if e.kind < Web || e.kind > kinds || e.reason < LoggedOut || e.reason > reasons {
+	if e.kind < Web || e.kind > numKinds || e.reason < LoggedOut || e.reason > numReasons {
 		d.Fail()
 	}
 	return e, d.End("ended session")
 }
 
-// finish ends a session: it deletes the session's rows and adds the session to the history. u is the user's record,
-// which the caller must store.
-func finish(tx *fsm.Tx, u *user, k Key, r *row, reason Reason) error {
-	tx.DeleteRow(k.under(prefixSession))
-	if r.attributes {
-		tx.DeleteRow(k.under(prefixAttributes))
+// moveToHistory ends a session: it deletes the session's rows, emits the event, enqueues logout notices and, unless the reason is
+// Erased, writes a history record. It updates the user's record u, which the caller must store.
+func moveToHistory(tx *fsm.Tx, u *user, k Key, r *row, reason Reason) error {
+	tx.DeleteRow(k.storageKey(prefixSession))
+	if r.hasAttributes {
+		tx.DeleteRow(k.storageKey(prefixAttributes))
 	}
 
 	u.removeLive(k.Number)
@@ -98,34 +99,34 @@ func finish(tx *fsm.Tx, u *user, k Key, r *row, reason Reason) error {
 	}
 
 	r.emit(tx, Event{Kind: EventEnded, Session: k, Reason: reason})
-	if err := notify(tx, k, r, reason); err != nil {
+	if err := enqueueNotice(tx, k, r, reason); err != nil {
 		return err
 	}
 	if reason == Erased {
 		return nil
 	}
 
-	e := ended{kind: r.kind, reason: reason, created: r.created, seen: r.seen, at: tx.Now(), profile: r.profile}
+	e := ended{kind: r.kind, reason: reason, created: r.created, lastSeen: r.lastSeen, endedAt: tx.Now(), profile: r.profile}
 	if tx.Level() >= fsm.RulesLevel {
 		e.login = r.login
-		e.lapsed = !r.impersonated && (reason == Idle || reason == Expired || reason == Evicted)
+		e.mayLogOutOthers = !r.impersonated && (reason == Idle || reason == Expired || reason == Evicted)
 	}
 
 	if reason == Evicted && inject.On(inject.WrongReason) {
 		e.reason = Revoked
 	}
 	if n := len(r.access.current); n > 0 {
-		e.newest = hashPrefixOf(&r.access.current[n-1].Hash)
+		e.newestToken = hashPrefixOf(&r.access.current[n-1].Hash)
 	}
 
 	r.upgradeFormat()
-	e.others = r.hashPrefixes()
-	key := k.under(prefixEnded)
+	e.otherTokens = r.hashPrefixes()
+	key := k.storageKey(prefixEnded)
 	tx.Set(key, e.append(nil))
 	tx.ExpireAt(key, sweepAt(tx, tx.Now()+historyRetention))
 
-	if len(u.ended) >= maxEnded {
-		tx.Delete(Key{k.User, u.ended[0]}.under(prefixEnded))
+	if len(u.ended) >= maxHistory {
+		tx.Delete(Key{k.User, u.ended[0]}.storageKey(prefixEnded))
 		u.ended = u.ended[1:]
 	}
 
@@ -155,8 +156,8 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	return fmt.Errorf("%w: session key %x in the expiry index", fsm.ErrCorrupt, key)
 }
 
-// sweeps reports whether sweep knows the form of a key.
-func sweeps(key []byte) bool {
+// isSweepable reports whether key has a format that sweep handles.
+func isSweepable(key []byte) bool {
 	switch key[0] {
 	case prefixSession, prefixEnded:
 		return len(key) == 1+KeyBytes
@@ -166,8 +167,9 @@ func sweeps(key []byte) bool {
 	return key[0] == prefixClosed && len(key) == 1+8
 }
 
+// sweepSession ends a session that has expired, or reschedules the sweep if it is still live.
 func sweepSession(tx *fsm.Tx, k Key) error {
-	stored, err := tx.Row(k.under(prefixSession), decodeRow)
+	stored, err := tx.Row(k.storageKey(prefixSession), decodeRow)
 	if err != nil || stored == nil {
 		return err
 	}
@@ -175,7 +177,7 @@ func sweepSession(tx *fsm.Tx, k Key) error {
 	r := stored.(*row)
 	reason := r.expiryReason(tx.Now())
 	if reason == 0 {
-		tx.ExpireAt(k.under(prefixSession), sweepAt(tx, r.end()))
+		tx.ExpireAt(k.storageKey(prefixSession), sweepAt(tx, r.expiry()))
 		return nil
 	}
 
@@ -184,7 +186,7 @@ func sweepSession(tx *fsm.Tx, k Key) error {
 		return err
 	}
 
-	if err := finish(tx, u, k, r, reason); err != nil {
+	if err := moveToHistory(tx, u, k, r, reason); err != nil {
 		return err
 	}
 
@@ -192,10 +194,11 @@ func sweepSession(tx *fsm.Tx, k Key) error {
 	return nil
 }
 
+// sweepEnded deletes a history record after historyRetention, or reschedules the sweep if the record is younger.
 func sweepEnded(tx *fsm.Tx, key []byte) error {
 	b, err := tx.Get(key)
 	if errors.Is(err, kv.ErrNotFound) {
-		return nil // displaced by newer ones, or purged
+		return nil // already evicted from a full history, or erased
 	}
 	if err != nil {
 		return err
@@ -206,7 +209,7 @@ func sweepEnded(tx *fsm.Tx, key []byte) error {
 		return err
 	}
 
-	if end := e.at + historyRetention; end > tx.Now() {
+	if end := e.endedAt + historyRetention; end > tx.Now() {
 		tx.ExpireAt(key, sweepAt(tx, end))
 		return nil
 	}

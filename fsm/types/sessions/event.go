@@ -13,12 +13,12 @@ type EventKind uint8
 // Kinds of events.
 const (
 	EventCreated EventKind = 1
-	EventEnded   EventKind = 2 // for Reason
+	EventEnded   EventKind = 2 // Event.Reason says why
 	EventChanged EventKind = 3 // cached data about the session is out of date
 	EventMarked  EventKind = 4 // Mark holds the risk signal
 )
 
-// Event informs clients that watch a shard about a change. Events have the order of the log.
+// Event notifies a shard's watchers of a change to a session. Events are delivered in log order.
 type Event struct {
 	Kind    EventKind
 	Session Key
@@ -29,8 +29,8 @@ type Event struct {
 
 const (
 	eventBytes = 3 + KeyBytes
-	// eventProfile is set in the last byte of an event, next to its mark, if the profile follows.
-	eventProfile = 0x80
+	// eventHasProfile is set in the byte that holds Event.Mark if a profile follows.
+	eventHasProfile = 0x80
 )
 
 // emit emits an event about the session, with its profile.
@@ -39,12 +39,13 @@ func (r *row) emit(tx *fsm.Tx, e Event) {
 	tx.Emit(e.appendWith(b, r.profile))
 }
 
+// appendWith appends the encoding of e with the given encrypted profile, which may be empty.
 func (e Event) appendWith(dst, profile []byte) []byte {
 	dst = e.Session.Append(append(dst, byte(e.Kind)))
 	if len(profile) == 0 {
 		return append(dst, byte(e.Reason), byte(e.Mark))
 	}
-	return appendCiphertext(append(dst, byte(e.Reason), byte(e.Mark)|eventProfile), profile)
+	return appendCiphertext(append(dst, byte(e.Reason), byte(e.Mark)|eventHasProfile), profile)
 }
 
 // Changed returns an EventChanged without a profile.
@@ -61,8 +62,8 @@ func DecodeEvent(b []byte) (e Event, err error) {
 	e.Kind, e.Session = EventKind(d.Byte()), decodeKey(&d)
 
 	e.Reason, e.Mark = Reason(d.Byte()), RiskSignal(d.Byte())
-	if e.Mark&eventProfile != 0 {
-		e.Mark &^= eventProfile
+	if e.Mark&eventHasProfile != 0 {
+		e.Mark &^= eventHasProfile
 		if e.Profile = string(decodeCiphertext(&d, MaxProfile)); e.Profile == "" {
 			d.Fail()
 		}
@@ -70,7 +71,7 @@ func DecodeEvent(b []byte) (e Event, err error) {
 	return e, d.End("session event")
 }
 
-// RiskSignal is a risk signal: an indication that a session's token may have been stolen. The values are stored and must not change.
+// RiskSignal is an indication that a session's token may have been stolen. The values are stored and must not change.
 type RiskSignal uint8
 
 // Risk signals.

@@ -11,24 +11,24 @@ func TestExchangedTokenExpiresWithItsGracePeriod(t *testing.T) {
 	old := Hash{1}
 	next := Hash{2}
 
-	r := &row{idle: 60_000, seen: 5_000, until: 1_000_000, lines: 1, access: ring{current: []token{{Hash: old, line: 1}}}}
-	if end := r.tokenEnd(&old); end != 65_000 {
-		t.Errorf("before the exchange the token expires at %d", end)
+	r := &row{idleTimeout: 60_000, lastSeen: 5_000, until: 1_000_000, lines: 1, access: ring{current: []token{{Hash: old, line: 1}}}}
+	if end := r.tokenExpiry(&old); end != 65_000 {
+		t.Errorf("expiry before the exchange = %d, want 65000", end)
 	}
 
-	r.endLine(1, 20_000, 20_000+fsm.Time(Grace))
+	r.retireLine(1, 20_000, 20_000+fsm.Time(Grace))
 	r.access.add(next, 1)
-	r.seen = 20_000
-	if end := r.tokenEnd(&old); end != 20_000+fsm.Time(Grace) {
-		t.Errorf("after the exchange at 20 s the old token expires at %d", end)
+	r.lastSeen = 20_000
+	if end := r.tokenExpiry(&old); end != 20_000+fsm.Time(Grace) {
+		t.Errorf("expiry of the exchanged token = %d, want the end of its grace period", end)
 	}
 
-	if end := r.tokenEnd(&next); end != 80_000 {
-		t.Errorf("the new token expires at %d", end)
+	if end := r.tokenExpiry(&next); end != 80_000 {
+		t.Errorf("expiry of the new token = %d, want 80000", end)
 	}
 
 	r.until = 22_000
-	if end := r.tokenEnd(&old); end != 22_000 {
-		t.Errorf("the old token expires at %d, after its session", end)
+	if end := r.tokenExpiry(&old); end != 22_000 {
+		t.Errorf("expiry of the exchanged token = %d, want the session's expiry 22000", end)
 	}
 }

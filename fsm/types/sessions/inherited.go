@@ -9,8 +9,8 @@ import (
 // command creates that format. The row keeps it until a command uses the session's tokens, because all replicas must store the
 // same bytes.
 
-// maxTokens is the maximum length of each list of a ring without lines.
-const maxTokens = 4
+// maxLegacyTokens is the maximum number of current tokens, and of exchanged tokens, in a legacy ring.
+const maxLegacyTokens = 4
 
 // upgradeFormat converts a legacy row to the current format, assigning all of its tokens to one line.
 func (r *row) upgradeFormat() {
@@ -19,9 +19,9 @@ func (r *row) upgradeFormat() {
 	}
 
 	r.lines = 1
-	for _, half := range [...][]token{r.access.current, r.access.exchanged, r.refresh.current, r.refresh.exchanged} {
-		for i := range half {
-			half[i].line = 1
+	for _, tokens := range [...][]token{r.access.current, r.access.exchanged, r.refresh.current, r.refresh.exchanged} {
+		for i := range tokens {
+			tokens[i].line = 1
 		}
 	}
 
@@ -30,16 +30,17 @@ func (r *row) upgradeFormat() {
 	}
 }
 
+// appendWithoutLines appends the ring in the legacy format. The first byte holds both list lengths, four bits each.
 func (r *ring) appendWithoutLines(dst []byte, base fsm.Time) []byte {
 	dst = append(dst, byte(len(r.current)<<4|len(r.exchanged)))
-	for _, half := range [...][]token{r.current, r.exchanged} {
-		for i := range half {
-			dst = append(dst, half[i].Hash[:]...)
+	for _, tokens := range [...][]token{r.current, r.exchanged} {
+		for i := range tokens {
+			dst = append(dst, tokens[i].Hash[:]...)
 		}
 	}
 
 	if len(r.exchanged) > 0 { // all were replaced at the same time, which is stored once
-		dst = appendTime(dst, r.exchanged[0].end-fsm.Time(Grace), base)
+		dst = appendTime(dst, r.exchanged[0].expiry-fsm.Time(Grace), base)
 	}
 	return dst
 }
@@ -50,14 +51,14 @@ func decodeRingWithoutLines(d *wire.Decoder, base fsm.Time) (r ring) {
 	if len(r.exchanged) > 0 {
 		end := decodeTime(d, base) + fsm.Time(Grace)
 		for i := range r.exchanged {
-			r.exchanged[i].end = end
+			r.exchanged[i].expiry = end
 		}
 	}
 	return r
 }
 
 func decodeTokensWithoutLines(d *wire.Decoder, n int) []token {
-	if n > maxTokens {
+	if n > maxLegacyTokens {
 		d.Fail()
 	}
 	if d.Bad() || n == 0 {

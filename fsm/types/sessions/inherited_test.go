@@ -6,32 +6,32 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// inherit creates a session and stores it without lines.
-func (s *shard) inherit() *login {
+// createLegacy creates a session and rewrites its row in the legacy format.
+func (s *shard) createLegacy() *client {
 	s.t.Helper()
-	l := s.create("ada", remembered)
+	l := s.create("ada", withRefreshTokens)
 	s.sync()
 
-	key := string(append([]byte{TypeID}, l.under(prefixSession)...))
-	stored, err := decodeRow(s.kept.Keys[key])
+	key := string(append([]byte{TypeID}, l.storageKey(prefixSession)...))
+	stored, err := decodeRow(s.cachedStore.Keys[key])
 	if err != nil {
 		s.t.Fatalf("decode: %v", err)
 	}
 
 	stored.(*row).lines = 0
-	s.kept.Keys[key], s.stored.Keys[key] = stored.Append(nil), stored.Append(nil)
-	s.machine = s.open(s.reg, s.kept)
+	s.cachedStore.Keys[key], s.uncachedStore.Keys[key] = stored.Append(nil), stored.Append(nil)
+	s.machine = s.open(s.reg, s.cachedStore)
 	return l
 }
 
-func TestASessionWithoutLinesStaysValid(t *testing.T) {
-	for name, use := range map[string]func(*shard, *login){
-		"refresh": func(s *shard, l *login) { s.refresh(l, l.refresh) },
-		"touch":   func(s *shard, l *login) { s.touch(s.now, l) },
+func TestLegacySessionStaysValidAfterUpgrade(t *testing.T) {
+	for name, use := range map[string]func(*shard, *client){
+		"refresh": func(s *shard, l *client) { s.refresh(l, l.refresh) },
+		"touch":   func(s *shard, l *client) { s.touch(s.now, l) },
 	} {
 		s := newShard(t)
-		l := s.inherit()
-		s.verdict(l, l.access, Valid)
+		l := s.createLegacy()
+		s.wantVerdict(l, l.access, Valid)
 		s.now++
 		use(s, l)
 
@@ -40,7 +40,7 @@ func TestASessionWithoutLinesStaysValid(t *testing.T) {
 			t.Errorf("after a %s: got verdict %d, want %d", name, got, Valid)
 		}
 
-		s.verdict(l, l.access, Valid)
+		s.wantVerdict(l, l.access, Valid)
 		s.check()
 	}
 }

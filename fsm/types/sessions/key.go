@@ -53,21 +53,22 @@ const (
 	prefixUser       = 'u' // UserKey: the user's record
 	prefixAttributes = 'a' // Key: version and encrypted attributes
 	prefixEnded      = 'e' // Key: an ended session
-	prefixSaved      = 'x' // Hash: a session of a framework
+	prefixSaved      = 'x' // Hash: a saved session
 	prefixOutboxes   = 'o' // nothing: the outboxes of all receivers
 	prefixClosed     = 'd' // receiver: the outbox of a deleted receiver, until it is empty
 	prefixNotice     = 'n' // receiver, queue, position: a back-channel logout notice
 	keyCounts        = "c"
 )
 
-func (k Key) under(prefix byte) []byte { return k.Append(append(make([]byte, 0, 1+KeyBytes), prefix)) }
+// storageKey returns the key of the session's row with key prefix p.
+func (k Key) storageKey(p byte) []byte { return k.Append(append(make([]byte, 0, 1+KeyBytes), p)) }
 
-func (k UserKey) under(prefix byte) []byte {
+func (k UserKey) storageKey(prefix byte) []byte {
 	return append(append(make([]byte, 0, 1+KeyBytes), prefix), k[:]...)
 }
 
-// after returns the first key after all keys that begin with prefix.
-func after(prefix []byte) []byte {
+// prefixEnd returns the smallest key that is greater than all keys that begin with prefix.
+func prefixEnd(prefix []byte) []byte {
 	end := append([]byte(nil), prefix...)
 	for i := len(end) - 1; ; i-- {
 		end[i]++

@@ -10,7 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 )
 
-// keySize returns the size of the keys with a prefix, not counting the prefix, or -1 if there are none.
+// keySize returns the length of the key that follows prefix, or -1 for an unknown prefix. hasSlot reports whether the key starts
+// with a hash slot.
 func keySize(prefix byte) (size int, hasSlot bool) {
 	switch prefix {
 	case prefixSession, prefixAttributes, prefixEnded:
@@ -22,9 +23,9 @@ func keySize(prefix byte) (size int, hasSlot bool) {
 	case prefixOutboxes, keyCounts[0]:
 		return 0, false
 	case prefixClosed:
-		return 8, false
+		return 8, false // receiver
 	case prefixNotice:
-		return 8 + 1 + 8, false
+		return 8 + 1 + 8, false // receiver, queue, position
 	}
 
 	return -1, false
@@ -78,7 +79,8 @@ func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	return nil
 }
 
-// loadCounts adds the counts of past events. Active sessions are counted as they arrive.
+// loadCounts adds the source shard's created and ended totals, if this shard is its heir (see fsm.Origin). loadRow counts active
+// sessions as it loads them.
 func loadCounts(tx *fsm.Tx, from fsm.Origin, value []byte) error {
 	source, err := decodeCounts(value)
 	if err != nil || !from.Heir {
@@ -100,14 +102,14 @@ func loadNotice(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	if err != nil || !from.Heir {
 		return err
 	}
-	if len(n.Session) != KeyBytes || n.Kind > kinds {
+	if len(n.Session) != KeyBytes || n.Kind > numKinds {
 		return fmt.Errorf("%w: back-channel logout", fsm.ErrCorrupt)
 	}
 	return changeOutbox(tx, binary.BigEndian.Uint64(key), func(o *pb.Outbox) { queueOf(o, key[8] == 'r').push(tx, n) })
 }
 
-// loadOutboxes copies subscriptions, but not their version. So the leader's next subscribe takes effect, and closes the
-// outboxes of deleted receivers.
+// loadOutboxes copies the subscriptions but not their version, so that the leader's next subscribe command takes effect and closes
+// the outboxes of deleted receivers.
 func loadOutboxes(tx *fsm.Tx, from fsm.Origin, value []byte) error {
 	all, err := outboxes.Decode(value)
 	if err != nil {

@@ -12,7 +12,7 @@ import (
 
 func TestMovedSessionsKeepTheirCountsAndNotices(t *testing.T) {
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
-		kit := newShard(t)
+		helper := newShard(t)
 		random := rand.New(rand.NewPCG(1, 1))
 		receivers := protoRequest{&pb.Subscriptions{Version: 2, List: []*pb.Subscription{{Receiver: 1, Reasons: 1 << Evicted, MaxBacklog: 100}}}}
 
@@ -25,20 +25,20 @@ func TestMovedSessionsKeepTheirCountsAndNotices(t *testing.T) {
 
 			for range 8 {
 				user := NewUserKey(uint16(random.IntN(12)*5500), "ann")
-				q := kit.request("", func(q *CreateRequest) { q.User, q.Sessions, q.Evict, q.Attributes = user, 1, true, []byte("a") })
+				req := helper.request("", func(c *CreateRequest) { c.User, c.Sessions, c.Evict, c.Attributes = user, 1, true, []byte("a") })
 				if old, ok := live[user]; ok {
 					evicted[old] = 1
 				}
 
 				s := c.At(user.Slot())
-				live[user] = into[CreateResult](kit, s.Call(OpCreate, q.Append(nil))).Session
+				live[user] = must[CreateResult](helper, s.Call(OpCreate, req.Append(nil))).Session
 				s.Call(OpSave, (&SaveRequest{Token: Hash{user[0], user[1]}, Until: s.Now + 1000}).Append(nil))
 			}
 
 			var got [3]uint64
 			noticed := make(map[Key]int)
 			for _, s := range c {
-				n := into[Counts](kit, s.Call(OpCounts, nil))
+				n := must[Counts](helper, s.Call(OpCounts, nil))
 				got = [3]uint64{got[0] + n.Active[Web], got[1] + n.Ended[Evicted], got[2] + n.Created[Web]}
 				batch, err := messagetest.Do[pb.NoticeBatch](s, OpNotices, &pb.QueueName{Receiver: 1})
 				if err != nil {

@@ -61,25 +61,25 @@ func (r *LogoutResult) Decode(b []byte) error {
 
 // logout ends sessions for the holder of a token, even if the token is no longer valid for anything else.
 func logout(tx *fsm.Tx, req *LogoutRequest) (*LogoutResult, error) {
-	stored, err := tx.Row(req.Session.under(prefixSession), decodeRow)
+	stored, err := tx.Row(req.Session.storageKey(prefixSession), decodeRow)
 	if err != nil {
 		return nil, fmt.Errorf("read session: %w", err)
 	}
 
 	if stored == nil {
-		i, err := validateEnded(tx, &ValidateRequest{Session: req.Session, Token: req.Token})
+		info, err := validateEnded(tx, &ValidateRequest{Session: req.Session, Token: req.Token})
 		if err != nil {
 			return nil, err
 		}
-		if i.Verdict == Ended && req.Scope != ThisSession && tx.Level() >= fsm.RulesLevel {
+		if info.Verdict == Ended && req.Scope != ThisSession && tx.Level() >= fsm.RulesLevel {
 			return logoutOthers(tx, req)
 		}
-		return &LogoutResult{Verdict: i.Verdict}, nil
+		return &LogoutResult{Verdict: info.Verdict}, nil
 	}
 
 	r := stored.(*row)
 	result := &LogoutResult{Verdict: r.accessVerdict(&req.Token, tx.Now())}
-	if result.Verdict == RotatedAway || (r.refreshUntil != 0 && same(&r.family, &req.Token)) {
+	if result.Verdict == RotatedAway || (r.refreshUntil != 0 && equalHashes(&r.family, &req.Token)) {
 		result.Verdict = Valid // any token that the session has issued may end it
 	}
 
@@ -113,20 +113,20 @@ func logoutOthers(tx *fsm.Tx, req *LogoutRequest) (*LogoutResult, error) {
 	}
 
 	result := &LogoutResult{Verdict: Ended}
-	others := &RevokeUserRequest{User: req.Session.User, Reason: LoggedOut}
 
+	others := &RevokeUserRequest{User: req.Session.User, Reason: LoggedOut}
 	if req.Scope == WholeLogin {
 		if others.Login = e.login; e.login == 0 {
 			return result, nil
 		}
 	}
 
-	if !e.lapsed {
+	if !e.mayLogOutOthers {
 		return result, checkNoneActive(tx, others)
 	}
 
-	e.lapsed = false
-	tx.Set(req.Session.under(prefixEnded), e.append(nil))
+	e.mayLogOutOthers = false
+	tx.Set(req.Session.storageKey(prefixEnded), e.append(nil))
 	ended, err := revokeUser(tx, others)
 	if err != nil {
 		return nil, err
@@ -136,7 +136,7 @@ func logoutOthers(tx *fsm.Tx, req *LogoutRequest) (*LogoutResult, error) {
 	return result, nil
 }
 
-// checkNoneActive returns an error if a request would end a session.
+// checkNoneActive returns a conflict error if req matches any live session.
 func checkNoneActive(tx *fsm.Tx, req *RevokeUserRequest) error {
 	u, err := loadUser(tx, req.User)
 	if err != nil {
@@ -144,7 +144,7 @@ func checkNoneActive(tx *fsm.Tx, req *RevokeUserRequest) error {
 	}
 
 	for _, e := range u.live {
-		r, err := listed(tx, Key{req.User, e.number})
+		r, err := loadListed(tx, Key{req.User, e.number})
 		if err != nil {
 			return err
 		}

@@ -16,19 +16,19 @@ type failer interface {
 	Fatalf(format string, args ...any)
 }
 
-// shard applies the same log to two machines. One stays open, keeps rows in memory and writes only when asked. The
-// other is opened again for each entry, keeps almost nothing in memory and writes after each entry. If the data type
-// remembers anything that it does not store, their outcomes, events, results or stores differ.
+// shard applies the same log to two machines. The first stays open, caches rows and flushes only on request. The second is reopened
+// for each entry, caches almost nothing and flushes after each entry. If the data type keeps state that it does not persist, their
+// outcomes, events, results or stores diverge.
 type shard struct {
-	t            failer
-	reg, small   *fsm.Registry
-	kept, stored *fsmtest.Memory
-	machine      *fsm.Machine
-	index        uint64
-	now          fsm.Time
-	secrets      uint64
-	events       []Event      // events of the last entry
-	over         map[Key]bool // sessions with an event that they ended
+	t                          failer
+	reg, uncachedReg           *fsm.Registry   // of the first and the second machine
+	cachedStore, uncachedStore *fsmtest.Memory // their stores
+	machine                    *fsm.Machine
+	index                      uint64
+	now                        fsm.Time
+	secrets                    uint64       // number of secrets generated so far
+	events                     []Event      // events of the last entry
+	hasEnded                   map[Key]bool // sessions for which an EventEnded was emitted
 }
 
 const epoch fsm.Time = 1_700_000_000_123
@@ -48,11 +48,11 @@ func newShard(t failer) *shard {
 	}
 
 	s := &shard{
-		t: t, reg: reg, small: reg.WithMemory(1), kept: fsmtest.NewMemory(), stored: fsmtest.NewMemory(), now: epoch,
-		over: make(map[Key]bool),
+		t: t, reg: reg, uncachedReg: reg.WithMemory(1), cachedStore: fsmtest.NewMemory(), uncachedStore: fsmtest.NewMemory(), now: epoch,
+		hasEnded: make(map[Key]bool),
 	}
 
-	s.machine = s.open(s.reg, s.kept)
+	s.machine = s.open(s.reg, s.cachedStore)
 	return s
 }
 
@@ -80,7 +80,8 @@ func (s *shard) flush(m *fsm.Machine) {
 	}
 }
 
-func (s *shard) entry(e fsm.Entry) fsm.Outcome {
+// applyEntry applies e at s.now to both machines, checks that their outcomes match, and records the events.
+func (s *shard) applyEntry(e fsm.Entry) fsm.Outcome {
 	s.t.Helper()
 	s.index++
 	e.Time = s.now
@@ -90,7 +91,7 @@ func (s *shard) entry(e fsm.Entry) fsm.Outcome {
 
 	log := []fsm.LogEntry{{Index: s.index, Term: 1, Data: e.Append(nil)}}
 	out := s.apply(s.machine, log)
-	other := s.open(s.small, s.stored)
+	other := s.open(s.uncachedReg, s.uncachedStore)
 	again := s.apply(other, log)
 	s.flush(other)
 
@@ -105,11 +106,11 @@ func (s *shard) entry(e fsm.Entry) fsm.Outcome {
 		if err != nil || body.Type != TypeID {
 			s.t.Fatalf("event %x of type %d: %v", body.Body, body.Type, err)
 		}
-		if s.over[e.Session] {
+		if s.hasEnded[e.Session] {
 			s.t.Fatalf("event %+v of a session that has ended", e)
 		}
 
-		s.over[e.Session] = e.Kind == EventEnded
+		s.hasEnded[e.Session] = e.Kind == EventEnded
 		e.Profile = "" // tests of the service check it
 		s.events = append(s.events, e)
 	}
@@ -121,8 +122,8 @@ func (s *shard) entry(e fsm.Entry) fsm.Outcome {
 func (s *shard) sync() {
 	s.t.Helper()
 	s.flush(s.machine)
-	if !s.kept.Equal(s.stored) {
-		s.t.Fatalf("entry %d at %d: the stores differ\n%x\n%x", s.index, s.now, s.kept.Keys, s.stored.Keys)
+	if !s.cachedStore.Equal(s.uncachedStore) {
+		s.t.Fatalf("entry %d at %d: the stores differ\n%x\n%x", s.index, s.now, s.cachedStore.Keys, s.uncachedStore.Keys)
 	}
 }
 
@@ -130,24 +131,24 @@ type encoder interface{ Append(dst []byte) []byte }
 
 type decoder interface{ Decode(b []byte) error }
 
-func call(op uint8, q encoder) fsm.Call { return fsm.Call{Type: TypeID, Op: op, Body: q.Append(nil)} }
+func call(op uint8, e encoder) fsm.Call { return fsm.Call{Type: TypeID, Op: op, Body: e.Append(nil)} }
 
-func (s *shard) do(op uint8, q encoder) fsm.Result {
+func (s *shard) do(op uint8, req encoder) fsm.Result {
 	s.t.Helper()
-	return s.entry(fsm.Entry{Frames: []fsm.Frame{{Calls: []fsm.Call{call(op, q)}}}}).Frames[0].Results[0]
+	return s.applyEntry(fsm.Entry{Frames: []fsm.Frame{{Calls: []fsm.Call{call(op, req)}}}}).Frames[0].Results[0]
 }
 
 // query runs a query at s.now, after advancing shard time to it.
-func (s *shard) query(op uint8, q encoder) fsm.Result {
+func (s *shard) query(op uint8, req encoder) fsm.Result {
 	s.t.Helper()
 	if s.machine.Applied().Time != s.now {
 		events := s.events
-		s.entry(fsm.Entry{Kind: fsm.NoopEntry})
+		s.applyEntry(fsm.Entry{Kind: fsm.NoopEntry})
 		s.events = events
 	}
 
-	calls := []fsm.Call{call(op, q)}
-	want, position, err := s.reg.Query(s.stored.View(), calls)
+	calls := []fsm.Call{call(op, req)}
+	want, position, err := s.reg.Query(s.uncachedStore.View(), calls)
 	if err != nil {
 		s.t.Fatalf("query: %v", err)
 	}
@@ -164,8 +165,8 @@ func (s *shard) query(op uint8, q encoder) fsm.Result {
 	return want[0]
 }
 
-// into decodes the result of a successful operation.
-func into[T any, P interface {
+// must decodes the result of a successful operation.
+func must[T any, P interface {
 	*T
 	decoder
 }](s *shard, r fsm.Result) T {
@@ -181,25 +182,26 @@ func into[T any, P interface {
 	return v
 }
 
-// rejected fails the test unless the result has the given code.
-func (s *shard) rejected(r fsm.Result, code fsm.Code) {
+// wantCode fails the test unless the result has the given code.
+func (s *shard) wantCode(r fsm.Result, code fsm.Code) {
 	s.t.Helper()
 	if r.Code != code {
 		s.t.Fatalf("got %v %q, want %v", r.Code, r.Body, code)
 	}
 }
 
-func (s *shard) sweep() { s.t.Helper(); s.entry(fsm.Entry{Kind: fsm.Sweep}) }
+func (s *shard) sweep() { s.t.Helper(); s.applyEntry(fsm.Entry{Kind: fsm.Sweep}) }
 
+// check verifies that both stores match and satisfy the data type's invariants.
 func (s *shard) check() {
 	s.t.Helper()
 	s.sync()
-	if err := Type().Check(s.kept.View(), s.now); err != nil {
+	if err := Type().Check(s.cachedStore.View(), s.now); err != nil {
 		s.t.Fatalf("check: %v", err)
 	}
 }
 
-// drain advances the time by days and sweeps until no row is left to expire.
+// drain advances the time by days and sweeps until the expiry index is empty.
 func (s *shard) drain() {
 	s.t.Helper()
 	for i := 0; s.machine.NextExpiry() != 0; i++ {
@@ -215,14 +217,14 @@ func (s *shard) drain() {
 	s.check()
 }
 
-// indexed verifies I6: each row that expires has an entry in the expiry index at or before its expiry.
-func (s *shard) indexed() {
+// checkExpiryIndex verifies that each row that expires has an entry in the expiry index at or before its expiry.
+func (s *shard) checkExpiryIndex() {
 	s.t.Helper()
 	s.sync()
 
 	const header = len("\x00x") + 6 // followed by type and key
 	due := make(map[string]fsm.Time)
-	for k := range s.kept.Keys {
+	for k := range s.cachedStore.Keys {
 		if k[:2] != "\x00x" {
 			continue
 		}
@@ -237,7 +239,7 @@ func (s *shard) indexed() {
 		}
 	}
 
-	for k, v := range s.kept.Keys {
+	for k, v := range s.cachedStore.Keys {
 		if k[0] != TypeID {
 			continue
 		}
@@ -249,13 +251,13 @@ func (s *shard) indexed() {
 			if err != nil {
 				s.t.Fatalf("%v", err)
 			}
-			end = r.(*row).end()
+			end = r.(*row).expiry()
 		case prefixEnded:
 			e, err := decodeEnded(v)
 			if err != nil {
 				s.t.Fatalf("%v", err)
 			}
-			end = e.at + historyRetention
+			end = e.endedAt + historyRetention
 		case prefixSaved:
 			r, err := decodeSaved(v)
 			if err != nil {
@@ -273,13 +275,13 @@ func (s *shard) indexed() {
 	}
 }
 
-// keys returns the number of the type's stored keys for each prefix.
-func (s *shard) keys() map[byte]int {
+// keysByPrefix returns the number of the type's stored keys for each prefix.
+func (s *shard) keysByPrefix() map[byte]int {
 	s.t.Helper()
 	s.sync()
 
 	n := make(map[byte]int)
-	for k := range s.kept.Keys {
+	for k := range s.cachedStore.Keys {
 		if k[0] == TypeID {
 			n[k[1]]++
 		}
@@ -288,10 +290,10 @@ func (s *shard) keys() map[byte]int {
 }
 
 // row returns the stored encoding of a session.
-func (s *shard) row(l *login) []byte {
+func (s *shard) row(l *client) []byte {
 	s.t.Helper()
 	s.sync()
-	return s.kept.Keys[string(append([]byte{TypeID}, l.under(prefixSession)...))]
+	return s.cachedStore.Keys[string(append([]byte{TypeID}, l.storageKey(prefixSession)...))]
 }
 
 // secret returns the hash of a new secret.
@@ -301,8 +303,8 @@ func (s *shard) secret() (h Hash) {
 	return h
 }
 
-// login is a session as its client knows it, with the hashes of its tokens.
-type login struct {
+// client is what a client knows about its session: the key, the token hashes and the expiries.
+type client struct {
 	Key
 	access, refresh, family Hash
 	until, refreshUntil     fsm.Time
@@ -313,122 +315,122 @@ func keyOf(name string) UserKey { return NewUserKey(7, name) }
 
 // request returns a request for a web session of one day with an idle timeout of 30 minutes. change may modify it.
 func (s *shard) request(user string, change func(*CreateRequest)) *CreateRequest {
-	q := &CreateRequest{User: keyOf(user), Kind: Web, Idle: 30 * minute, Life: day, Profile: []byte("sealed " + user)}
-	q.Access, q.Family, q.Refresh = s.secret(), s.secret(), s.secret()
+	req := &CreateRequest{User: keyOf(user), Kind: Web, Idle: 30 * minute, Life: day, Profile: []byte("sealed " + user)}
+	req.Access, req.Family, req.Refresh = s.secret(), s.secret(), s.secret()
 	if change != nil {
-		change(q)
+		change(req)
 	}
 
-	if q.RefreshLife == 0 {
-		q.Family = Hash{}
-		q.Refresh = Hash{}
+	if req.RefreshLife == 0 {
+		req.Family = Hash{}
+		req.Refresh = Hash{}
 	}
-	return q
+	return req
 }
 
-// remembered requests a session of one hour without an idle timeout, with refresh tokens for 30 days.
-func remembered(q *CreateRequest) { q.Idle, q.Life, q.RefreshLife = 0, hour, 30*day }
+// withRefreshTokens requests a session of one hour without an idle timeout, with refresh tokens for 30 days.
+func withRefreshTokens(req *CreateRequest) { req.Idle, req.Life, req.RefreshLife = 0, hour, 30*day }
 
-func (s *shard) create(user string, change func(*CreateRequest)) *login {
+func (s *shard) create(user string, change func(*CreateRequest)) *client {
 	s.t.Helper()
-	q := s.request(user, change)
-	r := into[CreateResult](s, s.do(OpCreate, q))
-	return &login{r.Session, q.Access, q.Refresh, q.Family, r.Until, r.RefreshUntil}
+	req := s.request(user, change)
+	r := must[CreateResult](s, s.do(OpCreate, req))
+	return &client{r.Session, req.Access, req.Refresh, req.Family, r.Until, r.RefreshUntil}
 }
 
 func (s *shard) validate(k Key, token Hash) Info {
 	s.t.Helper()
-	i := into[Info](s, s.query(OpValidate, &ValidateRequest{Session: k, Token: token}))
-	if i.Verdict == Valid && s.over[k] {
+	i := must[Info](s, s.query(OpValidate, &ValidateRequest{Session: k, Token: token}))
+	if i.Verdict == Valid && s.hasEnded[k] {
 		s.t.Fatalf("session %x is valid after an event that it ended", k.Append(nil))
 	}
 	return i
 }
 
-// verdict fails the test unless the token gets the verdict.
-func (s *shard) verdict(l *login, token Hash, want Verdict) {
+// wantVerdict fails the test unless the token gets the verdict.
+func (s *shard) wantVerdict(l *client, token Hash, want Verdict) {
 	s.t.Helper()
 	if i := s.validate(l.Key, token); i.Verdict != want {
 		s.t.Fatalf("verdict %d at %d, want %d: %+v", i.Verdict, s.now, want, i)
 	}
 }
 
-// ended fails the test unless the holder of the session's token learns that it ended, and why.
-func (s *shard) ended(l *login, why Reason) {
+// wantEnded fails the test unless validating the access token reports that the session ended for the given reason.
+func (s *shard) wantEnded(l *client, reason Reason) {
 	s.t.Helper()
-	if i := s.validate(l.Key, l.access); i.Verdict != Ended || i.Reason != why {
-		s.t.Fatalf("got verdict %d, reason %v; want Ended, reason %v", i.Verdict, i.Reason, why)
+	if i := s.validate(l.Key, l.access); i.Verdict != Ended || i.Reason != reason {
+		s.t.Fatalf("got verdict %d, reason %v; want Ended, reason %v", i.Verdict, i.Reason, reason)
 	}
 }
 
-func (s *shard) touch(at fsm.Time, logins ...*login) uint32 {
+func (s *shard) touch(at fsm.Time, logins ...*client) uint32 {
 	s.t.Helper()
-	q := &TouchRequest{}
+	req := &TouchRequest{}
 	for _, l := range logins {
-		q.Uses = append(q.Uses, Use{l.Key, at})
+		req.Uses = append(req.Uses, Use{l.Key, at})
 	}
-	return into[Count](s, s.do(OpTouch, q)).N
+	return must[Count](s, s.do(OpTouch, req)).N
 }
 
 // refresh uses a refresh token. If that succeeds, the login gets the new tokens.
-func (s *shard) refresh(l *login, token Hash) RefreshResult {
+func (s *shard) refresh(l *client, token Hash) RefreshResult {
 	s.t.Helper()
-	q := &RefreshRequest{Session: l.Key, Family: l.family, Token: token, Access: s.secret(), Next: s.secret()}
+	req := &RefreshRequest{Session: l.Key, Family: l.family, Token: token, Access: s.secret(), Next: s.secret()}
 
-	r := into[RefreshResult](s, s.do(OpRefresh, q))
+	r := must[RefreshResult](s, s.do(OpRefresh, req))
 	if r.Verdict == Valid {
-		l.access = q.Access
-		l.refresh = q.Next
+		l.access = req.Access
+		l.refresh = req.Next
 		l.until = r.Until
 	}
 	return r
 }
 
-func (s *shard) rotate(l *login, token Hash, proved bool) Verdict {
+func (s *shard) rotate(l *client, token Hash, proved bool) Verdict {
 	s.t.Helper()
-	q := &RotateRequest{Session: l.Key, Token: token, Access: s.secret(), Proved: proved}
+	req := &RotateRequest{Session: l.Key, Token: token, Access: s.secret(), Proved: proved}
 
-	r := into[RefreshResult](s, s.do(OpRotate, q))
+	r := must[RefreshResult](s, s.do(OpRotate, req))
 	if r.Verdict == Valid {
-		l.access = q.Access
+		l.access = req.Access
 	}
 	return r.Verdict
 }
 
 // reissue asks for new tokens in place of those issued by a command at the given time.
-func (s *shard) reissue(l *login, at fsm.Time, access, refresh Hash) fsm.Result {
+func (s *shard) reissue(l *client, at fsm.Time, access, refresh Hash) fsm.Result {
 	s.t.Helper()
 	return s.do(OpReissue, &ReissueRequest{l.Key, at, access, refresh})
 }
 
-func (s *shard) revoke(why Reason, logins ...*login) uint32 {
+func (s *shard) revoke(reason Reason, logins ...*client) uint32 {
 	s.t.Helper()
-	q := &RevokeRequest{Reason: why}
+	req := &RevokeRequest{Reason: reason}
 	for _, l := range logins {
-		q.Sessions = append(q.Sessions, l.Key)
+		req.Sessions = append(req.Sessions, l.Key)
 	}
-	return into[Count](s, s.do(OpRevoke, q)).N
+	return must[Count](s, s.do(OpRevoke, req)).N
 }
 
-func (s *shard) get(k Key) Info { s.t.Helper(); return into[Info](s, s.query(OpGet, &GetRequest{k})) }
+func (s *shard) get(k Key) Info { s.t.Helper(); return must[Info](s, s.query(OpGet, &GetRequest{k})) }
 
 func (s *shard) list(user string) []Info {
 	s.t.Helper()
-	return into[Infos](s, s.query(OpList, &ListRequest{keyOf(user)})).List
+	return must[Infos](s, s.query(OpList, &ListRequest{keyOf(user)})).List
 }
 
 func (s *shard) history(user string) []Info {
 	s.t.Helper()
-	return into[Infos](s, s.query(OpHistory, &ListRequest{keyOf(user)})).List
+	return must[Infos](s, s.query(OpHistory, &ListRequest{keyOf(user)})).List
 }
 
 func (s *shard) counts() Counts {
 	s.t.Helper()
-	return into[Counts](s, s.query(OpCounts, &CountsRequest{}))
+	return must[Counts](s, s.query(OpCounts, &CountsRequest{}))
 }
 
-// lists fails the test unless the user has exactly these sessions.
-func (s *shard) lists(user string, logins ...*login) {
+// wantSessions fails the test unless the user has exactly these sessions.
+func (s *shard) wantSessions(user string, logins ...*client) {
 	s.t.Helper()
 	var want, got []Key
 	for _, l := range logins {
@@ -444,8 +446,8 @@ func (s *shard) lists(user string, logins ...*login) {
 	}
 }
 
-// emitted fails the test unless the last entry emitted exactly these events.
-func (s *shard) emitted(want ...Event) {
+// wantEvents fails the test unless the last entry emitted exactly these events.
+func (s *shard) wantEvents(want ...Event) {
 	s.t.Helper()
 	if !reflect.DeepEqual(s.events, want) {
 		s.t.Fatalf("events %+v, want %+v", s.events, want)
@@ -456,15 +458,15 @@ func (s *shard) emitted(want ...Event) {
 func TestQueryResultsAreCopies(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", nil)
-	q := call(OpValidate, &ValidateRequest{Session: l.Key, Token: l.access})
-	first, _, err := s.machine.Query([]fsm.Call{q})
+	req := call(OpValidate, &ValidateRequest{Session: l.Key, Token: l.access})
+	first, _, err := s.machine.Query([]fsm.Call{req})
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	whole := bytes.Clone(first[0].Body)
 	clear(first[0].Body)
-	if again, _, err := s.machine.Query([]fsm.Call{q}); err != nil || !bytes.Equal(again[0].Body, whole) {
+	if again, _, err := s.machine.Query([]fsm.Call{req}); err != nil || !bytes.Equal(again[0].Body, whole) {
 		t.Errorf("after the first response was changed: got %x, %v; want %x", again[0].Body, err, whole)
 	}
 

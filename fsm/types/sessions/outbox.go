@@ -21,10 +21,11 @@ var (
 const (
 	// maxNoticeAge is the age in milliseconds after which a failed notice is dropped instead of retried (3 days).
 	maxNoticeAge fsm.Time = 3 * 24 * 3600 * 1000
-	noticeBatch           = 32
-	// The notices of a deleted receiver are deleted in steps of clearBatch, every clearPause milliseconds.
-	clearBatch          = 256
-	clearPause fsm.Time = 50
+	// noticeBatchSize is the maximum number of notices that nextNotices returns.
+	noticeBatchSize = 32
+	// A deleted receiver's notices are removed in batches of clearBatchSize, one batch every clearInterval milliseconds.
+	clearBatchSize          = 256
+	clearInterval  fsm.Time = 50
 )
 
 // Backlog returns the number of notices in an outbox.
@@ -42,7 +43,7 @@ func OutboxOf(all *pb.Outboxes, receiver uint64) *pb.Outbox {
 	return nil
 }
 
-// queue is a queue of an outbox. Callers that change it must store the outbox.
+// queue is one of an outbox's two FIFO queues. A caller that modifies it must store the outbox.
 type queue struct {
 	*pb.NoticeQueue
 	prefix string
@@ -81,14 +82,14 @@ func (q queue) pop(tx *fsm.Tx) {
 	q.Head++
 }
 
-// dropNotice deletes a notice from an outbox that is not empty. It prefers notices that have failed before.
+// dropNotice deletes the head of the retry queue or, if that is empty, of the fresh queue. The outbox must not be empty.
 func dropNotice(tx *fsm.Tx, o *pb.Outbox) {
 	queueOf(o, o.Retries.Head < o.Retries.Tail).pop(tx)
 	o.Dropped++
 }
 
-// notify adds the end of a session to the outboxes that want it.
-func notify(tx *fsm.Tx, k Key, r *row, reason Reason) error {
+// enqueueNotice adds a logout notice to the outbox of every receiver that subscribes to reason.
+func enqueueNotice(tx *fsm.Tx, k Key, r *row, reason Reason) error {
 	all, err := outboxes.Get(tx, "")
 	if err != nil || len(all.GetList()) == 0 {
 		return err
@@ -110,14 +111,14 @@ func notify(tx *fsm.Tx, k Key, r *row, reason Reason) error {
 }
 
 // subscribe opens and closes outboxes to match a list of receivers, unless the shard has seen a newer list.
-func subscribe(tx *fsm.Tx, q *pb.Subscriptions) (*pb.None, error) {
+func subscribe(tx *fsm.Tx, req *pb.Subscriptions) (*pb.None, error) {
 	old, err := outboxes.Get(tx, "")
-	if err != nil || q.Version <= old.GetVersion() {
+	if err != nil || req.Version <= old.GetVersion() {
 		return &pb.None{}, err
 	}
 
-	all := &pb.Outboxes{Version: q.Version}
-	for _, s := range q.List {
+	all := &pb.Outboxes{Version: req.Version}
+	for _, s := range req.List {
 		o := OutboxOf(old, s.Receiver)
 		if o == nil {
 			o = &pb.Outbox{Fresh: &pb.NoticeQueue{}, Retries: &pb.NoticeQueue{}}
@@ -136,9 +137,9 @@ func subscribe(tx *fsm.Tx, q *pb.Subscriptions) (*pb.None, error) {
 	return &pb.None{}, nil
 }
 
-// clearOutbox deletes some notices of a closed outbox, and leaves the others to the sweep.
+// clearOutbox deletes one batch of a closed outbox's notices, and schedules a sweep for the rest.
 func clearOutbox(tx *fsm.Tx, o *pb.Outbox) {
-	for range min(Backlog(o), clearBatch) {
+	for range min(Backlog(o), clearBatchSize) {
 		dropNotice(tx, o)
 	}
 
@@ -148,7 +149,7 @@ func clearOutbox(tx *fsm.Tx, o *pb.Outbox) {
 	}
 
 	closedOutboxes.Put(tx, outboxKey(o), o)
-	tx.ExpireAt(append([]byte{prefixClosed}, outboxKey(o)...), tx.Now()+clearPause)
+	tx.ExpireAt(append([]byte{prefixClosed}, outboxKey(o)...), tx.Now()+clearInterval)
 }
 
 func sweepClosed(tx *fsm.Tx, key []byte) error {
@@ -159,18 +160,18 @@ func sweepClosed(tx *fsm.Tx, key []byte) error {
 	return err
 }
 
-// recordAttempts removes notices from the head of a queue, and queues the failed ones again. It ignores notices that
-// are no longer there, so a former leader can report the same batch without harm.
-func recordAttempts(tx *fsm.Tx, a *pb.Attempts) (*pb.None, error) {
+// recordAttempts dequeues the notices whose delivery was attempted, and moves the failed ones to the retry queue. It is idempotent:
+// it skips notices that are no longer at the head, so a former leader can safely report the same batch.
+func recordAttempts(tx *fsm.Tx, attempts *pb.Attempts) (*pb.None, error) {
 	all, err := outboxes.Get(tx, "")
-	o := OutboxOf(all, a.Queue.GetReceiver())
+	o := OutboxOf(all, attempts.Queue.GetReceiver())
 	if o == nil {
 		return &pb.None{}, err
 	}
 
-	q := queueOf(o, a.Queue.GetRetries())
-	for i, outcome := range a.Outcomes {
-		if a.First+uint64(i) != q.Head || q.Head == q.Tail {
+	q := queueOf(o, attempts.Queue.GetRetries())
+	for i, outcome := range attempts.Outcomes {
+		if attempts.First+uint64(i) != q.Head || q.Head == q.Tail {
 			continue
 		}
 
@@ -190,7 +191,7 @@ func recordAttempts(tx *fsm.Tx, a *pb.Attempts) (*pb.None, error) {
 			}
 		case pb.Attempts_FAILED:
 			o.Failures++
-			o.LastError, o.LastErrorAtMs = a.Error, int64(tx.Now())
+			o.LastError, o.LastErrorAtMs = attempts.Error, int64(tx.Now())
 			if tx.Now() < fsm.Time(n.AtMs)+maxNoticeAge {
 				queueOf(o, true).push(tx, n)
 			} else {
@@ -205,7 +206,7 @@ func recordAttempts(tx *fsm.Tx, a *pb.Attempts) (*pb.None, error) {
 
 func readOutboxes(v *fsm.View, _ *pb.None) (*pb.Outboxes, error) { return outboxes.Get(v, "") }
 
-// nextNotices returns the first notices of a queue.
+// nextNotices returns up to noticeBatchSize notices from the head of a queue.
 func nextNotices(v *fsm.View, name *pb.QueueName) (*pb.NoticeBatch, error) {
 	all, err := outboxes.Get(v, "")
 	o := OutboxOf(all, name.Receiver)
@@ -215,7 +216,7 @@ func nextNotices(v *fsm.View, name *pb.QueueName) (*pb.NoticeBatch, error) {
 
 	q := queueOf(o, name.Retries)
 	batch := &pb.NoticeBatch{First: q.Head}
-	for i := range min(q.Tail-q.Head, noticeBatch) {
+	for i := range min(q.Tail-q.Head, noticeBatchSize) {
 		n, err := q.at(v, q.Head+i)
 		if err != nil {
 			return nil, err

@@ -13,22 +13,23 @@ import (
 // protoRequest is a protobuf message as a request.
 type protoRequest struct{ proto.Message }
 
-func (q protoRequest) Append(dst []byte) []byte {
-	dst, _ = proto.MarshalOptions{}.MarshalAppend(dst, q.Message)
+func (req protoRequest) Append(dst []byte) []byte {
+	dst, _ = proto.MarshalOptions{}.MarshalAppend(dst, req.Message)
 	return dst
 }
 
 // withBacklog returns a shard with receiver 1, in which n sessions have ended.
-func withBacklog(t *testing.T, n int, most uint32) *shard {
+func withBacklog(t *testing.T, n int, limit uint32) *shard {
 	s := newShard(t)
-	s.do(OpSubscribe, protoRequest{&pb.Subscriptions{Version: 2, List: []*pb.Subscription{{Receiver: 1, Reasons: 1 << Revoked, MaxBacklog: most}}}})
+	s.do(OpSubscribe, protoRequest{&pb.Subscriptions{Version: 2, List: []*pb.Subscription{{Receiver: 1, Reasons: 1 << Revoked, MaxBacklog: limit}}}})
 	for range n {
 		s.revoke(Revoked, s.create("ann", nil))
 	}
 	return s
 }
 
-func (s *shard) hasNotices(backlog, dropped uint64) {
+// wantNotices fails the test unless receiver 1 has the given numbers of pending and dropped notices.
+func (s *shard) wantNotices(backlog, dropped uint64) {
 	s.t.Helper()
 	all := &pb.Outboxes{}
 	if err := proto.Unmarshal(s.query(OpOutboxes, protoRequest{&pb.None{}}).Body, all); err != nil {
@@ -36,50 +37,50 @@ func (s *shard) hasNotices(backlog, dropped uint64) {
 	}
 
 	s.sync()
-	if o, rows := OutboxOf(all, 1), s.keys()[prefixNotice]; Backlog(o) != backlog || o.Dropped != dropped || rows != int(backlog) {
+	if o, rows := OutboxOf(all, 1), s.keysByPrefix()[prefixNotice]; Backlog(o) != backlog || o.Dropped != dropped || rows != int(backlog) {
 		s.t.Fatalf("got %v and %d rows, want a backlog of %d and %d dropped", o, rows, backlog, dropped)
 	}
 }
 
-func TestAFullOutboxDropsNotices(t *testing.T) { withBacklog(t, 5, 3).hasNotices(3, 2) }
+func TestFullOutboxDropsNotices(t *testing.T) { withBacklog(t, 5, 3).wantNotices(3, 2) }
 
-func TestAnOlderListOfReceiversIsIgnored(t *testing.T) {
+func TestSubscribeIgnoresOlderVersion(t *testing.T) {
 	s := withBacklog(t, 1, 10)
 	s.do(OpSubscribe, protoRequest{&pb.Subscriptions{Version: 1}})
-	s.hasNotices(1, 0)
+	s.wantNotices(1, 0)
 }
 
 func TestAttemptsAreRecordedOnce(t *testing.T) {
 	s := withBacklog(t, 4, 10)
 	for range 2 {
 		s.do(OpAttempts, protoRequest{&pb.Attempts{Queue: &pb.QueueName{Receiver: 1}, Outcomes: []pb.Attempts_Outcome{pb.Attempts_FAILED, pb.Attempts_DELIVERED}}})
-		s.hasNotices(3, 0)
+		s.wantNotices(3, 0)
 	}
 }
 
-func TestAnOldNoticeIsDroppedWhenItFails(t *testing.T) {
+func TestFailedNoticeIsDroppedAfterMaxAge(t *testing.T) {
 	s := withBacklog(t, 1, 10)
 	failed := []pb.Attempts_Outcome{pb.Attempts_FAILED}
 	s.now += fsm.Time(3*day - 1)
 	s.do(OpAttempts, protoRequest{&pb.Attempts{Queue: &pb.QueueName{Receiver: 1}, Outcomes: failed}})
-	s.hasNotices(1, 0)
+	s.wantNotices(1, 0)
 	s.now++
 	s.do(OpAttempts, protoRequest{&pb.Attempts{Queue: &pb.QueueName{Receiver: 1, Retries: true}, Outcomes: failed}})
-	s.hasNotices(0, 1)
+	s.wantNotices(0, 1)
 }
 
-func TestADeletedReceiverLeavesNoNotices(t *testing.T) {
-	s := withBacklog(t, 2*clearBatch+1, 1000)
+func TestDeletingReceiverClearsItsNotices(t *testing.T) {
+	s := withBacklog(t, 2*clearBatchSize+1, 1000)
 	s.do(OpSubscribe, protoRequest{&pb.Subscriptions{Version: 3}})
 	s.revoke(Revoked, s.create("ann", nil))
 
 	for range 2 {
-		s.now += clearPause
+		s.now += clearInterval
 		s.sweep()
 	}
 
 	s.sync()
-	if keys := s.keys(); keys[prefixNotice] != 0 || keys[prefixClosed] != 0 {
+	if keys := s.keysByPrefix(); keys[prefixNotice] != 0 || keys[prefixClosed] != 0 {
 		t.Errorf("got %d notices and %d closed outboxes, want none", keys[prefixNotice], keys[prefixClosed])
 	}
 }

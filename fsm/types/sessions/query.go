@@ -17,7 +17,7 @@ type ValidateRequest struct {
 	Session    Key
 	Token      Hash
 	Attributes bool // return the attributes, too
-	// Family means that Token is the hash of the secret that refresh tokens share. It excludes Attributes.
+	// Family means that Token is the hash of a refresh token's family secret. It cannot be combined with Attributes.
 	Family bool
 }
 
@@ -45,7 +45,7 @@ type Info struct {
 	Flagged       bool
 	StepUp        bool
 	Created, Seen fsm.Time
-	// Until is when the access token expires if it is not used before, or when the session ended.
+	// Until is when the access token expires without further use or, for an ended session, when the session ended.
 	Until        fsm.Time
 	RefreshUntil fsm.Time // 0 without refresh tokens
 	Idle         fsm.Millis
@@ -97,18 +97,19 @@ func (i *Info) decode(d *wire.Decoder) {
 	i.Version, i.Attributes = d.Uvarint(), decodeCiphertext(d, MaxAttributes)
 }
 
-const minInfo = KeyBytes + 20
+// minInfoBytes is the size of the smallest encoded Info.
+const minInfoBytes = KeyBytes + 20
 
 func (r *row) info(k Key) Info {
 	return Info{
-		Session: k, Kind: r.kind, Flagged: r.flagged, StepUp: r.stepUp, Created: r.created, Seen: r.seen, Until: r.accessEnd(),
-		RefreshUntil: r.refreshUntil, Idle: r.idle, Login: r.login, Profile: r.profile,
+		Session: k, Kind: r.kind, Flagged: r.flagged, StepUp: r.stepUp, Created: r.created, Seen: r.lastSeen, Until: r.accessExpiry(),
+		RefreshUntil: r.refreshUntil, Idle: r.idleTimeout, Login: r.login, Profile: r.profile,
 	}
 }
 
-// view returns a session, or nil if there is none. The caller must not change it.
-func view(v *fsm.View, k Key) (*row, error) {
-	stored, err := v.Row(k.under(prefixSession), decodeRow)
+// viewSession returns a session, even if it has expired, or nil if there is none. The caller must not modify it.
+func viewSession(v *fsm.View, k Key) (*row, error) {
+	stored, err := v.Row(k.storageKey(prefixSession), decodeRow)
 	if err != nil {
 		return nil, fmt.Errorf("read session: %w", err)
 	}
@@ -118,17 +119,17 @@ func view(v *fsm.View, k Key) (*row, error) {
 
 // accessVerdict returns the verdict on an access token at time t.
 func (r *row) accessVerdict(h *Hash, t fsm.Time) Verdict {
-	fresh := find(r.access.current, h)
-	graceful := r.access.inGracePeriod(h, t)
-	known := containsPrefix(r.replaced, h) || (r.lines == 0 && find(r.access.exchanged, h) != nil)
+	current := findToken(r.access.current, h)
+	inGrace := r.access.inGracePeriod(h, t)
+	wasReplaced := containsPrefix(r.replaced, h) || (r.lines == 0 && findToken(r.access.exchanged, h) != nil)
 	switch {
-	case fresh == nil && !graceful && !known:
+	case current == nil && !inGrace && !wasReplaced:
 		return UnknownToken
-	case fresh == nil && !graceful:
+	case current == nil && !inGrace:
 		return RotatedAway
-	case t >= r.until || (fresh != nil && fresh.end != 0 && t >= fresh.end):
+	case t >= r.until || (current != nil && current.expiry != 0 && t >= current.expiry):
 		return TimeOver
-	case t >= r.accessEnd():
+	case t >= r.accessExpiry():
 		return IdleTooLong
 	case r.stepUp:
 		return StepUp
@@ -137,21 +138,21 @@ func (r *row) accessVerdict(h *Hash, t fsm.Time) Verdict {
 	return Valid
 }
 
-// tokenEnd returns when an access token expires if it is not used before. A token that was exchanged expires after its
-// grace period. No event reports that, so clients that cache the validation must know the time in advance.
-func (r *row) tokenEnd(h *Hash) fsm.Time {
-	t := find(r.access.current, h)
+// tokenExpiry returns when an access token expires without further use. An exchanged token expires at the end of its grace period.
+// No event reports that expiry, so clients that cache validations must know the time in advance.
+func (r *row) tokenExpiry(h *Hash) fsm.Time {
+	t := findToken(r.access.current, h)
 	if t == nil {
-		t = find(r.access.exchanged, h)
+		t = findToken(r.access.exchanged, h)
 	}
-	if t == nil || t.end == 0 {
-		return r.accessEnd()
+	if t == nil || t.expiry == 0 {
+		return r.accessExpiry()
 	}
-	return min(r.accessEnd(), t.end)
+	return min(r.accessExpiry(), t.expiry)
 }
 
 func validate(v *fsm.View, req *ValidateRequest) (*Info, error) {
-	r, err := view(v, req.Session)
+	r, err := viewSession(v, req.Session)
 	if err != nil {
 		return nil, err
 	}
@@ -167,18 +168,18 @@ func validate(v *fsm.View, req *ValidateRequest) (*Info, error) {
 		return &Info{Verdict: verdict}, nil
 	}
 
-	i := r.info(req.Session)
-	i.Verdict, i.Until = verdict, r.tokenEnd(&req.Token)
+	info := r.info(req.Session)
+	info.Verdict, info.Until = verdict, r.tokenExpiry(&req.Token)
 
 	if req.Attributes && verdict == Valid {
-		a, err := attributesOf(v, req.Session, r.attributes)
+		a, err := attributesOf(v, req.Session, r.hasAttributes)
 		if err != nil {
 			return nil, err
 		}
-		i.Version = a.version
-		i.Attributes = a.ciphertext
+		info.Version = a.version
+		info.Attributes = a.ciphertext
 	}
-	return &i, nil
+	return &info, nil
 }
 
 // reader is implemented by fsm.Tx and fsm.View.
@@ -190,17 +191,18 @@ func validateEnded(v reader, req *ValidateRequest) (*Info, error) {
 	if err != nil || e == nil {
 		return &Info{Verdict: UnknownToken}, err
 	}
-	if !containsPrefix(append([]hashPrefix{e.newest}, e.others...), &req.Token) {
+	if !containsPrefix(append([]hashPrefix{e.newestToken}, e.otherTokens...), &req.Token) {
 		return &Info{Verdict: UnknownToken}, nil
 	}
 
-	i := e.info(req.Session)
-	i.Verdict = Ended
-	return &i, nil
+	info := e.info(req.Session)
+	info.Verdict = Ended
+	return &info, nil
 }
 
+// viewEnded returns the history record of a session, or nil if there is none.
 func viewEnded(v reader, k Key) (*ended, error) {
-	b, err := v.Get(k.under(prefixEnded))
+	b, err := v.Get(k.storageKey(prefixEnded))
 	if errors.Is(err, kv.ErrNotFound) {
 		return nil, nil
 	}
@@ -214,7 +216,7 @@ func viewEnded(v reader, k Key) (*ended, error) {
 
 func (e *ended) info(k Key) Info {
 	return Info{
-		Session: k, Verdict: Ended, Reason: e.reason, Kind: e.kind, Created: e.created, Seen: e.seen, Until: e.at,
+		Session: k, Verdict: Ended, Reason: e.reason, Kind: e.kind, Created: e.created, Seen: e.lastSeen, Until: e.endedAt,
 		Profile: append([]byte(nil), e.profile...),
 	}
 }
@@ -232,30 +234,30 @@ func (req *GetRequest) Decode(b []byte) error {
 	return d.End("get session")
 }
 
-// get returns a session with its attributes, or what is kept of an ended session.
+// get returns a session with its attributes, or the history record of an ended session.
 func get(v *fsm.View, req *GetRequest) (*Info, error) {
-	r, err := view(v, req.Session)
+	r, err := viewSession(v, req.Session)
 	if err != nil {
 		return nil, err
 	}
 
 	if r != nil && r.expiryReason(v.Now()) == 0 {
-		i := r.info(req.Session)
-		i.Verdict = Valid
-		a, err := attributesOf(v, req.Session, r.attributes)
+		info := r.info(req.Session)
+		info.Verdict = Valid
+		a, err := attributesOf(v, req.Session, r.hasAttributes)
 		if err != nil {
 			return nil, err
 		}
 
-		i.Version = a.version
-		i.Attributes = a.ciphertext
-		return &i, nil
+		info.Version = a.version
+		info.Attributes = a.ciphertext
+		return &info, nil
 	}
 
 	if r != nil {
-		i := r.info(req.Session)
-		i.Verdict, i.Reason, i.Until = Ended, r.expiryReason(v.Now()), r.end()
-		return &i, nil
+		info := r.info(req.Session)
+		info.Verdict, info.Reason, info.Until = Ended, r.expiryReason(v.Now()), r.expiry()
+		return &info, nil
 	}
 
 	e, err := viewEnded(v, req.Session)
@@ -263,11 +265,11 @@ func get(v *fsm.View, req *GetRequest) (*Info, error) {
 		return nil, err
 	}
 	if e == nil {
-		return nil, errEnded
+		return nil, errNoSession
 	}
 
-	i := e.info(req.Session)
-	return &i, nil
+	info := e.info(req.Session)
+	return &info, nil
 }
 
 // ListRequest asks for the sessions of a user.
@@ -306,7 +308,7 @@ func (r *Infos) Decode(b []byte) error {
 	r.More = d.Byte() == 1
 	r.Next = decodeKey(&d)
 
-	r.List = make([]Info, d.Count(minInfo))
+	r.List = make([]Info, d.Count(minInfoBytes))
 	for i := range r.List {
 		r.List[i].decode(&d)
 	}
@@ -314,20 +316,20 @@ func (r *Infos) Decode(b []byte) error {
 }
 
 func list(v *fsm.View, req *ListRequest) (*Infos, error) {
-	var r Infos
+	var page Infos
 	err := sessionsOf(v, req.User, func(k Key, row *row) {
 		if row.expiryReason(v.Now()) == 0 {
-			i := row.info(k)
-			i.Verdict = Valid
-			r.List = append(r.List, i)
+			info := row.info(k)
+			info.Verdict = Valid
+			page.List = append(page.List, info)
 		}
 	})
-	return &r, err
+	return &page, err
 }
 
 // sessionsOf calls f for each session of a user that was not swept yet. Some may have expired.
-func sessionsOf(v *fsm.View, of UserKey, f func(Key, *row)) error {
-	record, err := v.Row(of.under(prefixUser), decodeUserRow)
+func sessionsOf(v *fsm.View, userKey UserKey, f func(Key, *row)) error {
+	record, err := v.Row(userKey.storageKey(prefixUser), decodeUserRow)
 	if err != nil {
 		return fmt.Errorf("read user of sessions: %w", err)
 	}
@@ -338,8 +340,8 @@ func sessionsOf(v *fsm.View, of UserKey, f func(Key, *row)) error {
 	}
 
 	for _, e := range u.live {
-		k := Key{of, e.number}
-		row, err := view(v, k)
+		k := Key{userKey, e.number}
+		row, err := viewSession(v, k)
 		if err != nil {
 			return err
 		}
@@ -355,20 +357,20 @@ func sessionsOf(v *fsm.View, of UserKey, f func(Key, *row)) error {
 // history returns the ended sessions of a user, in the order in which they were created. It includes expired sessions
 // that were not swept yet, because list no longer returns them.
 func history(v *fsm.View, req *ListRequest) (*Infos, error) {
-	from := req.User.under(prefixEnded)
-	it, err := v.Iter(from, after(from))
+	from := req.User.storageKey(prefixEnded)
+	it, err := v.Iter(from, prefixEnd(from))
 	if err != nil {
 		return nil, err
 	}
 	defer it.Close()
 
-	var r Infos
+	var page Infos
 	for it.Next() {
 		e, err := decodeEnded(it.Value())
 		if err != nil {
 			return nil, err
 		}
-		r.List = append(r.List, e.info(DecodeKey(it.Key()[1:])))
+		page.List = append(page.List, e.info(DecodeKey(it.Key()[1:])))
 	}
 
 	if err := it.Err(); err != nil {
@@ -376,14 +378,14 @@ func history(v *fsm.View, req *ListRequest) (*Infos, error) {
 	}
 
 	err = sessionsOf(v, req.User, func(k Key, row *row) {
-		if why := row.expiryReason(v.Now()); why != 0 {
-			e := ended{kind: row.kind, reason: why, created: row.created, seen: row.seen, at: row.end(), profile: row.profile}
-			r.List = append(r.List, e.info(k))
+		if reason := row.expiryReason(v.Now()); reason != 0 {
+			e := ended{kind: row.kind, reason: reason, created: row.created, lastSeen: row.lastSeen, endedAt: row.expiry(), profile: row.profile}
+			page.List = append(page.List, e.info(k))
 		}
 	})
 
-	slices.SortFunc(r.List, func(a, b Info) int { return cmp.Compare(a.Session.Number, b.Session.Number) })
-	return &r, err
+	slices.SortFunc(page.List, func(a, b Info) int { return cmp.Compare(a.Session.Number, b.Session.Number) })
+	return &page, err
 }
 
 // ScanRequest reads the live sessions of a shard, up to Limit at a time.
@@ -395,8 +397,8 @@ type ScanRequest struct {
 // MaxScan is the maximum number of sessions in a page.
 const MaxScan = 1000
 
-// maxPage is the size at which a page ends, in bytes of profiles or of saved sessions.
-const maxPage = 1 << 20
+// maxPageBytes is a soft limit on the total size of the profiles or saved sessions in a page.
+const maxPageBytes = 1 << 20
 
 // Append appends the encoding.
 func (req *ScanRequest) Append(dst []byte) []byte {
@@ -414,18 +416,18 @@ func (req *ScanRequest) Decode(b []byte) error {
 }
 
 func scan(v *fsm.View, req *ScanRequest) (*Infos, error) {
-	from := append(req.After.under(prefixSession), 0)
+	from := append(req.After.storageKey(prefixSession), 0)
 	it, err := v.Iter(from, []byte{prefixSession + 1})
 	if err != nil {
 		return nil, err
 	}
 	defer it.Close()
 
-	var r Infos
+	var page Infos
 	size := 0
 	for n := uint32(0); it.Next(); n++ {
-		if n == req.Limit || size > maxPage {
-			r.More = true
+		if n == req.Limit || size > maxPageBytes {
+			page.More = true
 			break
 		}
 
@@ -435,16 +437,16 @@ func scan(v *fsm.View, req *ScanRequest) (*Infos, error) {
 			return nil, err
 		}
 
-		r.Next = k
+		page.Next = k
 		if row := stored.(*row); row.expiryReason(v.Now()) == 0 {
-			i := row.info(k)
-			i.Verdict = Valid
-			r.List = append(r.List, i)
-			size += len(i.Profile)
+			info := row.info(k)
+			info.Verdict = Valid
+			page.List = append(page.List, info)
+			size += len(info.Profile)
 		}
 	}
 
-	return &r, it.Err()
+	return &page, it.Err()
 }
 
 // CountsRequest asks for the session statistics of a shard.
@@ -485,11 +487,11 @@ func (r *Counts) Decode(b []byte) error {
 	r.Created = make(map[Kind]uint64)
 	r.Ended = make(map[Reason]uint64)
 
-	for k := Web; k <= kinds; k++ {
+	for k := Web; k <= numKinds; k++ {
 		r.Active[k], r.Created[k] = c.active[k], c.created[k]
 	}
 
-	for x := LoggedOut; x <= reasons; x++ {
+	for x := LoggedOut; x <= numReasons; x++ {
 		r.Ended[x] = c.ended[x]
 	}
 	return nil

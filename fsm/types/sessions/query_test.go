@@ -12,9 +12,9 @@ func TestScanReturnsAllLiveSessionsOnce(t *testing.T) {
 	s := newShard(t)
 	var want []Key
 	for i := range 12 {
-		l := s.create(fmt.Sprint(i%4), func(q *CreateRequest) {
+		l := s.create(fmt.Sprint(i%4), func(req *CreateRequest) {
 			if i%3 == 0 {
-				q.Idle = minute
+				req.Idle = minute
 			}
 		})
 
@@ -31,9 +31,9 @@ func TestScanReturnsAllLiveSessionsOnce(t *testing.T) {
 
 	for limit := uint32(1); limit < 14; limit++ {
 		var got []Key
-		q := &ScanRequest{Limit: limit}
+		req := &ScanRequest{Limit: limit}
 		for {
-			page := into[Infos](s, s.query(OpScan, q))
+			page := must[Infos](s, s.query(OpScan, req))
 			if len(page.List) > int(limit) {
 				t.Fatalf("a page has %d sessions, want at most %d", len(page.List), limit)
 			}
@@ -48,7 +48,7 @@ func TestScanReturnsAllLiveSessionsOnce(t *testing.T) {
 			if !page.More {
 				break
 			}
-			q.After = page.Next
+			req.After = page.Next
 		}
 
 		if !slices.Equal(got, want) {
@@ -71,10 +71,10 @@ func TestScansWithInvalidLimitsAreNotDecoded(t *testing.T) {
 func TestCountsByKindAndReason(t *testing.T) {
 	s := newShard(t)
 	if c := s.counts(); c.Active[Web] != 0 || c.Ended[Idle] != 0 {
-		t.Errorf("empty shard: %+v", c)
+		t.Errorf("counts of an empty shard = %+v, want zeros", c)
 	}
 
-	kind := func(k Kind) func(*CreateRequest) { return func(q *CreateRequest) { q.Kind = k } }
+	kind := func(k Kind) func(*CreateRequest) { return func(req *CreateRequest) { req.Kind = k } }
 	web := s.create("ada", nil)
 	mobile := s.create("ada", kind(Mobile))
 	s.create("bob", kind(API))
@@ -85,7 +85,7 @@ func TestCountsByKindAndReason(t *testing.T) {
 
 	s.now += fsm.Time(30 * minute)
 	if c := s.counts(); c.Active[API] != 1 {
-		t.Errorf("before the sweep: %+v", c)
+		t.Errorf("counts before the sweep = %+v, want 1 active API session", c)
 	}
 
 	s.sweep()
@@ -101,21 +101,21 @@ func TestCountsByKindAndReason(t *testing.T) {
 	}
 }
 
-func TestListReturnsOnlyTheUsersLiveSessions(t *testing.T) {
+func TestListReturnsOnlyLiveSessionsOfUser(t *testing.T) {
 	s := newShard(t)
 	a := s.create("ada", nil)
-	b := s.create("ada", remembered)
+	b := s.create("ada", withRefreshTokens)
 	c := s.create("bob", nil)
-	s.lists("ada", a, b)
-	s.lists("bob", c)
+	s.wantSessions("ada", a, b)
+	s.wantSessions("bob", c)
 
-	s.lists("eve")
+	s.wantSessions("eve")
 	if i := s.list("ada")[1]; i.Verdict != Valid || i.RefreshUntil != b.refreshUntil || string(i.Profile) != "sealed ada" {
-		t.Errorf("got %+v", i)
+		t.Errorf("listed session = %+v, want valid with its refresh expiry and profile", i)
 	}
 
 	s.now += fsm.Time(hour) // the first session has expired; of the second, only the access token has
-	s.lists("ada", b)
+	s.wantSessions("ada", b)
 }
 
 // Users whose keys are next to each other must not see each other's sessions.
@@ -128,17 +128,17 @@ func TestHistoryOfUsersWithAdjacentKeysIsSeparate(t *testing.T) {
 
 	for _, u := range users {
 		for range 2 {
-			q := s.request("x", nil)
-			q.User = u
-			k := into[CreateResult](s, s.do(OpCreate, q)).Session
-			s.revoke(LoggedOut, &login{Key: k})
+			req := s.request("x", nil)
+			req.User = u
+			k := must[CreateResult](s, s.do(OpCreate, req)).Session
+			s.revoke(LoggedOut, &client{Key: k})
 		}
 	}
 
 	for _, u := range users {
-		h := into[Infos](s, s.query(OpHistory, &ListRequest{u})).List
+		h := must[Infos](s, s.query(OpHistory, &ListRequest{u})).List
 		if len(h) != 2 || h[0].Session.User != u || h[1].Session.User != u {
-			t.Errorf("history of %x: %+v", u, h)
+			t.Errorf("history of %x = %+v, want only that user's 2 sessions", u, h)
 		}
 	}
 
@@ -154,14 +154,14 @@ func TestUserKeyDependsOnSlotAndName(t *testing.T) {
 
 func TestReasonsHaveDifferentNames(t *testing.T) {
 	seen := make(map[string]bool)
-	for r := LoggedOut; r <= reasons; r++ {
+	for r := LoggedOut; r <= numReasons; r++ {
 		if name := r.String(); seen[name] || name == "" || name == "unknown" {
 			t.Errorf("reason %d has the name %q", r, name)
 		}
 		seen[r.String()] = true
 	}
 
-	if name := Reason(reasons + 1).String(); name != "unknown" {
+	if name := Reason(numReasons + 1).String(); name != "unknown" {
 		t.Errorf("an unknown reason has the name %q", name)
 	}
 }

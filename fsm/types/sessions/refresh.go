@@ -15,10 +15,10 @@ import (
 type RefreshRequest struct {
 	Session       Key
 	Family, Token Hash // presented by the client
-	Access, Next  Hash // the new tokens
-	// Grace is how long the exchanged tokens stay valid, for each kind of session, because only the shard knows the
-	// session's kind. 0 means the default, the constant Grace.
-	Grace [kinds]fsm.Millis
+	Access, Next  Hash // the new access token and refresh token
+	// Grace is how long the exchanged tokens stay valid. There is one value per Kind, because only the shard knows the session's
+	// kind. 0 selects the default grace period.
+	Grace [numKinds]fsm.Millis
 	// Again is when this refresh was first executed, if the request is a retry after a lost response. Otherwise it is 0.
 	Again fsm.Time
 }
@@ -40,9 +40,9 @@ func (req *RefreshRequest) Append(dst []byte) []byte {
 	return binary.AppendVarint(dst, int64(req.Again))
 }
 
-// hasOptionalFields reports whether the request has its optional fields.
+// hasOptionalFields reports whether Grace or Again is set. They are encoded only in that case.
 func (req *RefreshRequest) hasOptionalFields() bool {
-	return req.Grace != [kinds]fsm.Millis{} || req.Again != 0
+	return req.Grace != [numKinds]fsm.Millis{} || req.Again != 0
 }
 
 // Decode decodes what Append encoded.
@@ -73,12 +73,12 @@ type Verdict uint8
 const (
 	Valid        Verdict = 1
 	UnknownToken Verdict = 2 // forged, replaced long ago, or of a session that ended long ago
-	Ended        Verdict = 3 // for Reason
-	IdleTooLong  Verdict = 4
-	TimeOver     Verdict = 5
-	RotatedAway  Verdict = 6
+	Ended        Verdict = 3 // the accompanying Reason says why
+	IdleTooLong  Verdict = 4 // the idle timeout has passed
+	TimeOver     Verdict = 5 // the token has reached the end of its lifetime
+	RotatedAway  Verdict = 6 // the token was replaced by a refresh or a rotation
 	StepUp       Verdict = 7 // the user must authenticate again
-	ReusedToken  Verdict = 8 // the session was ended because of it
+	ReusedToken  Verdict = 8 // a refresh token was reused, which ended the session
 )
 
 // RefreshResult is the result of a refresh or of a rotation.
@@ -109,9 +109,9 @@ func (r *row) familyVerdict(family *Hash, t fsm.Time) Verdict {
 	switch {
 	case r == nil || r.refreshUntil == 0:
 		return UnknownToken
-	case !same(&r.family, family) && containsPrefix(r.replaced, family):
+	case !equalHashes(&r.family, family) && containsPrefix(r.replaced, family):
 		return RotatedAway
-	case !same(&r.family, family):
+	case !equalHashes(&r.family, family):
 		return UnknownToken
 	case t >= r.refreshUntil:
 		return TimeOver
@@ -120,7 +120,7 @@ func (r *row) familyVerdict(family *Hash, t fsm.Time) Verdict {
 }
 
 func refresh(tx *fsm.Tx, req *RefreshRequest) (*RefreshResult, error) {
-	r, err := load(tx, req.Session)
+	r, err := loadSession(tx, req.Session)
 	if err != nil {
 		return nil, err
 	}
@@ -137,35 +137,37 @@ func refresh(tx *fsm.Tx, req *RefreshRequest) (*RefreshResult, error) {
 		return &RefreshResult{Verdict: rejection}, nil
 	}
 
-	if find(r.refresh.current, &req.Token) == nil && !r.refresh.inGracePeriod(&req.Token, now) && !inject.On(inject.ForgiveReuse) {
+	// The family matches, but the token is neither current nor in its grace period. Treat that as reuse, unless the token may have
+	// been dropped from a full ring or the request is a retry.
+	if findToken(r.refresh.current, &req.Token) == nil && !r.refresh.inGracePeriod(&req.Token, now) && !inject.On(inject.ForgiveReuse) {
 		switch {
 		case req.Again == 0 && r.refresh.mayHaveOverflowed(tx):
 			return &RefreshResult{Verdict: RotatedAway}, nil
 		case req.Again == 0:
-			return reused(tx, req.Session, r)
+			return endOnReuse(tx, req.Session, r)
 		case req.Again < r.issued:
 			return nil, errExchanged
 		}
 	}
 
 	r.upgradeFormat()
-	for i := range r.access.current { // they keep their expiry when the session's is extended for the new token
-		if r.access.current[i].end == 0 {
-			r.access.current[i].end = r.until
+	for i := range r.access.current { // pin their expiry, because finishRefresh extends r.until
+		if r.access.current[i].expiry == 0 {
+			r.access.current[i].expiry = r.until
 		}
-		if idle := r.accessEnd(); idle <= now && tx.Level() >= fsm.RulesLevel { // the new use must not revive them
-			r.access.current[i].end = min(r.access.current[i].end, idle)
+		if accessExpiry := r.accessExpiry(); accessExpiry <= now && tx.Level() >= fsm.RulesLevel { // resetting the idle timeout must not revive them
+			r.access.current[i].expiry = min(r.access.current[i].expiry, accessExpiry)
 		}
 	}
 
-	end := now + fsm.Time(cmp.Or(req.Grace[r.kind-1], Grace))
+	graceEnd := now + fsm.Time(cmp.Or(req.Grace[r.kind-1], Grace))
 
 	// If the token was already exchanged, by a concurrent request or by one whose response was lost, start a new line so that both
 	// clients can continue.
 	line := r.lines + 1
-	if current := find(r.refresh.current, &req.Token); current != nil {
+	if current := findToken(r.refresh.current, &req.Token); current != nil {
 		line = current.line
-		r.endLine(line, now, end)
+		r.retireLine(line, now, graceEnd)
 		r.issued = now
 	}
 
@@ -173,7 +175,7 @@ func refresh(tx *fsm.Tx, req *RefreshRequest) (*RefreshResult, error) {
 	r.refresh.add(req.Next, line)
 	r.access.add(req.Access, line)
 	if len(r.refresh.current) > maxLines {
-		r.endLine(r.refresh.current[0].line, now, end)
+		r.retireLine(r.refresh.current[0].line, now, graceEnd)
 	}
 
 	r.refresh.dropExpired(now)
@@ -181,21 +183,23 @@ func refresh(tx *fsm.Tx, req *RefreshRequest) (*RefreshResult, error) {
 	return r.finishRefresh(tx, req.Session), nil
 }
 
-// endLine retires the current tokens of a line, which stay valid until end, and access tokens that have expired.
-func (r *row) endLine(line uint32, now, end fsm.Time) {
-	r.refresh.retire(end, func(t *token) bool { return t.line == line })
-	r.retireAccess(end, func(t *token) bool { return t.line == line || (t.end != 0 && t.end <= now) })
+// retireLine retires the current tokens of a line, which stay valid until graceEnd. It also retires expired access tokens of any
+// line.
+func (r *row) retireLine(line uint32, now, graceEnd fsm.Time) {
+	r.refresh.retire(graceEnd, func(t *token) bool { return t.line == line })
+	r.retireAccess(graceEnd, func(t *token) bool { return t.line == line || (t.expiry != 0 && t.expiry <= now) })
 }
 
 // retireAccess retires access tokens and keeps their hash prefixes, so that their holders can still log out.
-func (r *row) retireAccess(end fsm.Time, which func(*token) bool) {
-	for _, t := range r.access.retire(end, which) {
+func (r *row) retireAccess(graceEnd fsm.Time, match func(*token) bool) {
+	for _, t := range r.access.retire(graceEnd, match) {
 		r.replaced = append(r.replaced, hashPrefixOf(&t.Hash))
 	}
 	r.replaced = r.replaced[max(0, len(r.replaced)-maxHashPrefixes):]
 }
 
-// hashPrefixes returns the hash prefixes of the tokens whose holders may learn why the session ended, except the newest access token.
+// hashPrefixes returns the hash prefixes for ended.otherTokens: the family secret, then access tokens from newest to oldest. The
+// newest access token is omitted, because it is stored separately.
 func (r *row) hashPrefixes() (list []hashPrefix) {
 	if r.refreshUntil != 0 {
 		list = append(list, hashPrefixOf(&r.family))
@@ -213,18 +217,18 @@ func (r *row) hashPrefixes() (list []hashPrefix) {
 
 // finishRefresh stores the session after one of its refresh tokens was exchanged.
 func (r *row) finishRefresh(tx *fsm.Tx, k Key) *RefreshResult {
-	r.seen = tx.Now()
+	r.lastSeen = tx.Now()
 
-	// Never make until earlier, because the entry in the expiry index would be too late.
-	r.until = max(r.until, min(tx.Now()+fsm.Time(r.life), r.refreshUntil))
+	// Never shorten the lifetime: the existing entry in the expiry index would then fire too late.
+	r.until = max(r.until, min(tx.Now()+fsm.Time(r.accessTTL), r.refreshUntil))
 	r.put(tx, k)
 	r.emit(tx, Event{Kind: EventChanged, Session: k})
 	return &RefreshResult{Verdict: Valid, Until: r.until, RefreshUntil: r.refreshUntil}
 }
 
-// reused ends a session because a refresh token was used again after its grace period, so it was probably stolen.
-func reused(tx *fsm.Tx, k Key, r *row) (*RefreshResult, error) {
-	if err := end(tx, k, r, Reused); err != nil {
+// endOnReuse ends a session whose refresh token was used again after its grace period, which suggests theft.
+func endOnReuse(tx *fsm.Tx, k Key, r *row) (*RefreshResult, error) {
+	if err := endSession(tx, k, r, Reused); err != nil {
 		return nil, err
 	}
 	return &RefreshResult{Verdict: ReusedToken}, nil
@@ -234,7 +238,7 @@ func reused(tx *fsm.Tx, k Key, r *row) (*RefreshResult, error) {
 // valid, because the response may have arrived after all.
 type ReissueRequest struct {
 	Session Key
-	// At is when the command was executed. If its tokens have been exchanged since, no new ones are issued.
+	// At is when the original command ran. The reissue is rejected if the session's tokens have been exchanged since.
 	At      fsm.Time
 	Access  Hash
 	Refresh Hash // new refresh token of the same family, or zero for none
@@ -266,6 +270,7 @@ func (r *Done) Decode(b []byte) error {
 	return d.End("changed session")
 }
 
+// bit returns b if set is true, and 0 otherwise.
 func bit(set bool, b byte) byte {
 	if set {
 		return b
@@ -274,7 +279,7 @@ func bit(set bool, b byte) byte {
 }
 
 func reissue(tx *fsm.Tx, req *ReissueRequest) (*Done, error) {
-	r, err := load(tx, req.Session)
+	r, err := loadSession(tx, req.Session)
 	if err != nil || r == nil {
 		return &Done{}, err
 	}
@@ -286,7 +291,7 @@ func reissue(tx *fsm.Tx, req *ReissueRequest) (*Done, error) {
 	if req.At < r.issued {
 		return nil, errExchanged
 	}
-	if find(r.access.current, &req.Access) != nil { // a retry of the same command
+	if findToken(r.access.current, &req.Access) != nil { // a retry of the same command
 		return &Done{true}, nil
 	}
 	if len(r.access.current) >= maxLines || (withRefresh && len(r.refresh.current) >= maxLines) {

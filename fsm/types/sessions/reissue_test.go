@@ -8,24 +8,24 @@ import (
 
 func TestReissuedAndLostTokensAreBothValid(t *testing.T) {
 	s := newShard(t)
-	l := s.create("ada", remembered)
+	l := s.create("ada", withRefreshTokens)
 	lost := *l
 
 	l.access, l.refresh = s.secret(), s.secret()
-	for range 2 * maxTokens { // repeating the request issues no further tokens
-		if r := into[Done](s, s.reissue(l, s.now, l.access, l.refresh)); !r.Found {
-			t.Fatal("not found")
+	for range 2 * maxLegacyTokens { // repeating the request issues no further tokens
+		if r := must[Done](s, s.reissue(l, s.now, l.access, l.refresh)); !r.Found {
+			t.Fatal("reissue: Found = false, want true")
 		}
 	}
 
-	s.verdict(l, lost.access, Valid)
-	s.verdict(l, l.access, Valid)
+	s.wantVerdict(l, lost.access, Valid)
+	s.wantVerdict(l, l.access, Valid)
 	if r := s.refresh(l, l.refresh); r.Verdict != Valid {
-		t.Errorf("with the reissued token: %+v", r)
+		t.Errorf("refresh with the reissued token = %+v, want Valid", r)
 	}
 
 	if r := s.refresh(&lost, lost.refresh); r.Verdict != Valid {
-		t.Errorf("with the lost token, in its grace period: %+v", r)
+		t.Errorf("refresh with the lost token = %+v, want Valid", r)
 	}
 
 	s.check()
@@ -33,45 +33,45 @@ func TestReissuedAndLostTokensAreBothValid(t *testing.T) {
 
 // A retry must not get tokens that replace those of a later exchange. The later exchange may have happened because the
 // first tokens were stolen.
-func TestReissueIsRejectedAfterAnExchange(t *testing.T) {
-	tests := map[string]func(s *shard, l *login){
-		"refresh":         func(s *shard, l *login) { s.refresh(l, l.refresh) },
-		"rotate":          func(s *shard, l *login) { s.rotate(l, l.access, false) },
-		"rotate, proved":  func(s *shard, l *login) { s.rotate(l, l.access, true) },
-		"refresh, rotate": func(s *shard, l *login) { s.refresh(l, l.refresh); s.rotate(l, l.access, false) },
+func TestReissueIsRejectedAfterExchange(t *testing.T) {
+	tests := map[string]func(s *shard, l *client){
+		"refresh":         func(s *shard, l *client) { s.refresh(l, l.refresh) },
+		"rotate":          func(s *shard, l *client) { s.rotate(l, l.access, false) },
+		"rotate, proved":  func(s *shard, l *client) { s.rotate(l, l.access, true) },
+		"refresh, rotate": func(s *shard, l *client) { s.refresh(l, l.refresh); s.rotate(l, l.access, false) },
 	}
 
 	for name, exchange := range tests {
 		t.Run(name, func(t *testing.T) {
 			s := newShard(t)
-			l := s.create("ada", remembered)
-			made, access := s.now, s.secret()
+			l := s.create("ada", withRefreshTokens)
+			created, access := s.now, s.secret()
 			s.now += 5
-			into[Done](s, s.reissue(l, made, access, Hash{}))
+			must[Done](s, s.reissue(l, created, access, Hash{}))
 			exchange(s, l)
 			exchanged := s.now
 			s.now++
-			s.rejected(s.reissue(l, made, s.secret(), s.secret()), fsm.Conflict)
-			s.rejected(s.reissue(l, exchanged-1, s.secret(), Hash{}), fsm.Conflict)
-			s.rejected(s.reissue(l, made, access, Hash{}), fsm.Conflict) // not even for a token that was issued before
-			s.rejected(s.reissue(l, made, l.access, Hash{}), fsm.Conflict)
+			s.wantCode(s.reissue(l, created, s.secret(), s.secret()), fsm.Conflict)
+			s.wantCode(s.reissue(l, exchanged-1, s.secret(), Hash{}), fsm.Conflict)
+			s.wantCode(s.reissue(l, created, access, Hash{}), fsm.Conflict) // not even for a token that was issued before
+			s.wantCode(s.reissue(l, created, l.access, Hash{}), fsm.Conflict)
 
 			again := *l
 			again.access, again.refresh = s.secret(), s.secret()
-			into[Done](s, s.reissue(l, exchanged, again.access, again.refresh)) // repeats the exchange itself
-			s.verdict(l, again.access, Valid)
+			must[Done](s, s.reissue(l, exchanged, again.access, again.refresh)) // repeats the exchange itself
+			s.wantVerdict(l, again.access, Valid)
 			if r := s.refresh(&again, again.refresh); r.Verdict != Valid {
-				t.Errorf("with the reissued token of the exchange: %+v", r)
+				t.Errorf("refresh with the token reissued for the exchange = %+v, want Valid", r)
 			}
 			s.check()
 		})
 	}
 }
 
-// Two refreshes that use the same token at the same time get equal tokens. The second one is not a later exchange.
+// Two refreshes that use the same token at the same time are peers: the second does not count as a later exchange.
 func TestReissueWorksAfterConcurrentRefreshes(t *testing.T) {
 	s := newShard(t)
-	l := s.create("ada", remembered)
+	l := s.create("ada", withRefreshTokens)
 	token := l.refresh
 	s.refresh(l, token)
 
@@ -81,109 +81,109 @@ func TestReissueWorksAfterConcurrentRefreshes(t *testing.T) {
 
 	for _, at := range []fsm.Time{first, s.now} {
 		access := s.secret()
-		into[Done](s, s.reissue(l, at, access, Hash{}))
-		s.verdict(l, access, Valid)
+		must[Done](s, s.reissue(l, at, access, Hash{}))
+		s.wantVerdict(l, access, Valid)
 	}
 }
 
 func TestNumberOfReissuesIsLimited(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", nil)
-	s.rejected(s.reissue(l, s.now, s.secret(), s.secret()), fsm.Conflict)
+	s.wantCode(s.reissue(l, s.now, s.secret(), s.secret()), fsm.Conflict)
 
 	for range maxLines - 1 {
-		if r := into[Done](s, s.reissue(l, s.now, s.secret(), Hash{})); !r.Found {
-			t.Fatal("not found")
+		if r := must[Done](s, s.reissue(l, s.now, s.secret(), Hash{})); !r.Found {
+			t.Fatal("reissue: Found = false, want true")
 		}
 	}
 
-	s.rejected(s.reissue(l, s.now, s.secret(), Hash{}), fsm.Exhausted)
-	s.verdict(l, l.access, Valid)
+	s.wantCode(s.reissue(l, s.now, s.secret(), Hash{}), fsm.Exhausted)
+	s.wantVerdict(l, l.access, Valid)
 	s.revoke(LoggedOut, l)
-	if r := into[Done](s, s.reissue(l, s.now, l.access, Hash{})); r.Found {
+	if r := must[Done](s, s.reissue(l, s.now, l.access, Hash{})); r.Found {
 		t.Error("reissue found a session that has ended")
 	}
 
-	s.verdict(l, s.secret(), UnknownToken)
+	s.wantVerdict(l, s.secret(), UnknownToken)
 }
 
 func TestRotateReplacesAllAccessTokens(t *testing.T) {
 	s := newShard(t)
-	l := s.create("ada", remembered)
+	l := s.create("ada", withRefreshTokens)
 	again := s.secret()
 	s.reissue(l, s.now, again, Hash{})
 
 	old := *l
 	s.now += 5
 	if v := s.rotate(l, s.secret(), false); v != UnknownToken {
-		t.Errorf("with a forged token: verdict %d", v)
+		t.Errorf("rotate with a forged token = %d, want UnknownToken", v)
 	}
 
 	if v := s.rotate(l, l.access, false); v != Valid {
 		t.Fatalf("got verdict %d, want Valid", v)
 	}
 
-	s.emitted(Event{Kind: EventChanged, Session: l.Key})
-	s.verdict(l, old.access, RotatedAway)
-	s.verdict(l, again, RotatedAway)
+	s.wantEvents(Event{Kind: EventChanged, Session: l.Key})
+	s.wantVerdict(l, old.access, RotatedAway)
+	s.wantVerdict(l, again, RotatedAway)
 
-	s.verdict(l, l.access, Valid)
+	s.wantVerdict(l, l.access, Valid)
 	if i := s.get(l.Key); i.Seen != s.now || i.Until != old.until {
-		t.Errorf("after the rotation: %+v", i)
+		t.Errorf("get after the rotation = %+v, want a new last use and an unchanged expiry", i)
 	}
 
 	if v := s.rotate(l, old.access, false); v != RotatedAway {
-		t.Errorf("with the old token: verdict %d", v)
+		t.Errorf("rotate with the old token = %d, want RotatedAway", v)
 	}
 	if r := s.refresh(l, l.refresh); r.Verdict != Valid {
-		t.Errorf("refresh after the rotation: %+v", r)
+		t.Errorf("refresh after the rotation = %+v, want Valid", r)
 	}
 
 	s.now += fsm.Time(hour)
 	if v := s.rotate(l, l.access, false); v != TimeOver {
-		t.Errorf("with an expired access token: verdict %d", v)
+		t.Errorf("rotate with an expired access token = %d, want expired", v)
 	}
 
 	s.revoke(LoggedOut, l)
 	if v := s.rotate(l, l.access, false); v != UnknownToken {
-		t.Errorf("after the session ended: verdict %d", v)
+		t.Errorf("rotate after the session ended = %d, want UnknownToken", v)
 	}
 }
 
 // During its grace period a token can be used but not exchanged. Otherwise, rotate returns the same verdicts as
 // validate.
-func TestRotateNeedsACurrentToken(t *testing.T) {
+func TestRotateRequiresCurrentToken(t *testing.T) {
 	s := newShard(t)
-	l := s.create("ada", func(q *CreateRequest) { remembered(q); q.Idle = minute })
+	l := s.create("ada", func(req *CreateRequest) { withRefreshTokens(req); req.Idle = minute })
 	old := *l
 	s.refresh(l, l.refresh)
 
-	s.verdict(l, old.access, Valid)
+	s.wantVerdict(l, old.access, Valid)
 	if v := s.rotate(l, old.access, true); v != RotatedAway {
-		t.Errorf("in the grace period: verdict %d", v)
+		t.Errorf("rotate in the grace period = %d, want RotatedAway", v)
 	}
 
-	s.emitted()
-	s.verdict(l, old.access, Valid)
+	s.wantEvents()
+	s.wantVerdict(l, old.access, Valid)
 	s.now += fsm.Time(Grace)
 	if v := s.rotate(l, old.access, true); v != RotatedAway {
-		t.Errorf("after the grace period: verdict %d", v)
+		t.Errorf("rotate after the grace period = %d, want RotatedAway", v)
 	}
 
 	s.now += fsm.Time(minute)
 	if v := s.rotate(l, l.access, true); v != IdleTooLong {
-		t.Errorf("after the idle timeout: verdict %d", v)
+		t.Errorf("rotate after the idle timeout = %d, want idle", v)
 	}
 
 	s.now += fsm.Time(hour)
 	if v := s.rotate(l, l.access, true); v != TimeOver {
-		t.Errorf("with an expired access token: verdict %d", v)
+		t.Errorf("rotate with an expired access token = %d, want expired", v)
 	}
 
 	s.refresh(l, l.refresh)
 	s.now += 5
 	if v := s.rotate(l, l.access, false); v != Valid {
-		t.Errorf("after a refresh: verdict %d", v)
+		t.Errorf("rotate after a refresh = %d, want Valid", v)
 	}
 
 	s.check()
@@ -191,7 +191,7 @@ func TestRotateNeedsACurrentToken(t *testing.T) {
 
 func TestRememberedSessionExpiresWithItsRefreshToken(t *testing.T) {
 	s := newShard(t)
-	l := s.create("ada", func(q *CreateRequest) { q.Idle, q.Life, q.RefreshLife = minute, hour, day })
+	l := s.create("ada", func(req *CreateRequest) { req.Idle, req.Life, req.RefreshLife = minute, hour, day })
 	s.now = l.refreshUntil + 5
 	if i := s.get(l.Key); i.Verdict != Ended || i.Reason != Expired || i.Until != l.refreshUntil {
 		t.Errorf("got %+v, want expired at the end of the refresh token", i)

@@ -9,14 +9,14 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// end ends one session.
-func end(tx *fsm.Tx, k Key, r *row, reason Reason) error {
+// endSession ends one session and stores its user's updated record.
+func endSession(tx *fsm.Tx, k Key, r *row, reason Reason) error {
 	u, err := loadUser(tx, k.User)
 	if err != nil {
 		return err
 	}
 
-	if err := finish(tx, u, k, r, reason); err != nil {
+	if err := moveToHistory(tx, u, k, r, reason); err != nil {
 		return err
 	}
 
@@ -62,7 +62,7 @@ func (req *RevokeRequest) Decode(b []byte) error {
 
 func decodeReason(d *wire.Decoder) Reason {
 	r := Reason(d.Byte())
-	if r < LoggedOut || r > reasons {
+	if r < LoggedOut || r > numReasons {
 		d.Fail()
 	}
 	return r
@@ -84,7 +84,7 @@ func (r *Count) Decode(b []byte) error {
 func revoke(tx *fsm.Tx, req *RevokeRequest) (*Count, error) {
 	var c Count
 	for _, k := range req.Sessions {
-		r, err := load(tx, k)
+		r, err := loadSession(tx, k)
 		if err != nil {
 			return nil, err
 		}
@@ -97,7 +97,7 @@ func revoke(tx *fsm.Tx, req *RevokeRequest) (*Count, error) {
 			continue
 		}
 
-		if err := end(tx, k, r, req.Reason); err != nil {
+		if err := endSession(tx, k, r, req.Reason); err != nil {
 			return nil, err
 		}
 	}
@@ -109,7 +109,7 @@ func revoke(tx *fsm.Tx, req *RevokeRequest) (*Count, error) {
 type RevokeUserRequest struct {
 	User   UserKey
 	Reason Reason
-	Except uint64 // number of a session that stays, or 0
+	Except uint64 // number of a session to keep, or 0
 	Login  uint64 // only sessions of this login; 0 for all
 }
 
@@ -134,9 +134,9 @@ func revokeUser(tx *fsm.Tx, req *RevokeUserRequest) (*Count, error) {
 	}
 
 	var c Count
-	for _, e := range append([]entry(nil), u.live...) {
+	for _, e := range append([]liveSession(nil), u.live...) {
 		k := Key{req.User, e.number}
-		r, err := listed(tx, k)
+		r, err := loadListed(tx, k)
 		if err != nil {
 			return nil, err
 		}
@@ -150,7 +150,7 @@ func revokeUser(tx *fsm.Tx, req *RevokeUserRequest) (*Count, error) {
 			c.N++
 		}
 
-		if err := finish(tx, u, k, r, reason); err != nil {
+		if err := moveToHistory(tx, u, k, r, reason); err != nil {
 			return nil, err
 		}
 	}
@@ -180,16 +180,16 @@ func purgeUser(tx *fsm.Tx, req *PurgeUserRequest) (*Count, error) {
 	}
 
 	var c Count
-	for _, e := range append([]entry(nil), u.live...) {
+	for _, e := range append([]liveSession(nil), u.live...) {
 		k := Key{req.User, e.number}
-		r, err := listed(tx, k)
+		r, err := loadListed(tx, k)
 		if err != nil {
 			return nil, err
 		}
 		if r.expiryReason(tx.Now()) == 0 {
 			c.N++
 		}
-		if err := finish(tx, u, k, r, Erased); err != nil {
+		if err := moveToHistory(tx, u, k, r, Erased); err != nil {
 			return nil, fmt.Errorf("purge: %w", err)
 		}
 	}
@@ -198,7 +198,7 @@ func purgeUser(tx *fsm.Tx, req *PurgeUserRequest) (*Count, error) {
 		if inject.On(inject.KeepHistory) {
 			break
 		}
-		tx.Delete(Key{req.User, number}.under(prefixEnded))
+		tx.Delete(Key{req.User, number}.storageKey(prefixEnded))
 	}
 
 	u.ended = nil

@@ -30,23 +30,23 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 }
 
 func (r *row) rewind(by fsm.Rewind) {
-	if r.accessEnd() <= by.From { // the idle timeout would be in the future again
+	if r.accessExpiry() <= by.From { // the access tokens have expired, and the rewind must not revive them
 		r.until = min(r.until, by.From)
 	}
 
-	for _, t := range [...]*fsm.Time{&r.created, &r.seen, &r.issued} {
-		if *t > by.To { // keep its age, from which the idle timeout counts
+	for _, t := range [...]*fsm.Time{&r.created, &r.lastSeen, &r.issued} {
+		if *t > by.To { // preserve the timestamp's age, on which the idle timeout depends
 			*t = min(*t, by.From) - (by.From - by.To)
 		}
 	}
 
-	r.seen = max(r.seen, r.created)
+	r.lastSeen = max(r.lastSeen, r.created)
 	r.issued = max(r.issued, r.created)
 	fsm.Move(by.Deadline, &r.until, &r.refreshUntil)
 
 	for _, tokens := range [...][]token{r.access.current, r.access.exchanged, r.refresh.current, r.refresh.exchanged} {
 		for i := range tokens {
-			fsm.Move(by.Deadline, &tokens[i].end)
+			fsm.Move(by.Deadline, &tokens[i].expiry)
 		}
 	}
 }
@@ -58,8 +58,8 @@ func rewindEnded(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	}
 
 	e, err := decodeEnded(value)
-	if err == nil && e.at > r.To {
-		fsm.Move(r.Past, &e.created, &e.seen, &e.at)
+	if err == nil && e.endedAt > r.To {
+		fsm.Move(r.Past, &e.created, &e.lastSeen, &e.endedAt)
 		tx.Set(key, e.append(nil))
 	}
 	return err

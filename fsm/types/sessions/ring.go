@@ -14,8 +14,8 @@ type token struct {
 	// line identifies a token lineage: the successive tokens of one holder, such as a browser tab. A refresh continues the line.
 	// If two requests use the same refresh token concurrently, the second starts a new line.
 	line uint32
-	// end is when the token expires. 0 means together with the session's access tokens or refresh tokens.
-	end fsm.Time
+	// expiry is when the token expires. If it is 0, the session's row.until or row.refreshUntil applies.
+	expiry fsm.Time
 }
 
 // ring holds the access tokens, or the refresh tokens, that a session accepts. current is ordered oldest first. Tokens in
@@ -29,8 +29,8 @@ const (
 	maxExchanged = 256
 )
 
-// find returns the token with the given hash, or nil. Its running time does not depend on which token matches.
-func find(list []token, h *Hash) *token {
+// findToken returns the token with the given hash, or nil. Its running time does not depend on which token matches.
+func findToken(list []token, h *Hash) *token {
 	at := 0
 	for i := range list {
 		at = subtle.ConstantTimeSelect(subtle.ConstantTimeCompare(list[i].Hash[:], h[:]), i+1, at)
@@ -42,12 +42,13 @@ func find(list []token, h *Hash) *token {
 	return &list[at-1]
 }
 
-func same(a, b *Hash) bool { return subtle.ConstantTimeCompare(a[:], b[:]) == 1 }
+// equalHashes compares two hashes in constant time.
+func equalHashes(a, b *Hash) bool { return subtle.ConstantTimeCompare(a[:], b[:]) == 1 }
 
 // inGracePeriod reports whether a token was exchanged and is still in its grace period.
 func (r *ring) inGracePeriod(h *Hash, t fsm.Time) bool {
-	old := find(r.exchanged, h)
-	return old != nil && t < old.end
+	old := findToken(r.exchanged, h)
+	return old != nil && t < old.expiry
 }
 
 // mayHaveOverflowed reports whether the ring may have dropped valid tokens because it was full, in which case an unknown token is no
@@ -57,87 +58,88 @@ func (r *ring) mayHaveOverflowed(tx *fsm.Tx) bool {
 	if len(r.current) >= maxLines && tx.Level() < fsm.RulesLevel {
 		return true
 	}
-	return len(r.exchanged) >= maxExchanged && tx.Now() < r.exchanged[0].end
+	return len(r.exchanged) >= maxExchanged && tx.Now() < r.exchanged[0].expiry
 }
 
 // add adds a current token.
 func (r *ring) add(h Hash, line uint32) { r.current = append(r.current, token{Hash: h, line: line}) }
 
-// retire moves current tokens to exchanged, where they stay valid until end or until their own earlier expiry. It
-// returns them.
-func (r *ring) retire(end fsm.Time, which func(*token) bool) (gone []token) {
-	var stay []token
+// retire moves the current tokens that match to exchanged, and returns them. They stay valid until graceEnd, or until their own
+// expiry if that is earlier.
+func (r *ring) retire(graceEnd fsm.Time, match func(*token) bool) (retired []token) {
+	var kept []token
 	for _, t := range r.current {
-		if !which(&t) {
-			stay = append(stay, t)
+		if !match(&t) {
+			kept = append(kept, t)
 			continue
 		}
 
-		if t.end == 0 || t.end > end {
-			t.end = end
+		if t.expiry == 0 || t.expiry > graceEnd {
+			t.expiry = graceEnd
 		}
-		gone = append(gone, t)
+		retired = append(retired, t)
 	}
 
-	r.current, r.exchanged = stay, append(r.exchanged, gone...)
+	r.current, r.exchanged = kept, append(r.exchanged, retired...)
 	r.exchanged = r.exchanged[max(0, len(r.exchanged)-maxExchanged):]
-	return gone
+	return retired
 }
 
 // dropExpired drops exchanged tokens whose grace period has ended.
 func (r *ring) dropExpired(t fsm.Time) {
-	var stay []token
+	var kept []token
 	for _, old := range r.exchanged {
-		if t < old.end {
-			stay = append(stay, old)
+		if t < old.expiry {
+			kept = append(kept, old)
 		}
 	}
 
-	r.exchanged = stay
+	r.exchanged = kept
 }
 
-// append appends the tokens. Times are relative to base. The usual case, a single token of the newest line, is encoded
+// append appends the ring's encoding. Times are relative to base. The usual case, a single token of the newest line, is encoded
 // as a 0 and its hash.
-func (r *ring) append(dst []byte, base fsm.Time, newest uint32) []byte {
-	if len(r.current) == 1 && len(r.exchanged) == 0 && r.current[0].line == newest && r.current[0].end == 0 {
+func (r *ring) append(dst []byte, base fsm.Time, newestLine uint32) []byte {
+	if len(r.current) == 1 && len(r.exchanged) == 0 && r.current[0].line == newestLine && r.current[0].expiry == 0 {
 		return append(append(dst, 0), r.current[0].Hash[:]...)
 	}
 
+	// General form: both lists, each with its length. The low bit of the encoded line says whether an expiry follows.
 	dst = append(dst, 1)
-	for _, half := range [...][]token{r.current, r.exchanged} {
-		dst = binary.AppendUvarint(dst, uint64(len(half)))
-		for i := range half {
-			dst = append(dst, half[i].Hash[:]...)
-			if half[i].end == 0 {
-				dst = binary.AppendUvarint(dst, uint64(half[i].line)<<1)
+	for _, tokens := range [...][]token{r.current, r.exchanged} {
+		dst = binary.AppendUvarint(dst, uint64(len(tokens)))
+		for i := range tokens {
+			dst = append(dst, tokens[i].Hash[:]...)
+			if tokens[i].expiry == 0 {
+				dst = binary.AppendUvarint(dst, uint64(tokens[i].line)<<1)
 				continue
 			}
-			dst = binary.AppendUvarint(dst, uint64(half[i].line)<<1|1)
-			dst = appendTime(dst, half[i].end, base)
+			dst = binary.AppendUvarint(dst, uint64(tokens[i].line)<<1|1)
+			dst = appendTime(dst, tokens[i].expiry, base)
 		}
 	}
 
 	return dst
 }
 
-func decodeRing(d *wire.Decoder, base fsm.Time, newest uint32) (r ring) {
+func decodeRing(d *wire.Decoder, base fsm.Time, newestLine uint32) (r ring) {
 	switch d.Byte() {
 	case 0:
-		r.add(decodeHash(d), newest)
+		r.add(decodeHash(d), newestLine)
 		return r
 	case 1:
 	default:
 		d.Fail()
 	}
 
-	for _, half := range [...]*[]token{&r.current, &r.exchanged} {
+	for _, tokens := range [...]*[]token{&r.current, &r.exchanged} {
 		n := d.Count(len(Hash{}) + 1)
 		if d.Bad() || n == 0 {
 			continue
 		}
 
-		*half = make([]token, n)
-		for i := range *half {
+		*tokens = make([]token, n)
+		for i := range *tokens {
 			t := token{Hash: decodeHash(d)}
 			line := d.Uvarint()
 			if t.line = uint32(line >> 1); uint64(t.line) != line>>1 {
@@ -145,11 +147,11 @@ func decodeRing(d *wire.Decoder, base fsm.Time, newest uint32) (r ring) {
 			}
 
 			if line&1 != 0 {
-				if t.end = decodeTime(d, base); t.end == 0 {
+				if t.expiry = decodeTime(d, base); t.expiry == 0 {
 					d.Fail()
 				}
 			}
-			(*half)[i] = t
+			(*tokens)[i] = t
 		}
 	}
 

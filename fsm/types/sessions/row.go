@@ -8,47 +8,47 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// row is a session that has not been swept, stored under its Key.
+// row is a stored session. It may have expired without having been swept yet.
 type row struct {
-	kind          Kind
-	flagged       bool // flagged by a risk signal for an operator to review
-	stepUp        bool // not valid until its user has authenticated again
-	impersonated  bool // impersonated, so it does not count toward limits
-	attributes    bool // it has attributes, which are stored in their own row
-	created, seen fsm.Time
-	idle          fsm.Millis // maximum time without use, or 0 for no limit
-	life          fsm.Millis // lifetime of an access token
-	until         fsm.Time   // latest expiry of the access tokens
-	issued        fsm.Time   // when tokens were last issued in exchange for others, or when the session was created
-	access        ring
-	lines         uint32       // number of lines so far, see token; for 0, see inherited.go
-	replaced      []hashPrefix // access tokens and families that were exchanged; their holders may still log out
-	device        uint64       // hash of the device's fingerprint, or 0 if unknown
-	login         uint64       // hash of the login's name, or 0 if the session belongs to none
-	profile       []byte       // encrypted: user, device and address
+	kind              Kind
+	flagged           bool       // flagged by a risk signal for an operator to review
+	stepUp            bool       // not valid until its user has authenticated again
+	impersonated      bool       // impersonated, so it does not count toward limits
+	hasAttributes     bool       // whether an attributes row exists
+	created, lastSeen fsm.Time   // creation and last recorded use
+	idleTimeout       fsm.Millis // maximum time without use, or 0 for no limit
+	accessTTL         fsm.Millis // lifetime of an access token
+	until             fsm.Time   // latest expiry of the access tokens
+	issued            fsm.Time   // when tokens were last issued in exchange for others, or when the session was created
+	access            ring
+	lines             uint32       // number of token lines started so far; 0 in the legacy format
+	replaced          []hashPrefix // access tokens and families that were exchanged; their holders may still log out
+	device            uint64       // hash of the device's fingerprint, or 0 if unknown
+	login             uint64       // hash of the login's name, or 0 if the session belongs to none
+	profile           []byte       // encrypted: user, device and address
 
 	refreshUntil fsm.Time // expiry of the refresh tokens, or 0 if it has none
 	family       Hash     // hash of the secret that all its refresh tokens share
 	refresh      ring
 }
 
-// accessEnd returns when the access tokens expire if they are not used before.
-func (r *row) accessEnd() fsm.Time {
-	if r.idle > 0 {
-		return min(r.until, r.seen+fsm.Time(r.idle))
+// accessExpiry returns when the access tokens expire without further use.
+func (r *row) accessExpiry() fsm.Time {
+	if r.idleTimeout > 0 {
+		return min(r.until, r.lastSeen+fsm.Time(r.idleTimeout))
 	}
 	return r.until
 }
 
-// end returns when the session expires if it is not used before.
-func (r *row) end() fsm.Time { return max(r.accessEnd(), r.refreshUntil) }
+// expiry returns when the session expires without further use.
+func (r *row) expiry() fsm.Time { return max(r.accessExpiry(), r.refreshUntil) }
 
 // expiryReason returns why the session has expired at time t, or 0 if it has not.
 func (r *row) expiryReason(t fsm.Time) Reason {
 	switch {
-	case t < r.end():
+	case t < r.expiry():
 		return 0
-	case r.refreshUntil == 0 && r.accessEnd() < r.until:
+	case r.refreshUntil == 0 && r.accessExpiry() < r.until:
 		return Idle
 	}
 	return Expired
@@ -56,31 +56,31 @@ func (r *row) expiryReason(t fsm.Time) Reason {
 
 // Bits of the first byte of an encoded row.
 const (
-	rowKind    = 0x03
-	rowHas     = 0x04 // attributes
-	rowFlagged = 0x08
-	rowStepUp  = 0x10
-	rowRefresh = 0x20
-	rowDevice  = 0x40
-	rowLogin   = 0x80
+	rowKindMask      = 0x03
+	rowHasAttributes = 0x04
+	rowFlagged       = 0x08
+	rowStepUp        = 0x10
+	rowRefresh       = 0x20
+	rowDevice        = 0x40
+	rowLogin         = 0x80
 )
 
-// Bits of the number that follows if rowKind is 0 in the first byte. It has the kind in the same bits. The number of
-// lines starts at bit rowLines.
+// Layout of the extended header, a uvarint that follows the first byte if that byte's kind bits are 0. Its low bits hold the
+// Kind, followed by the rowReplaced flag and the number of token lines.
 const (
-	rowReplaced = 0x04
-	rowLines    = 3
+	rowReplaced   = 0x04
+	rowLinesShift = 3
 )
 
-// Append implements fsm.Row. Times are relative to created. Rows without lines have their kind in the first byte.
-// In all others these bits are 0, and a number with the kind and the lines follows.
+// Append implements fsm.Row. Times are encoded relative to created. A legacy row has its kind in the first byte; all other rows
+// leave those bits 0 and append the extended header.
 func (r *row) Append(dst []byte) []byte {
 	var head byte
 	if r.lines == 0 {
 		head = byte(r.kind)
 	}
-	if r.attributes {
-		head |= rowHas
+	if r.hasAttributes {
+		head |= rowHasAttributes
 	}
 	if r.flagged {
 		head |= rowFlagged
@@ -88,7 +88,6 @@ func (r *row) Append(dst []byte) []byte {
 	if r.stepUp {
 		head |= rowStepUp
 	}
-
 	if r.refreshUntil != 0 {
 		head |= rowRefresh
 	}
@@ -101,17 +100,17 @@ func (r *row) Append(dst []byte) []byte {
 
 	dst = append(dst, head)
 	if r.lines > 0 {
-		second := uint64(r.lines)<<rowLines | uint64(r.kind)
+		extHeader := uint64(r.lines)<<rowLinesShift | uint64(r.kind)
 		if len(r.replaced) > 0 {
-			second |= rowReplaced
+			extHeader |= rowReplaced
 		}
-		dst = binary.AppendUvarint(dst, second)
+		dst = binary.AppendUvarint(dst, extHeader)
 	}
 
 	dst = binary.AppendVarint(dst, int64(r.created))
-	dst = appendTime(dst, r.seen, r.created)
-	dst = binary.AppendUvarint(dst, uint64(r.idle))
-	dst = binary.AppendUvarint(dst, uint64(r.life))
+	dst = appendTime(dst, r.lastSeen, r.created)
+	dst = binary.AppendUvarint(dst, uint64(r.idleTimeout))
+	dst = binary.AppendUvarint(dst, uint64(r.accessTTL))
 	dst = appendTime(dst, r.until, r.created)
 	dst = appendTime(dst, r.issued, r.created)
 	dst = r.appendRing(dst, &r.access)
@@ -153,25 +152,25 @@ func decodeTime(d *wire.Decoder, base fsm.Time) fsm.Time { return base + fsm.Tim
 func decodeRow(b []byte) (fsm.Row, error) {
 	d := wire.NewDecoder(b)
 	head := d.Byte()
-	r := &row{kind: Kind(head & rowKind), flagged: head&rowFlagged != 0, stepUp: head&rowStepUp != 0, attributes: head&rowHas != 0}
-	var second uint64
+	r := &row{kind: Kind(head & rowKindMask), flagged: head&rowFlagged != 0, stepUp: head&rowStepUp != 0, hasAttributes: head&rowHasAttributes != 0}
 
+	var extHeader uint64
 	if r.kind == 0 {
-		second = d.Uvarint()
-		r.kind = Kind(second & rowKind)
-		r.lines = uint32(second >> rowLines)
-		if r.lines == 0 || uint64(r.lines) != second>>rowLines {
+		extHeader = d.Uvarint()
+		r.kind = Kind(extHeader & rowKindMask)
+		r.lines = uint32(extHeader >> rowLinesShift)
+		if r.lines == 0 || uint64(r.lines) != extHeader>>rowLinesShift {
 			d.Fail()
 		}
 	}
 
 	r.created = fsm.Time(d.Varint())
-	r.seen = decodeTime(&d, r.created)
-	r.idle, r.life = fsm.Millis(d.Uvarint()), fsm.Millis(d.Uvarint())
+	r.lastSeen = decodeTime(&d, r.created)
+	r.idleTimeout, r.accessTTL = fsm.Millis(d.Uvarint()), fsm.Millis(d.Uvarint())
 	r.until, r.issued = decodeTime(&d, r.created), decodeTime(&d, r.created)
 	r.access = r.decodeRing(&d)
 
-	if second&rowReplaced != 0 {
+	if extHeader&rowReplaced != 0 {
 		if r.replaced = decodeHashPrefixes(&d); len(r.replaced) == 0 {
 			d.Fail()
 		}
@@ -194,7 +193,7 @@ func decodeRow(b []byte) (fsm.Row, error) {
 	if r.impersonated = len(d.Rest()) > 0; r.impersonated && d.Byte() != 1 {
 		d.Fail()
 	}
-	if r.kind < Web || r.kind > kinds || r.idle < 0 || r.life < 0 {
+	if r.kind < Web || r.kind > numKinds || r.idleTimeout < 0 || r.accessTTL < 0 {
 		d.Fail()
 	}
 	if err := d.End("session"); err != nil {
@@ -211,9 +210,9 @@ func (r *row) decodeRing(d *wire.Decoder) ring {
 	return decodeRing(d, r.created, r.lines)
 }
 
-// load returns a session that has not expired, or nil if there is none.
-func load(tx *fsm.Tx, k Key) (*row, error) {
-	stored, err := tx.Row(k.under(prefixSession), decodeRow)
+// loadSession returns a session that has not expired, or nil if there is none.
+func loadSession(tx *fsm.Tx, k Key) (*row, error) {
+	stored, err := tx.Row(k.storageKey(prefixSession), decodeRow)
 	if err != nil {
 		return nil, fmt.Errorf("read session: %w", err)
 	}
@@ -228,4 +227,4 @@ func load(tx *fsm.Tx, k Key) (*row, error) {
 	return r, nil
 }
 
-func (r *row) put(tx *fsm.Tx, k Key) { tx.PutRow(k.under(prefixSession), r) }
+func (r *row) put(tx *fsm.Tx, k Key) { tx.PutRow(k.storageKey(prefixSession), r) }

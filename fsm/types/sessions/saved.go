@@ -40,7 +40,7 @@ func decodeSaved(b []byte) (fsm.Row, error) {
 	return s, nil
 }
 
-func (h *Hash) under(prefix byte) []byte {
+func (h *Hash) storageKey(prefix byte) []byte {
 	return append(append(make([]byte, 0, 1+len(h)), prefix), h[:]...)
 }
 
@@ -71,7 +71,7 @@ var (
 )
 
 func save(tx *fsm.Tx, req *SaveRequest) (*Done, error) {
-	key := req.Token.under(prefixSaved)
+	key := req.Token.storageKey(prefixSaved)
 	stored, err := tx.Row(key, decodeSaved)
 	if err != nil {
 		return nil, fmt.Errorf("read saved session: %w", err)
@@ -80,20 +80,21 @@ func save(tx *fsm.Tx, req *SaveRequest) (*Done, error) {
 		return nil, ErrDropped
 	}
 
-	before, _ := stored.(*saved)
-	if before != nil && before.until <= tx.Now() {
+	prev, _ := stored.(*saved)
+	if prev != nil && prev.until <= tx.Now() {
 		return nil, ErrExpired
 	}
 
 	until := min(req.Until, tx.Now()+fsm.Time(MaxLife))
 
-	// An existing session is in the expiry index already: within a day and not after its previous expiry.
-	if before == nil || until < min(before.until, tx.Now()+maxSweepDelay) {
+	// An existing session already has an entry in the expiry index, due within maxSweepDelay and no later than its previous
+	// expiry. Add another only if that entry could be too late.
+	if prev == nil || until < min(prev.until, tx.Now()+maxSweepDelay) {
 		tx.ExpireAt(key, sweepAt(tx, until))
 	}
 
 	tx.PutRow(key, &saved{until: until, ciphertext: append([]byte(nil), req.Sealed...)})
-	return &Done{before != nil && before.until > tx.Now()}, nil
+	return &Done{prev != nil && prev.until > tx.Now()}, nil
 }
 
 // TouchSavedLevel is the feature level of OpTouchSaved.
@@ -101,7 +102,7 @@ const TouchSavedLevel = 12
 
 // touchSaved changes the expiry of a session that exists. It ignores the data in the request.
 func touchSaved(tx *fsm.Tx, req *SaveRequest) (*Done, error) {
-	stored, err := tx.Row(req.Token.under(prefixSaved), decodeSaved)
+	stored, err := tx.Row(req.Token.storageKey(prefixSaved), decodeSaved)
 	if err != nil {
 		return nil, fmt.Errorf("read saved session: %w", err)
 	}
@@ -113,7 +114,7 @@ func touchSaved(tx *fsm.Tx, req *SaveRequest) (*Done, error) {
 	return save(tx, &SaveRequest{Token: req.Token, Until: req.Until, Sealed: s.ciphertext})
 }
 
-// DropRequest ends a framework's session. FindSaved uses it, too, to name a session.
+// DropRequest ends a framework's session. It is also the request of OpFindSaved.
 type DropRequest struct{ Token Hash }
 
 // Append appends the encoding.
@@ -127,7 +128,7 @@ func (req *DropRequest) Decode(b []byte) error {
 }
 
 func drop(tx *fsm.Tx, req *DropRequest) (*Done, error) {
-	key := req.Token.under(prefixSaved)
+	key := req.Token.storageKey(prefixSaved)
 	stored, err := tx.Row(key, decodeSaved)
 	if err != nil {
 		return nil, fmt.Errorf("read saved session: %w", err)
@@ -147,6 +148,7 @@ func drop(tx *fsm.Tx, req *DropRequest) (*Done, error) {
 	return &Done{s.until > tx.Now()}, nil
 }
 
+// sweepSaved turns an expired saved session into a tombstone, and deletes an expired tombstone.
 func sweepSaved(tx *fsm.Tx, key []byte) error {
 	stored, err := tx.Row(key, decodeSaved)
 	if err != nil || stored == nil {
@@ -154,8 +156,8 @@ func sweepSaved(tx *fsm.Tx, key []byte) error {
 	}
 
 	s := stored.(*saved)
-	if forget := s.until + tombstoneTTL; !s.tombstone && s.until <= tx.Now() && forget > tx.Now() {
-		s = &saved{tombstone: true, until: forget}
+	if tombstoneExpiry := s.until + tombstoneTTL; !s.tombstone && s.until <= tx.Now() && tombstoneExpiry > tx.Now() {
+		s = &saved{tombstone: true, until: tombstoneExpiry}
 		tx.PutRow(key, s)
 	}
 
@@ -194,7 +196,7 @@ func (r *Saved) decode(d *wire.Decoder) {
 }
 
 func findSaved(v *fsm.View, req *DropRequest) (*Saved, error) {
-	stored, err := v.Row(req.Token.under(prefixSaved), decodeSaved)
+	stored, err := v.Row(req.Token.storageKey(prefixSaved), decodeSaved)
 	if err != nil {
 		return nil, fmt.Errorf("read saved session: %w", err)
 	}
@@ -234,7 +236,8 @@ type SavedList struct {
 	Next Hash
 }
 
-const minSaved = 35
+// minSavedBytes is the size of the smallest encoded Saved.
+const minSavedBytes = 35
 
 // Append appends the encoding.
 func (r *SavedList) Append(dst []byte) []byte {
@@ -251,7 +254,7 @@ func (r *SavedList) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	r.More, r.Next = d.Byte() == 1, decodeHash(&d)
 
-	r.List = make([]Saved, d.Count(minSaved))
+	r.List = make([]Saved, d.Count(minSavedBytes))
 	for i := range r.List {
 		r.List[i].decode(&d)
 	}
@@ -259,17 +262,17 @@ func (r *SavedList) Decode(b []byte) error {
 }
 
 func scanSaved(v *fsm.View, req *ScanSavedRequest) (*SavedList, error) {
-	it, err := v.Iter(append(req.After.under(prefixSaved), 0), []byte{prefixSaved + 1})
+	it, err := v.Iter(append(req.After.storageKey(prefixSaved), 0), []byte{prefixSaved + 1})
 	if err != nil {
 		return nil, err
 	}
 	defer it.Close()
 
-	var r SavedList
+	var page SavedList
 	size := 0
 	for n := uint32(0); it.Next(); n++ {
-		if n == req.Limit || size > maxPage {
-			r.More = true
+		if n == req.Limit || size > maxPageBytes {
+			page.More = true
 			break
 		}
 
@@ -278,12 +281,12 @@ func scanSaved(v *fsm.View, req *ScanSavedRequest) (*SavedList, error) {
 			return nil, err
 		}
 
-		copy(r.Next[:], it.Key()[1:])
+		copy(page.Next[:], it.Key()[1:])
 		if s := stored.(*saved); !s.tombstone && s.until > v.Now() {
-			r.List = append(r.List, Saved{true, r.Next, s.until, s.ciphertext})
+			page.List = append(page.List, Saved{true, page.Next, s.until, s.ciphertext})
 			size += len(s.ciphertext)
 		}
 	}
 
-	return &r, it.Err()
+	return &page, it.Err()
 }

@@ -12,26 +12,27 @@ func (s *shard) save(token Hash, until fsm.Time, text string) fsm.Result {
 	return s.do(OpSave, &SaveRequest{token, until, []byte(text)})
 }
 
+// saveNew saves a session, and fails the test if it already existed.
 func (s *shard) saveNew(token Hash, until fsm.Time, text string) {
 	s.t.Helper()
-	if into[Done](s, s.save(token, until, text)).Found {
+	if must[Done](s, s.save(token, until, text)).Found {
 		s.t.Fatalf("the session was already saved")
 	}
 }
 
 func (s *shard) drop(token Hash) bool {
 	s.t.Helper()
-	return into[Done](s, s.do(OpDrop, &DropRequest{token})).Found
+	return must[Done](s, s.do(OpDrop, &DropRequest{token})).Found
 }
 
 func (s *shard) find(token Hash) (string, bool) {
 	s.t.Helper()
-	r := into[Saved](s, s.query(OpFindSaved, &DropRequest{token}))
+	r := must[Saved](s, s.query(OpFindSaved, &DropRequest{token}))
 	return string(r.Sealed), r.Found
 }
 
-// finds fails the test unless the saved session has this content; "" means that there is none.
-func (s *shard) finds(token Hash, want string) {
+// wantSaved fails the test unless the saved session has this content; "" means that there is none.
+func (s *shard) wantSaved(token Hash, want string) {
 	s.t.Helper()
 	if text, found := s.find(token); text != want || found != (want != "") {
 		s.t.Fatalf("found %q, %v at %d; want %q", text, found, s.now, want)
@@ -41,21 +42,21 @@ func (s *shard) finds(token Hash, want string) {
 func TestSavedSessionIsFoundUntilItExpires(t *testing.T) {
 	s := newShard(t)
 	token := s.secret()
-	s.finds(token, "")
+	s.wantSaved(token, "")
 	s.saveNew(token, s.now+500, "one")
-	s.emitted()
-	s.finds(token, "one")
+	s.wantEvents()
+	s.wantSaved(token, "one")
 
-	s.finds(s.secret(), "")
-	if !into[Done](s, s.save(token, s.now+1000, "two")).Found {
+	s.wantSaved(s.secret(), "")
+	if !must[Done](s, s.save(token, s.now+1000, "two")).Found {
 		t.Error("the second save did not find the session")
 	}
 
 	s.now += 999
 	s.sweep() // the expiry index has the time of the first save
-	s.finds(token, "two")
+	s.wantSaved(token, "two")
 	s.now++
-	s.finds(token, "")
+	s.wantSaved(token, "")
 
 	s.sweep()
 	if size := s.savedSize(token); size == 0 || size > 10 {
@@ -64,8 +65,8 @@ func TestSavedSessionIsFoundUntilItExpires(t *testing.T) {
 
 	s.now += tombstoneTTL
 	s.sweep()
-	if keys := s.keys(); len(keys) != 0 {
-		t.Errorf("these keys are left: %v", keys)
+	if keys := s.keysByPrefix(); len(keys) != 0 {
+		t.Errorf("remaining keys = %v, want none", keys)
 	}
 }
 
@@ -73,7 +74,7 @@ func TestSavedSessionIsFoundUntilItExpires(t *testing.T) {
 func (s *shard) savedSize(token Hash) int {
 	s.t.Helper()
 	s.sync()
-	return len(s.kept.Keys[string(append([]byte{TypeID}, token.under(prefixSaved)...))])
+	return len(s.cachedStore.Keys[string(append([]byte{TypeID}, token.storageKey(prefixSaved)...))])
 }
 
 // If a session is saved again with an earlier expiry, it must be deleted at that time.
@@ -83,7 +84,7 @@ func TestSavedSessionCanExpireEarlier(t *testing.T) {
 	s.saveNew(token, s.now+fsm.Time(day), "one")
 	s.save(token, s.now+1000, "two")
 	s.now += 1000
-	s.finds(token, "")
+	s.wantSaved(token, "")
 
 	s.sweep()
 	if size := s.savedSize(token); size > 10 {
@@ -102,17 +103,17 @@ func TestRepeatedSavesAddNoIndexEntries(t *testing.T) {
 	s.saveNew(token, end, "0")
 
 	for i := range fsm.Time(200) {
-		s.pass(hour)
+		s.advance(hour)
 		end -= 1 + i%2
 		s.save(token, end, fmt.Sprint(i))
-		if n := s.due(); n != 1 {
+		if n := s.expiryIndexLen(); n != 1 {
 			t.Fatalf("after %d saves the expiry index has %d entries, want 1", i+2, n)
 		}
-		s.indexed()
+		s.checkExpiryIndex()
 	}
 
-	s.pass(20 * day)
-	if n := s.due() + len(s.keys()); n != 0 || s.now < end {
+	s.advance(20 * day)
+	if n := s.expiryIndexLen() + len(s.keysByPrefix()); n != 0 || s.now < end {
 		t.Errorf("%d keys are left", n)
 	}
 }
@@ -122,9 +123,9 @@ func TestSavedSessionExpiresAfterMaxLife(t *testing.T) {
 	token := s.secret()
 	s.saveNew(token, s.now+2*fsm.Time(MaxLife), "long")
 	s.now += fsm.Time(MaxLife) - 1
-	s.finds(token, "long")
+	s.wantSaved(token, "long")
 	s.now++
-	s.finds(token, "")
+	s.wantSaved(token, "")
 }
 
 // A request that loaded a session before its expiry must not restore it afterwards.
@@ -163,13 +164,13 @@ func TestSaveAfterExpiryIsRejected(t *testing.T) {
 				return
 			}
 
-			s.rejected(s.save(token, s.now+fsm.Time(day), "two"), fsm.Conflict)
-			s.finds(token, "")
+			s.wantCode(s.save(token, s.now+fsm.Time(day), "two"), fsm.Conflict)
+			s.wantSaved(token, "")
 			if s.drop(token) {
 				t.Error("drop found an expired session")
 			}
 
-			s.rejected(s.save(token, s.now+fsm.Time(day), "three"), fsm.Conflict)
+			s.wantCode(s.save(token, s.now+fsm.Time(day), "three"), fsm.Conflict)
 			s.drain()
 		})
 	}
@@ -201,7 +202,7 @@ func TestSaveAfterDropIsRejected(t *testing.T) {
 				t.Error("drop did not find the session")
 			}
 
-			s.finds(token, "")
+			s.wantSaved(token, "")
 			s.sweep()
 			s.now += fsm.Time(test.wait)
 
@@ -212,15 +213,15 @@ func TestSaveAfterDropIsRejected(t *testing.T) {
 
 			if test.gone {
 				s.saveNew(token, s.now+5, "another")
-				s.finds(token, "another")
+				s.wantSaved(token, "another")
 				return
 			}
 
-			s.rejected(s.save(token, s.now+fsm.Time(day), "two"), fsm.Conflict)
-			s.finds(token, "")
+			s.wantCode(s.save(token, s.now+fsm.Time(day), "two"), fsm.Conflict)
+			s.wantSaved(token, "")
 			s.drain()
-			if keys := s.keys(); len(keys) != 0 {
-				t.Errorf("these keys are left: %v", keys)
+			if keys := s.keysByPrefix(); len(keys) != 0 {
+				t.Errorf("remaining keys = %v, want none", keys)
 			}
 		})
 	}
@@ -250,7 +251,7 @@ func TestDropFindsNoUnknownOrExpiredSession(t *testing.T) {
 		t.Error("drop found an expired session")
 	}
 
-	s.rejected(s.save(token, s.now+1000, "two"), fsm.Conflict)
+	s.wantCode(s.save(token, s.now+1000, "two"), fsm.Conflict)
 }
 
 func TestScanSavedReturnsAllLiveSessionsOnce(t *testing.T) {
@@ -271,9 +272,9 @@ func TestScanSavedReturnsAllLiveSessionsOnce(t *testing.T) {
 	s.now += 1001
 	for limit := uint32(1); limit < 12; limit++ {
 		var got []Hash
-		q := &ScanSavedRequest{Limit: limit}
+		req := &ScanSavedRequest{Limit: limit}
 		for {
-			page := into[SavedList](s, s.query(OpScanSaved, q))
+			page := must[SavedList](s, s.query(OpScanSaved, req))
 			if len(page.List) > int(limit) {
 				t.Fatalf("a page has %d sessions, want at most %d", len(page.List), limit)
 			}
@@ -285,7 +286,7 @@ func TestScanSavedReturnsAllLiveSessionsOnce(t *testing.T) {
 			if !page.More {
 				break
 			}
-			q.After = page.Next
+			req.After = page.Next
 		}
 
 		if fmt.Sprint(got) != fmt.Sprint(want) {
@@ -296,27 +297,27 @@ func TestScanSavedReturnsAllLiveSessionsOnce(t *testing.T) {
 
 func TestPagesAreLimitedInBytes(t *testing.T) {
 	s := newShard(t)
-	const each, n = MaxSaved, 3 * maxPage / MaxSaved
+	const sessionBytes, n = MaxSaved, 3 * maxPageBytes / MaxSaved
 	for range n {
-		s.saveNew(s.secret(), s.now+1000, string(make([]byte, each)))
+		s.saveNew(s.secret(), s.now+1000, string(make([]byte, sessionBytes)))
 	}
 
-	q := &ScanSavedRequest{Limit: MaxScan}
-	page := into[SavedList](s, s.query(OpScanSaved, q))
-	if size := each * len(page.List); !page.More || size <= maxPage || size > maxPage+2*each {
+	req := &ScanSavedRequest{Limit: MaxScan}
+	page := must[SavedList](s, s.query(OpScanSaved, req))
+	if size := sessionBytes * len(page.List); !page.More || size <= maxPageBytes || size > maxPageBytes+2*sessionBytes {
 		t.Errorf("the first page has %d of %d saved sessions, more: %v", len(page.List), n, page.More)
 	}
 
 	for i := range 300 {
-		s.create(fmt.Sprint(i), func(q *CreateRequest) { q.Profile = make([]byte, MaxProfile) })
+		s.create(fmt.Sprint(i), func(req *CreateRequest) { req.Profile = make([]byte, MaxProfile) })
 	}
 
-	r := into[Infos](s, s.query(OpScan, &ScanRequest{Limit: MaxScan}))
-	if size := MaxProfile * len(r.List); !r.More || size <= maxPage || size > maxPage+2*MaxProfile {
+	r := must[Infos](s, s.query(OpScan, &ScanRequest{Limit: MaxScan}))
+	if size := MaxProfile * len(r.List); !r.More || size <= maxPageBytes || size > maxPageBytes+2*MaxProfile {
 		t.Errorf("the first page has %d of 300 sessions, more: %v", len(r.List), r.More)
 	}
 
-	rest := into[Infos](s, s.query(OpScan, &ScanRequest{After: r.Next, Limit: MaxScan}))
+	rest := must[Infos](s, s.query(OpScan, &ScanRequest{After: r.Next, Limit: MaxScan}))
 	if n := len(r.List) + len(rest.List); n != 300 || rest.More {
 		t.Errorf("%d sessions on both pages, more: %v", n, rest.More)
 	}

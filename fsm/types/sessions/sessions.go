@@ -5,6 +5,16 @@
 // command. The shard sees only the SHA-256 of a token and the UserKey of a user. Personal data is opaque to the shard; the
 // proposing node encrypts it if it has keys.
 //
+// # Terms
+//
+//   - A session has short-lived access tokens and, optionally, refresh tokens that a client exchanges for new tokens.
+//   - A token family is the set of a session's refresh tokens. They share a secret, which makes reuse detectable.
+//   - A token line is the chain of tokens that one holder, such as a browser tab, obtains through successive refreshes.
+//   - A profile is the encrypted description of a session's user, device and IP address.
+//   - A login is a client-chosen name that groups sessions for single logout.
+//   - A step-up is a required reauthentication. The session is invalid until the user completes it.
+//   - A saved session is an opaque blob that a web framework stores under a token of its own.
+//
 // # Files
 //
 // sessions.go has the table of operations, and key.go the key layout. The stored records are in row.go (a session), ring.go (its
@@ -16,7 +26,7 @@
 //
 // # Invariants
 //
-//   - An ended session never becomes valid again. Numbers are used once, and only create makes new sessions. A saved
+//   - An ended session never becomes valid again. Session numbers are never reused, and only create adds sessions. A saved
 //     session that was dropped leaves a tombstone until it would have expired.
 //   - A user never has more sessions or devices than the last accepted create allowed.
 //   - If a refresh token is used after the grace period that follows its exchange, its session ends.
@@ -99,7 +109,7 @@ func Type() fsm.Type {
 			message.Query(OpNotices, "notices", nextNotices).WholeShard(),
 		},
 		Sweep:   sweep,
-		Sweeps:  sweeps,
+		Sweeps:  isSweepable,
 		Rewind:  rewind,
 		Slot:    rowSlot,
 		Load:    loadRow,
@@ -119,7 +129,8 @@ const (
 	API    Kind = 3
 )
 
-const kinds = 3
+// numKinds is the number of session kinds, and the highest valid Kind.
+const numKinds = 3
 
 // Reason is why a session ended. The values are stored and must not change.
 type Reason uint8
@@ -127,16 +138,17 @@ type Reason uint8
 // Reasons.
 const (
 	LoggedOut  Reason = 1 // the user logged out
-	Revoked    Reason = 2 // somebody else ended it
+	Revoked    Reason = 2 // revoked by an operator or an application
 	Idle       Reason = 3 // not used within its idle timeout
 	Expired    Reason = 4 // reached its maximum lifetime
-	Evicted    Reason = 5 // ended for a newer session, because the user had too many
+	Evicted    Reason = 5 // evicted by a new session to enforce a session or device limit
 	Reused     Reason = 6 // a refresh token was used after its grace period
 	Suspicious Reason = 7 // ended by the policy because of a risk signal
 	Erased     Reason = 8 // the user's data was deleted
 )
 
-const reasons = 8
+// numReasons is the number of reasons, and the highest valid Reason.
+const numReasons = 8
 
 var reasonNames = [...]string{"", "logged_out", "revoked", "idle", "expired", "evicted", "refresh_reuse", "suspicious", "erased"}
 

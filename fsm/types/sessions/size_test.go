@@ -10,24 +10,24 @@ import (
 // A live session takes at most 300 bytes of keys and values in the store. This includes its user's record, its entry in
 // the expiry index and a profile of 60 bytes. A refreshed session also keeps the exchanged tokens until it is used
 // after their grace period.
-func TestStoredSizeOfASessionIsLimited(t *testing.T) {
+func TestStoredSessionSizeIsBounded(t *testing.T) {
 	tests := map[string]struct {
 		change  func(*CreateRequest)
 		refresh bool
 		touch   bool // after the grace period
-		most    int
+		limit   int
 	}{
 		"web": {nil, false, false, 300},
-		"with everything": {func(q *CreateRequest) {
-			remembered(q)
-			q.Idle = day
-			q.Life = 30 * day
-			q.RefreshLife = MaxLife
-			q.Device = 1 << 63
-			q.Login = 1 << 63
+		"with everything": {func(req *CreateRequest) {
+			withRefreshTokens(req)
+			req.Idle = day
+			req.Life = 30 * day
+			req.RefreshLife = MaxLife
+			req.Device = 1 << 63
+			req.Login = 1 << 63
 		}, false, false, 300},
-		"refreshed":           {remembered, true, false, 370},
-		"refreshed, and used": {remembered, true, true, 300},
+		"refreshed":           {withRefreshTokens, true, false, 370},
+		"refreshed, and used": {withRefreshTokens, true, true, 300},
 	}
 
 	for name, test := range tests {
@@ -37,7 +37,7 @@ func TestStoredSizeOfASessionIsLimited(t *testing.T) {
 
 			size := func() (n int) {
 				s.sync()
-				for k, v := range s.kept.Keys {
+				for k, v := range s.cachedStore.Keys {
 					n += len(k) + len(v)
 				}
 				return n
@@ -46,11 +46,11 @@ func TestStoredSizeOfASessionIsLimited(t *testing.T) {
 			before := size()
 			const sessions = 100
 			for i := range sessions {
-				l := s.create(fmt.Sprint(i), func(q *CreateRequest) {
+				l := s.create(fmt.Sprint(i), func(req *CreateRequest) {
 					if test.change != nil {
-						test.change(q)
+						test.change(req)
 					}
-					q.Profile = make([]byte, 60)
+					req.Profile = make([]byte, 60)
 				})
 
 				s.now += 100_000
@@ -63,10 +63,10 @@ func TestStoredSizeOfASessionIsLimited(t *testing.T) {
 				}
 			}
 
-			each := float64(size()-before) / sessions
-			t.Logf("%.1f bytes", each)
-			if each > float64(test.most) {
-				t.Errorf("a session takes %.1f bytes, want at most %d", each, test.most)
+			bytesPerSession := float64(size()-before) / sessions
+			t.Logf("%.1f bytes", bytesPerSession)
+			if bytesPerSession > float64(test.limit) {
+				t.Errorf("a session takes %.1f bytes, want at most %d", bytesPerSession, test.limit)
 			}
 		})
 	}

@@ -22,14 +22,15 @@ func touches(_ uint8, request any) (fsm.Slots, bool) {
 	case interface{ slot() uint16 }:
 		return fsm.OneSlot(req.slot()), true
 	case *TouchRequest:
-		return span(req.Uses)
+		return slotRange(req.Uses)
 	case *RevokeRequest:
-		return span(req.Sessions)
+		return slotRange(req.Sessions)
 	}
 	return fsm.Slots{}, false
 }
 
-func span[T interface{ Slot() uint16 }](list []T) (s fsm.Slots, ok bool) {
+// slotRange returns the smallest slot range that covers all items, or false if list is empty.
+func slotRange[T interface{ Slot() uint16 }](list []T) (s fsm.Slots, ok bool) {
 	if len(list) == 0 {
 		return s, false
 	}
@@ -57,8 +58,8 @@ func (req *GetRequest) slot() uint16           { return req.Session.Slot() }
 func (req *SaveRequest) slot() uint16          { return req.Token.Slot() }
 func (req *DropRequest) slot() uint16          { return req.Token.Slot() }
 
-// inherit implements fsm.Type.Inherit. The child gets the subscriptions, so that its first logout has a notice. Counts
-// and waiting notices stay with the parent.
+// inherit implements fsm.Type.Inherit. The child shard gets the subscriptions, so that it enqueues notices from its first logout on.
+// Counts and pending notices stay with the parent.
 func inherit(key, value []byte) ([]byte, bool) {
 	if len(key) != 1 || key[0] != prefixOutboxes {
 		return nil, false
@@ -66,7 +67,7 @@ func inherit(key, value []byte) ([]byte, bool) {
 
 	all, err := outboxes.Decode(value)
 	if err != nil {
-		return value, true // the child reports the damage when it reads the row
+		return value, true // the child reports the corruption when it reads the row
 	}
 
 	for i, o := range all.List {

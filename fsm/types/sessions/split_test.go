@@ -27,10 +27,10 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 	wholeShard := []uint8{OpSubscribe, OpAttempts, OpScan, OpCounts, OpScanSaved, OpOutboxes, OpNotices}
 	typ := Type()
 	for _, op := range typ.Ops {
-		q, want := requests[op.Number], fsm.OneSlot(7)
-		if q == nil {
+		req, want := requests[op.Number], fsm.OneSlot(7)
+		if req == nil {
 			if !slices.Contains(wholeShard, op.Number) {
-				t.Errorf("%s is not classified", op.Name)
+				t.Errorf("%s has no sample request and is not listed in wholeShard", op.Name)
 			}
 			continue
 		}
@@ -38,38 +38,38 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 		if op.Number == OpTouch || op.Number == OpRevoke {
 			want.First = 3
 		}
-		if got, ok := typ.Touched(call(op.Number, q)); !ok || got != want {
+		if got, ok := typ.Touched(call(op.Number, req)); !ok || got != want {
 			t.Errorf("%s touches %v (%v), want %v", op.Name, got, ok, want)
 		}
 	}
 }
 
-func TestHalvesAreConsistentAndCountEachSessionOnce(t *testing.T) {
+func TestSplitShardsAreConsistentAndCountEachSessionOnce(t *testing.T) {
 	parent := newShard(t)
 	child := newShard(t)
 
 	var moved Key
 	for _, slot := range []uint16{99, 100, 101} {
-		q := parent.request("", func(q *CreateRequest) { q.User, q.Attributes = NewUserKey(slot, "ann"), []byte("a") })
-		moved = into[CreateResult](parent, parent.do(OpCreate, q)).Session
+		req := parent.request("", func(req *CreateRequest) { req.User, req.Attributes = NewUserKey(slot, "ann"), []byte("a") })
+		moved = must[CreateResult](parent, parent.do(OpCreate, req)).Session
 	}
 
-	parent.entry(fsm.Entry{Kind: fsm.Split, Division: fsm.Division{Child: 2, Whole: fsm.Slots{Last: 200}, At: 100}})
-	child.kept = parent.kept.Child
-	child.stored = parent.stored.Child
+	parent.applyEntry(fsm.Entry{Kind: fsm.Split, Division: fsm.Division{Child: 2, Whole: fsm.Slots{Last: 200}, At: 100}})
+	child.cachedStore = parent.cachedStore.Child
+	child.uncachedStore = parent.uncachedStore.Child
 	child.index = parent.index
-	child.machine = child.open(child.reg, child.kept)
+	child.machine = child.open(child.reg, child.cachedStore)
 
 	var active, created uint64
 	for s, want := range map[*shard]fsm.Code{parent: fsm.Moved, child: fsm.OK} {
 		if got := s.do(OpRevoke, &RevokeRequest{Revoked, []Key{moved}}).Code; got != want {
 			t.Errorf("revoke: got %v, want %v", got, want)
 		}
-		if err := check(s.stored.View(), s.now); err != nil {
+		if err := check(s.uncachedStore.View(), s.now); err != nil {
 			t.Error(err)
 		}
 
-		n := into[Counts](s, s.query(OpCounts, &CountsRequest{}))
+		n := must[Counts](s, s.query(OpCounts, &CountsRequest{}))
 		active += n.Active[Web]
 		created += n.Created[Web]
 	}

@@ -13,18 +13,18 @@ import (
 // user is the record of a user, stored under its UserKey. It lists the user's live sessions, oldest first, and the
 // ended ones, in the order in which they ended.
 type user struct {
-	live  []entry
+	live  []liveSession
 	ended []uint64
 }
 
-// entry is a session in its user's record, with the data that is needed to enforce limits.
-type entry struct {
+// liveSession is a session in its user's record, with the data that is needed to enforce limits.
+type liveSession struct {
 	number uint64
 	device uint64 // same as row.device
 }
 
-// maxEnded is the maximum number of ended sessions that are kept for a user.
-const maxEnded = 100
+// maxHistory is the maximum number of ended sessions that are kept for a user.
+const maxHistory = 100
 
 // Append implements fsm.Row.
 func (u *user) Append(dst []byte) []byte {
@@ -43,9 +43,9 @@ func (u *user) Append(dst []byte) []byte {
 
 func decodeUserRow(b []byte) (fsm.Row, error) {
 	d := wire.NewDecoder(b)
-	u := &user{live: make([]entry, d.Count(9))}
+	u := &user{live: make([]liveSession, d.Count(9))} // an entry takes at least 1+8 bytes
 	for i := range u.live {
-		u.live[i] = entry{number: d.Uvarint(), device: d.Uint64()}
+		u.live[i] = liveSession{number: d.Uvarint(), device: d.Uint64()}
 	}
 
 	u.ended = make([]uint64, d.Count(1))
@@ -59,8 +59,9 @@ func decodeUserRow(b []byte) (fsm.Row, error) {
 	return u, nil
 }
 
+// loadUser returns a user's record, or an empty record if there is none.
 func loadUser(tx *fsm.Tx, k UserKey) (*user, error) {
-	stored, err := tx.Row(k.under(prefixUser), decodeUserRow)
+	stored, err := tx.Row(k.storageKey(prefixUser), decodeUserRow)
 	if err != nil {
 		return nil, fmt.Errorf("read user of sessions: %w", err)
 	}
@@ -70,17 +71,18 @@ func loadUser(tx *fsm.Tx, k UserKey) (*user, error) {
 	return stored.(*user), nil
 }
 
+// put stores the record, or deletes it if it is empty.
 func (u *user) put(tx *fsm.Tx, k UserKey) {
 	if len(u.live)+len(u.ended) == 0 {
-		tx.DeleteRow(k.under(prefixUser))
+		tx.DeleteRow(k.storageKey(prefixUser))
 		return
 	}
-	tx.PutRow(k.under(prefixUser), u)
+	tx.PutRow(k.storageKey(prefixUser), u)
 }
 
 // removeLive removes a live session from the record.
 func (u *user) removeLive(number uint64) {
-	u.live = slices.DeleteFunc(u.live, func(e entry) bool { return e.number == number })
+	u.live = slices.DeleteFunc(u.live, func(e liveSession) bool { return e.number == number })
 }
 
 // removeEnded removes an ended session from the record.
@@ -88,51 +90,51 @@ func (u *user) removeEnded(number uint64) {
 	u.ended = slices.DeleteFunc(u.ended, func(n uint64) bool { return n == number })
 }
 
-// excess returns the sessions that must end so that the user can have another one on the given device; a limit of 0
-// means no limit. It chooses the oldest ones. A device that must go loses all its sessions. Sessions on unknown devices
-// (0) do not count as a device.
-func (u *user) excess(device uint64, sessions, devices int) []uint64 {
-	var out []uint64
-	leaves := make(map[uint64]bool)
+// sessionsOverLimit returns the numbers of the sessions to evict, oldest first, so that the user can start another session on
+// device. A limit of 0 means no limit. Evicting a device evicts all of its sessions. An unknown device (hash 0) does not count
+// toward the device limit.
+func (u *user) sessionsOverLimit(device uint64, maxSessions, maxDevices int) []uint64 {
+	var evicted []uint64
+	evictedDevices := make(map[uint64]bool)
 
-	if devices > 0 {
-		var order []uint64
+	if maxDevices > 0 {
+		var otherDevices []uint64
 		seen := map[uint64]bool{device: true, 0: true}
 		for _, e := range u.live {
 			if !seen[e.device] {
 				seen[e.device] = true
-				order = append(order, e.device)
+				otherDevices = append(otherDevices, e.device)
 			}
 		}
 
-		others := devices
+		maxOthers := maxDevices
 		if device != 0 && !inject.On(inject.DeviceMore) {
-			others--
+			maxOthers--
 		}
 
-		for i := range max(len(order)-others, 0) {
-			leaves[order[i]] = true
+		for i := range max(len(otherDevices)-maxOthers, 0) {
+			evictedDevices[otherDevices[i]] = true
 		}
 	}
 
-	left := 0
+	remaining := 0
 	for _, e := range u.live {
-		if leaves[e.device] {
-			out = append(out, e.number)
+		if evictedDevices[e.device] {
+			evicted = append(evicted, e.number)
 		} else {
-			left++
+			remaining++
 		}
 	}
 
 	for _, e := range u.live {
-		if sessions == 0 || left < sessions || (inject.On(inject.OneTooMany) && left == sessions) {
+		if maxSessions == 0 || remaining < maxSessions || (inject.On(inject.OneTooMany) && remaining == maxSessions) {
 			break
 		}
-		if !leaves[e.device] {
-			out = append(out, e.number)
-			left--
+		if !evictedDevices[e.device] {
+			evicted = append(evicted, e.number)
+			remaining--
 		}
 	}
 
-	return out
+	return evicted
 }

@@ -26,13 +26,13 @@ type activityBatcher struct {
 
 	ctx  context.Context
 	stop context.CancelFunc
-	work sync.WaitGroup
+	work sync.WaitGroup // running senders
 
 	mu     sync.Mutex
 	shards map[uint32]*shardBatch
 	closed bool
 
-	burst        bursts
+	burst        burstDetector
 	travel       travelDetector
 	recent       recentSignals
 	signalsTotal *prometheus.CounterVec
@@ -41,7 +41,7 @@ type activityBatcher struct {
 // shardBatch holds a shard's pending updates.
 type shardBatch struct {
 	pendingUpdates
-	sending bool
+	sending bool // whether the shard's sender goroutine is running
 }
 
 // pendingUpdates holds the updates of one batch, at most one of each kind per session.
@@ -70,21 +70,21 @@ const (
 )
 
 func newActivityBatcher(n serve.Node, policies *policies, log *slog.Logger) *activityBatcher {
-	u := &activityBatcher{node: n, log: log, policies: policies, shards: make(map[uint32]*shardBatch)}
-	u.signalsTotal = prometheus.NewCounterVec(prometheus.CounterOpts{
+	batcher := &activityBatcher{node: n, log: log, policies: policies, shards: make(map[uint32]*shardBatch)}
+	batcher.signalsTotal = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_sessions_suspicious_total", Help: "Risk signals for stolen sessions that this node has seen.",
 	}, []string{"sign"})
 	for _, name := range signalNames {
 		if name != "" {
-			u.signalsTotal.WithLabelValues(name)
+			batcher.signalsTotal.WithLabelValues(name)
 		}
 	}
 
-	u.burst.hits = make(map[sessions.Key]*uint32)
-	u.travel.tracked = make(map[sessions.Key]networkHistory)
-	u.ctx, u.stop = context.WithCancel(context.Background())
-	n.HandleGather(topicRiskSignals, u.recent.report)
-	return u
+	batcher.burst.hits = make(map[sessions.Key]*uint32)
+	batcher.travel.tracked = make(map[sessions.Key]networkHistory)
+	batcher.ctx, batcher.stop = context.WithCancel(context.Background())
+	n.HandleGather(topicRiskSignals, batcher.recent.report)
+	return batcher
 }
 
 // allowedLag returns how far a session's stored activity may lag, in milliseconds.
@@ -92,107 +92,106 @@ func allowedLag(idle fsm.Millis) fsm.Millis {
 	return min(max(idle/lagDivisor, minLag), maxLag, idle/minLagDivisor)
 }
 
-// recordUse records that a session was used.
-func (u *activityBatcher) recordUse(i *sessions.Info, now fsm.Time) {
-	policy := u.policies.of(i.Kind)
-	if u.burst.count(i.Session, policy, now) && !(i.Flagged && policy.onBurst == sessions.Flag) {
-		u.mark(sessions.MarkRequest{Session: i.Session, Signal: sessions.Burst, Action: policy.onBurst})
+// recordUse counts a successful validation toward burst detection and resets the session's idle timeout.
+func (batcher *activityBatcher) recordUse(info *sessions.Info, now fsm.Time) {
+	policy := batcher.policies.of(info.Kind)
+	if batcher.burst.count(info.Session, policy, now) && !(info.Flagged && policy.onBurst == sessions.Flag) {
+		batcher.mark(sessions.MarkRequest{Session: info.Session, Signal: sessions.Burst, Action: policy.onBurst})
 	}
-	u.extend(i, now)
+	batcher.extend(info, now)
 }
 
-// extend restarts the idle timeout of a session.
-func (u *activityBatcher) extend(i *sessions.Info, now fsm.Time) {
-	if i.Idle == 0 || now < i.Seen+fsm.Time(allowedLag(i.Idle)) {
+// extend queues a reset of the session's idle timeout, unless its stored last use is recent enough.
+func (batcher *activityBatcher) extend(info *sessions.Info, now fsm.Time) {
+	if info.Idle == 0 || now < info.Seen+fsm.Time(allowedLag(info.Idle)) {
 		return
 	}
 
-	u.enqueue(i.Session, func(w *shardBatch) {
-		if len(w.uses) < maxPending && w.uses[i.Session] < now {
-			w.uses[i.Session] = now
+	batcher.enqueue(info.Session, func(pending *shardBatch) {
+		if len(pending.uses) < maxPending && pending.uses[info.Session] < now {
+			pending.uses[info.Session] = now
 		}
 	})
 }
 
 // mark queues a risk signal. If a session has several, it keeps the one with the strongest action. For equal actions, TwoNetworks
 // replaces NetworkChanged.
-func (u *activityBatcher) mark(req sessions.MarkRequest) {
-	u.signalsTotal.WithLabelValues(signalNames[req.Signal]).Inc()
-	u.recent.add(req, u.node.Now(serve.CatalogGroup))
+func (batcher *activityBatcher) mark(req sessions.MarkRequest) {
+	batcher.signalsTotal.WithLabelValues(signalNames[req.Signal]).Inc()
+	batcher.recent.add(req, batcher.node.Now(serve.CatalogGroup))
 
-	u.enqueue(req.Session, func(w *shardBatch) {
-		if old, waits := w.marks[req.Session]; len(w.marks) < maxPending &&
-			(!waits || req.Action > old.Action || (req.Action == old.Action && req.Signal == sessions.TwoNetworks && old.Signal == sessions.NetworkChanged)) {
-			w.marks[req.Session] = req
+	batcher.enqueue(req.Session, func(pending *shardBatch) {
+		if old, queued := pending.marks[req.Session]; len(pending.marks) < maxPending &&
+			(!queued || req.Action > old.Action || (req.Action == old.Action && req.Signal == sessions.TwoNetworks && old.Signal == sessions.NetworkChanged)) {
+			pending.marks[req.Session] = req
 		}
 	})
 }
 
-// amend records a change of a session's profile.
-func (u *activityBatcher) amend(req sessions.AmendRequest) {
-	u.enqueue(req.Session, func(w *shardBatch) {
-		if len(w.amends) < maxPending {
-			w.amends[req.Session] = req
+// amend queues an update of a session's profile.
+func (batcher *activityBatcher) amend(req sessions.AmendRequest) {
+	batcher.enqueue(req.Session, func(pending *shardBatch) {
+		if len(pending.amends) < maxPending {
+			pending.amends[req.Session] = req
 		}
 	})
 }
 
 // enqueue calls put with the pending updates of the session's shard, and starts the shard's sender if needed.
-func (u *activityBatcher) enqueue(k sessions.Key, put func(*shardBatch)) {
-	group, err := serve.ShardAt(u.node, k.User.Slot())
+func (batcher *activityBatcher) enqueue(k sessions.Key, put func(*shardBatch)) {
+	group, err := serve.ShardAt(batcher.node, k.User.Slot())
 	if err != nil {
 		return
 	}
 
-	u.mu.Lock()
-	defer u.mu.Unlock()
+	batcher.mu.Lock()
+	defer batcher.mu.Unlock()
 
-	if u.closed {
+	if batcher.closed {
 		return
 	}
 
-	w := u.shards[group]
-	if w == nil {
-		w = &shardBatch{pendingUpdates: newPendingUpdates()}
-		u.shards[group] = w
+	pending := batcher.shards[group]
+	if pending == nil {
+		pending = &shardBatch{pendingUpdates: newPendingUpdates()}
+		batcher.shards[group] = pending
 	}
 
-	put(w)
-	if !w.sending {
-		w.sending = true
-		u.work.Go(func() { u.send(group, w) })
+	put(pending)
+	if !pending.sending {
+		pending.sending = true
+		batcher.work.Go(func() { batcher.send(group, pending) })
 	}
 }
 
 // send flushes a shard's pending updates until none are left. Lost updates are queued again on the session's next use.
-func (u *activityBatcher) send(group uint32, w *shardBatch) {
+func (batcher *activityBatcher) send(group uint32, pending *shardBatch) {
 	for {
-		if sleep.For(u.ctx, flushInterval) != nil {
+		if sleep.For(batcher.ctx, flushInterval) != nil {
 			return
 		}
 
-		u.mu.Lock()
-		noted := w.pendingUpdates
-		w.pendingUpdates = newPendingUpdates()
-		if w.sending = len(noted.uses)+len(noted.marks)+len(noted.amends) > 0; !w.sending {
-			u.mu.Unlock()
+		batcher.mu.Lock()
+		updates := pending.pendingUpdates
+		pending.pendingUpdates = newPendingUpdates()
+		if pending.sending = len(updates.uses)+len(updates.marks)+len(updates.amends) > 0; !pending.sending {
+			batcher.mu.Unlock()
 			return
 		}
+		batcher.mu.Unlock()
 
-		u.mu.Unlock()
-
-		if err := u.store(group, noted); err != nil {
-			u.log.Debug("failed to store uses of sessions", "group", group, "error", err)
+		if err := batcher.store(group, updates); err != nil {
+			batcher.log.Debug("failed to store uses of sessions", "group", group, "error", err)
 		}
 	}
 }
 
-// maxUseCalls is the maximum number of calls in a batch, so that it is not larger than a frame may be.
-const maxUseCalls = 2
+// maxCallsPerFrame is the maximum number of mark and amend commands per frame. It keeps frames within their size limit.
+const maxCallsPerFrame = 2
 
 // store writes a batch to its shard, which may have split since the batch was collected. Marks come after amendments, because the
 // profile in a mark must win.
-func (u *activityBatcher) store(group uint32, n pendingUpdates) error {
+func (batcher *activityBatcher) store(group uint32, n pendingUpdates) error {
 	var calls []fsm.Call
 	for _, req := range n.amends {
 		calls = append(calls, call(sessions.OpAmend, &req))
@@ -202,8 +201,8 @@ func (u *activityBatcher) store(group uint32, n pendingUpdates) error {
 		calls = append(calls, call(sessions.OpMark, &req))
 	}
 
-	for batch := range slices.Chunk(calls, maxUseCalls) {
-		if _, err := u.do(u.ctx, group, batch...); err != nil {
+	for batch := range slices.Chunk(calls, maxCallsPerFrame) {
+		if _, err := batcher.do(batcher.ctx, group, batch...); err != nil {
 			return err
 		}
 	}
@@ -212,13 +211,13 @@ func (u *activityBatcher) store(group uint32, n pendingUpdates) error {
 	for k, at := range n.uses {
 		list = append(list, sessions.Use{Session: k, At: at})
 	}
-	return serve.BySlot(u.ctx, u.node, list, sessions.Use.Slot, u.touch)
+	return serve.BySlot(batcher.ctx, batcher.node, list, sessions.Use.Slot, batcher.touch)
 }
 
-// touch stores uses in a shard. It is idempotent.
-func (u *activityBatcher) touch(ctx context.Context, shard uint32, list []sessions.Use) error {
+// touch writes last-use timestamps to a shard. It is idempotent.
+func (batcher *activityBatcher) touch(ctx context.Context, shard uint32, list []sessions.Use) error {
 	for batch := range slices.Chunk(list, sessions.MaxTouch) {
-		out, err := u.do(ctx, shard, call(sessions.OpTouch, &sessions.TouchRequest{Uses: batch}))
+		out, err := batcher.do(ctx, shard, call(sessions.OpTouch, &sessions.TouchRequest{Uses: batch}))
 		if err != nil {
 			return err
 		}
@@ -229,36 +228,36 @@ func (u *activityBatcher) touch(ctx context.Context, shard uint32, list []sessio
 	return nil
 }
 
-func (u *activityBatcher) do(ctx context.Context, shard uint32, calls ...fsm.Call) (fsm.FrameOutcome, error) {
+func (batcher *activityBatcher) do(ctx context.Context, shard uint32, calls ...fsm.Call) (fsm.FrameOutcome, error) {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
-	return u.node.Do(ctx, shard, calls)
+	return batcher.node.Do(ctx, shard, calls)
 }
 
-func (u *activityBatcher) close() {
-	u.mu.Lock()
-	u.closed = true
-	u.mu.Unlock()
-	u.stop()
-	u.work.Wait()
+func (batcher *activityBatcher) close() {
+	batcher.mu.Lock()
+	batcher.closed = true
+	batcher.mu.Unlock()
+	batcher.stop()
+	batcher.work.Wait()
 }
 
-// bursts counts the validations of each session.
-type bursts struct {
+// burstDetector detects validation bursts by counting each session's validations in fixed windows.
+type burstDetector struct {
 	mu    sync.Mutex
-	begin fsm.Time
+	begin fsm.Time                 // start of the current window
 	hits  map[sessions.Key]*uint32 // since begin; pointers avoid a second lookup for each validation
 }
 
 const (
-	// burstWindow is the length of the window in which validations are counted, in milliseconds. maxHits is the maximum
+	// burstWindow is the length of the window in which validations are counted, in milliseconds. maxBurstSessions is the maximum
 	// number of sessions that are counted.
-	burstWindow = 10_000
-	maxHits     = 64 << 10
+	burstWindow      = 10_000
+	maxBurstSessions = 64 << 10
 )
 
 // count counts a validation. It returns true only for the first validation in a window that exceeds the policy's limit.
-func (b *bursts) count(k sessions.Key, policy *policy, now fsm.Time) bool {
+func (b *burstDetector) count(k sessions.Key, policy *policy, now fsm.Time) bool {
 	if policy.onBurst == 0 || policy.Burst == 0 {
 		return false
 	}
@@ -273,7 +272,7 @@ func (b *bursts) count(k sessions.Key, policy *policy, now fsm.Time) bool {
 
 	n := b.hits[k]
 	if n == nil {
-		if len(b.hits) >= maxHits {
+		if len(b.hits) >= maxBurstSessions {
 			return false
 		}
 		n = new(uint32)

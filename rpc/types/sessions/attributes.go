@@ -45,66 +45,66 @@ func (s *service) SetAttributes(ctx context.Context, req *pb.SetAttributesReques
 		return nil, err
 	}
 
-	c, err := serve.CallerOf(ctx, s.node, req) // after validation, so that a rejected request does not consume its idempotency key
+	caller, err := serve.CallerOf(ctx, s.node, req) // after validation, so that a rejected request does not consume its idempotency key
 	if err != nil {
 		return nil, err
 	}
 
-	k, err := s.authorizeWrite(ctx, keyOf(id), c.Idempotent)
+	k, err := s.authorizeWrite(ctx, keyOf(id), caller.Idempotent)
 	if err != nil {
 		return nil, err
 	}
 
-	done, err := s.attributeLocks.lock(ctx, k)
+	unlock, err := s.attributeLocks.lock(ctx, k)
 	if err != nil {
 		return nil, err
 	}
-	defer done()
+	defer unlock()
 
-	pause := attributeBackoff
-	for try := uint64(1); ; try++ {
-		m, err := s.tryAttributes(ctx, k, req, c, serve.CallID{Number: try})
+	backoff := attributeBackoff
+	for attempt := uint64(1); ; attempt++ {
+		resp, err := s.tryAttributes(ctx, k, req, caller, serve.CallID{Number: attempt})
 		if serve.CodeOf(err) != fsm.Conflict || req.Version != nil {
-			return m, err
+			return resp, err
 		}
-		if c.Idempotent && try == maxIdempotentAttempts {
-			return nil, fsm.Errorf(fsm.Conflict, "the attributes were changed %d times by other requests: send this as a new request", try)
+		if caller.Idempotent && attempt == maxIdempotentAttempts {
+			return nil, fsm.Errorf(fsm.Conflict, "the attributes were changed %d times by other requests: send this as a new request", attempt)
 		}
-		if err := sleep.For(ctx, rand.N(pause)); err != nil {
+		if err := sleep.For(ctx, rand.N(backoff)); err != nil {
 			return nil, err
 		}
-		pause = min(2*pause, maxAttributeBackoff)
+		backoff = min(2*backoff, maxAttributeBackoff)
 	}
 }
 
 // tryAttributes makes one read-modify-write attempt. It proposes the command even if the session has ended, because the request
 // may be a retry, for which the shard returns the original result.
-func (s *service) tryAttributes(ctx context.Context, k sessions.Key, req *pb.SetAttributesRequest, c serve.Caller, try serve.CallID) (*pb.SetAttributesResponse, error) {
+func (s *service) tryAttributes(ctx context.Context, k sessions.Key, req *pb.SetAttributesRequest, caller serve.Caller, attempt serve.CallID) (*pb.SetAttributesResponse, error) {
 	group, err := serve.ShardAt(s.node, k.User.Slot())
 	if err != nil {
 		return nil, err
 	}
 
-	i, err := s.attributesOf(ctx, k)
+	info, err := s.attributesOf(ctx, k)
 	if err != nil {
-		if c.Idempotent {
+		if caller.Idempotent {
 			err = fmt.Errorf("%w: read the attributes: %w", fsm.ErrOutcomeUnknown, err)
 		}
 		return nil, err
 	}
 
-	if req.Version != nil && uint64(*req.Version) > i.Version && i.Verdict == sessions.Valid {
-		return nil, fsm.Errorf(fsm.Conflict, "the attributes are at version %d, not %d", i.Version, *req.Version)
+	if req.Version != nil && uint64(*req.Version) > info.Version && info.Verdict == sessions.Valid {
+		return nil, fsm.Errorf(fsm.Conflict, "the attributes are at version %d, not %d", info.Version, *req.Version)
 	}
 
-	change := sessions.SetAttributesRequest{Session: k, Version: i.Version}
+	change := sessions.SetAttributesRequest{Session: k, Version: info.Version}
 	if req.Version != nil {
 		change.Version = uint64(*req.Version)
 	}
 
 	before := &structpb.Struct{}
 	after := &structpb.Struct{}
-	if err := s.decryptInto(i.Attributes, k.User, attributesPart, before); err != nil {
+	if err := s.decryptInto(info.Attributes, k.User, attributesPart, before); err != nil {
 		return nil, err
 	}
 
@@ -125,7 +125,7 @@ func (s *service) tryAttributes(ctx context.Context, k sessions.Key, req *pb.Set
 		return nil, err
 	}
 
-	out, err := c.Propose(ctx, group, try, call(sessions.OpSetAttributes, &change))
+	out, err := caller.Propose(ctx, group, attempt, call(sessions.OpSetAttributes, &change))
 	if err != nil {
 		return nil, err
 	}
@@ -140,30 +140,31 @@ func (s *service) tryAttributes(ctx context.Context, k sessions.Key, req *pb.Set
 		return nil, err
 	}
 
-	m := &pb.SetAttributesResponse{Version: uint32(v.V), Attributes: after}
+	resp := &pb.SetAttributesResponse{Version: uint32(v.V), Attributes: after}
+	// For a replayed result, the attributes that were just read already include the update.
 	if out.Replayed {
-		if m.Attributes = before; i.Version != v.V {
-			m.Attributes = nil // they were changed later, or the session has ended
+		if resp.Attributes = before; info.Version != v.V {
+			resp.Attributes = nil // unknown: they have changed since, or the session has ended
 		}
 	}
-	return m, nil
+	return resp, nil
 }
 
 // attributesOf reads a session with its attributes. If there is none, the result has the verdict Ended.
-func (s *service) attributesOf(ctx context.Context, k sessions.Key) (i sessions.Info, err error) {
+func (s *service) attributesOf(ctx context.Context, k sessions.Key) (info sessions.Info, err error) {
 	group, err := serve.ShardAt(s.node, k.User.Slot())
 	if err != nil {
-		return i, err
+		return info, err
 	}
 
 	results, _, err := s.node.Query(ctx, group, []fsm.Call{call(sessions.OpGet, &sessions.GetRequest{Session: k})})
 	if err != nil {
-		return i, err
+		return info, err
 	}
 
 	r := results[0]
 	if r.Code == fsm.NotFound {
 		return sessions.Info{Verdict: sessions.Ended}, nil
 	}
-	return i, errors.Join(r.Err(), i.Decode(r.Body))
+	return info, errors.Join(r.Err(), info.Decode(r.Body))
 }

@@ -15,6 +15,7 @@ type caches struct {
 	byShard map[uint32][]*follower
 }
 
+// add registers a Follow stream of a shard, and returns a function that unregisters it.
 func (c *caches) add(shard uint32, f *follower) (remove func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -37,8 +38,8 @@ func (c *caches) add(shard uint32, f *follower) (remove func()) {
 // that are unaware of splits.
 //
 // Other streams need no event: a stream from before the split, or from another leader, no longer acknowledges pings.
-func (s *service) uncacheMoved(asked uint32, k sessions.Key) {
-	if shard, err := serve.ShardAt(s.node, k.Slot()); err == nil && shard == asked {
+func (s *service) uncacheMoved(queriedShard uint32, k sessions.Key) {
+	if shard, err := serve.ShardAt(s.node, k.Slot()); err == nil && shard == queriedShard {
 		return
 	}
 
@@ -46,7 +47,7 @@ func (s *service) uncacheMoved(asked uint32, k sessions.Key) {
 	s.caches.mu.Lock()
 	defer s.caches.mu.Unlock()
 
-	for _, f := range s.caches.byShard[asked] {
+	for _, f := range s.caches.byShard[queriedShard] {
 		f.applied(0, 0, events)
 	}
 }

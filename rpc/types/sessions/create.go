@@ -22,7 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// sessionCallBytes is the expected size of a query about a session. Larger ones only cost an allocation.
+// sessionCallBytes is the initial buffer capacity for an encoded request. Larger requests grow the buffer.
 const sessionCallBytes = 64
 
 func call(op uint8, req interface{ Append([]byte) []byte }) fsm.Call {
@@ -51,16 +51,16 @@ func secret() (s sessiontoken.Secret) {
 	return s
 }
 
-// Limits for the data in a login.
+// Limits on the fields of a create request.
 const (
 	maxUserBytes   = 512
 	maxDeviceBytes = 2 << 10
 	maxAttributes  = 16 << 10
-	maxNames       = 64
+	maxNames       = 64 // attributes per session
 )
 
-// planCreate validates a login and plans its command.
-func (s *service) planCreate(req *pb.CreateSessionRequest, w serve.Who) (serve.Step, error) {
+// planCreate validates a create request and plans its command.
+func (s *service) planCreate(req *pb.CreateSessionRequest, who serve.Who) (serve.Step, error) {
 	kind := sessions.Web
 	if req.Type != "" {
 		if kind = kindNamed(req.Type); kind == 0 {
@@ -73,17 +73,17 @@ func (s *service) planCreate(req *pb.CreateSessionRequest, w serve.Who) (serve.S
 		return serve.Step{}, err
 	}
 
-	c := sessions.CreateRequest{
+	cmd := sessions.CreateRequest{
 		User: userKey(req.UserId), Kind: kind, Sessions: policy.Sessions, Devices: policy.Devices,
 		Device: deviceHash(req.Device), Login: nameHash(req.Login), Evict: policy.OnLimit == onLimitEvict,
 	}
 
 	var err error
-	if c.Idle, err = timeoutMillis("idle_timeout", req.IdleTimeout, policy.Idle, true); err != nil {
+	if cmd.Idle, err = timeoutMillis("idle_timeout", req.IdleTimeout, policy.Idle, true); err != nil {
 		return serve.Step{}, err
 	}
 
-	if c.Life, err = timeoutMillis("absolute_timeout", req.AbsoluteTimeout, policy.Absolute, false); err != nil {
+	if cmd.Life, err = timeoutMillis("absolute_timeout", req.AbsoluteTimeout, policy.Absolute, false); err != nil {
 		return serve.Step{}, err
 	}
 
@@ -91,33 +91,35 @@ func (s *service) planCreate(req *pb.CreateSessionRequest, w serve.Who) (serve.S
 		if err := checkOnLimit(req.OnLimit); err != nil {
 			return serve.Step{}, serve.Invalidf("on_limit %v", err)
 		}
-		c.Evict = req.OnLimit == onLimitEvict
+		cmd.Evict = req.OnLimit == onLimitEvict
 	}
 
 	if req.MaxSessions != nil {
-		c.Sessions = *req.MaxSessions
+		cmd.Sessions = *req.MaxSessions
 	}
-	if c.Sessions > sessions.MaxSessions {
+	if cmd.Sessions > sessions.MaxSessions {
 		return serve.Step{}, errMaxSessions
 	}
 	if req.MaxDevices != nil {
-		c.Devices = *req.MaxDevices
+		cmd.Devices = *req.MaxDevices
 	}
 
+	// A policy's limits count only sessions of its kind, whereas limits in the request count all of the user's sessions.
 	if serve.AllHaveLevel(s.node, fsm.RulesLevel) {
-		c.SessionsOfKind = req.MaxSessions == nil && c.Sessions > 0
-		c.DevicesOfKind = req.MaxDevices == nil && c.Devices > 0
-		c.Guest = req.Impersonator != ""
+		cmd.SessionsOfKind = req.MaxSessions == nil && cmd.Sessions > 0
+		cmd.DevicesOfKind = req.MaxDevices == nil && cmd.Devices > 0
+		cmd.Guest = req.Impersonator != ""
 	}
 
+	// An impersonated session is exempt from the limits, and must not evict the user's own sessions.
 	if req.Impersonator != "" {
-		c.Sessions = 0
-		c.Devices = 0
-		c.Evict = false
+		cmd.Sessions = 0
+		cmd.Devices = 0
+		cmd.Evict = false
 	}
 
-	if c.Devices > 0 && c.Device == 0 {
-		return serve.Step{}, serve.Invalidf("the device is missing: it is required because users of %s sessions can have at most %d devices", policy.Type, c.Devices)
+	if cmd.Devices > 0 && cmd.Device == 0 {
+		return serve.Step{}, serve.Invalidf("the device is missing: it is required because users of %s sessions can have at most %d devices", policy.Type, cmd.Devices)
 	}
 
 	profile, err := profileOf(req, policy)
@@ -125,31 +127,31 @@ func (s *service) planCreate(req *pb.CreateSessionRequest, w serve.Who) (serve.S
 		return serve.Step{}, err
 	}
 
-	if c.Profile, err = s.encrypt(profile, c.User, profilePart); err != nil {
+	if cmd.Profile, err = s.encrypt(profile, cmd.User, profilePart); err != nil {
 		return serve.Step{}, err
 	}
-	if len(c.Profile) > sessions.MaxProfile {
-		return serve.Step{}, serve.Invalidf("the data about the user, the device and the login has %d bytes, at most %d are allowed", len(c.Profile), sessions.MaxProfile)
+	if len(cmd.Profile) > sessions.MaxProfile {
+		return serve.Step{}, serve.Invalidf("the data about the user, the device and the login has %d bytes, at most %d are allowed", len(cmd.Profile), sessions.MaxProfile)
 	}
 
 	if len(req.Attributes.GetFields()) > 0 {
 		if err := checkAttributes(req.Attributes); err != nil {
 			return serve.Step{}, err
 		}
-		if c.Attributes, err = s.encrypt(req.Attributes, c.User, attributesPart); err != nil {
+		if cmd.Attributes, err = s.encrypt(req.Attributes, cmd.User, attributesPart); err != nil {
 			return serve.Step{}, err
 		}
 	}
 
 	t := tokens{cluster: s.cluster(), access: secret()}
-	c.Access = t.access.Hash()
+	cmd.Access = t.access.Hash()
 
 	if req.RememberMe {
-		if c.RefreshLife, err = timeoutMillis("refresh_timeout", req.RefreshTimeout, policy.Refresh, false); err != nil {
+		if cmd.RefreshLife, err = timeoutMillis("refresh_timeout", req.RefreshTimeout, policy.Refresh, false); err != nil {
 			return serve.Step{}, err
 		}
-		t.refresh, t.family, t.hasRefresh = secret(), s.familyOf(w, c.User), true
-		c.Refresh, c.Family = t.refresh.Hash(), t.family.Hash()
+		t.refresh, t.family, t.hasRefresh = secret(), s.familyOf(who, cmd.User), true
+		cmd.Refresh, cmd.Family = t.refresh.Hash(), t.family.Hash()
 	} else if req.RefreshTimeout != nil {
 		return serve.Step{}, serve.Invalidf("refresh_timeout is only for sessions with remember_me")
 	}
@@ -159,29 +161,29 @@ func (s *service) planCreate(req *pb.CreateSessionRequest, w serve.Who) (serve.S
 			return nil, err
 		}
 
-		var made sessions.CreateResult
-		if err := made.Decode(r.Body); err != nil {
+		var created sessions.CreateResult
+		if err := created.Decode(r.Body); err != nil {
 			return nil, err
 		}
 
-		m := t.message(made.Session, made.Until, made.RefreshUntil)
-		m.Evicted = made.Evicted
-		return m, nil
+		resp := t.message(created.Session, created.Until, created.RefreshUntil)
+		resp.Evicted = created.Evicted
+		return resp, nil
 	}
 
 	return serve.Step{
-		Slot: c.User.Slot(), Call: call(sessions.OpCreate, &c),
+		Slot: cmd.User.Slot(), Call: call(sessions.OpCreate, &cmd),
 		Finish: func(r serve.Done) (proto.Message, error) { return finish(r, t) },
 		Complete: func(ctx context.Context, r serve.Done) (proto.Message, error) {
-			var made sessions.CreateResult
+			var created sessions.CreateResult
 			if r.Code == fsm.OK {
-				if err := made.Decode(r.Body); err != nil {
+				if err := created.Decode(r.Body); err != nil {
 					return nil, err
 				}
-				if made.Session.User != c.User { // fingerprints can be forged
+				if created.Session.User != cmd.User { // the request fingerprint in an idempotency record can be forged
 					return nil, fsm.Errorf(fsm.Conflict, "the stored result is that of a different request")
 				}
-				if err := s.replace(ctx, made.Session, t.reissue(made.Session, r.At)); err != nil {
+				if err := s.reissueTokens(ctx, created.Session, t.reissue(created.Session, r.At)); err != nil {
 					return nil, err
 				}
 			}
@@ -214,13 +216,13 @@ func timeoutMillis(name string, seconds *float64, fallback fsm.Millis, allowZero
 	return fsm.Millis(ms), nil
 }
 
-// profileOf returns the data about the user, device and login that is stored encrypted.
+// profileOf validates the user, device and login fields of a request and returns them as an unencrypted profile.
 func profileOf(req *pb.CreateSessionRequest, policy *policy) (*pb.SessionProfile, error) {
 	if err := checkDevice(req.Device); err != nil {
 		return nil, err
 	}
 
-	device, err := encoded(req.Device)
+	device, err := encodeDevice(req.Device)
 	if err != nil {
 		return nil, err
 	}
@@ -260,8 +262,8 @@ func profileOf(req *pb.CreateSessionRequest, policy *policy) (*pb.SessionProfile
 	return p, nil
 }
 
-// encoded returns the encoding of a device, or nil if it has no fields.
-func encoded(d *structpb.Struct) ([]byte, error) {
+// encodeDevice returns the encoding of a device, or nil if it has no fields.
+func encodeDevice(d *structpb.Struct) ([]byte, error) {
 	if len(d.GetFields()) == 0 {
 		return nil, nil
 	}
@@ -278,7 +280,7 @@ func checkDevice(d *structpb.Struct) error {
 		return serve.Invalidf("device has %d bytes, at most %d are allowed", size, maxDeviceBytes)
 	}
 
-	for _, name := range deviceNames {
+	for _, name := range deviceIDFields {
 		switch d.GetFields()[name].GetKind().(type) {
 		case nil, *structpb.Value_StringValue, *structpb.Value_NullValue:
 		default:
@@ -288,8 +290,8 @@ func checkDevice(d *structpb.Struct) error {
 	return checkStruct("device", d)
 }
 
-// deviceNames lists the fields that identify a device. The first one that is set counts.
-var deviceNames = [...]string{"fingerprint", "id"}
+// deviceIDFields lists the fields that identify a device. The first non-empty field is used.
+var deviceIDFields = [...]string{"fingerprint", "id"}
 
 func parseIP(text string) (netip.Addr, error) {
 	a, err := netip.ParseAddr(text)
@@ -346,17 +348,17 @@ func checkValue(v *structpb.Value, depth int) error {
 			return errNotUTF8
 		}
 	case *structpb.Value_ListValue:
-		for _, one := range v.ListValue.GetValues() {
-			if err := checkValue(one, depth-1); err != nil {
+		for _, elem := range v.ListValue.GetValues() {
+			if err := checkValue(elem, depth-1); err != nil {
 				return err
 			}
 		}
 	case *structpb.Value_StructValue:
-		for name, one := range v.StructValue.GetFields() {
+		for name, elem := range v.StructValue.GetFields() {
 			if !utf8.ValidString(name) {
 				return errNotUTF8
 			}
-			if err := checkValue(one, depth-1); err != nil {
+			if err := checkValue(elem, depth-1); err != nil {
 				return err
 			}
 		}
@@ -372,7 +374,7 @@ func deviceHash(d *structpb.Struct) uint64 {
 		return 0
 	}
 
-	for _, name := range deviceNames {
+	for _, name := range deviceIDFields {
 		if text := d.Fields[name].GetStringValue(); text != "" {
 			return nameHash(text)
 		}

@@ -27,6 +27,7 @@ type tokens struct {
 	hasRefresh      bool // whether there is a refresh token
 }
 
+// message encodes the tokens of session k as an API response.
 func (t *tokens) message(k sessions.Key, until, refreshUntil fsm.Time) *pb.SessionTokens {
 	id := idOf(k)
 	access := sessiontoken.Token{Kind: sessiontoken.Access, Cluster: t.cluster, Session: id, Secret: t.access}
@@ -51,9 +52,9 @@ func (t *tokens) reissue(k sessions.Key, at fsm.Time) fsm.Call {
 	return call(sessions.OpReissue, &req)
 }
 
-// replace executes a command that reissues tokens after a lost response. If the session has since ended, the new tokens are
+// reissueTokens executes a command that reissues tokens after a lost response. If the session has since ended, the new tokens are
 // invalid, just as the lost ones would be. That is not an error, because the original command succeeded.
-func (s *service) replace(ctx context.Context, k sessions.Key, call fsm.Call) error {
+func (s *service) reissueTokens(ctx context.Context, k sessions.Key, call fsm.Call) error {
 	if _, err := s.do(ctx, k.User.Slot(), call); err != nil {
 		return fmt.Errorf("%w: the response was lost, and new tokens could not be issued: %w", fsm.ErrOutcomeUnknown, err)
 	}
@@ -88,7 +89,7 @@ func rejectToken(reason string) error {
 }
 
 // planRefresh plans the exchange of a refresh token.
-func (s *service) planRefresh(req *pb.RefreshSessionRequest, w serve.Who) (serve.Step, error) {
+func (s *service) planRefresh(req *pb.RefreshSessionRequest, who serve.Who) (serve.Step, error) {
 	old, err := sessiontoken.Parse(req.RefreshToken, sessiontoken.Refresh, s.acceptedTag())
 	if err != nil {
 		return serve.Step{}, rejectToken(tokenReason(err))
@@ -100,23 +101,23 @@ func (s *service) planRefresh(req *pb.RefreshSessionRequest, w serve.Who) (serve
 	}
 
 	token := sessions.ValidateRequest{Session: keyOf(old.Session), Token: old.Family.Hash(), Family: true}
-	return s.planExchange(req, w, token, p, false, func(k sessions.Key, _ []byte) serve.Step {
+	return s.planExchange(req, who, token, p, false, func(k sessions.Key, _ []byte) serve.Step {
 		t := tokens{cluster: old.Cluster, access: secret(), refresh: secret(), family: old.Family, hasRefresh: true}
-		c := sessions.RefreshRequest{
+		cmd := sessions.RefreshRequest{
 			Session: k, Family: old.Family.Hash(), Token: old.Secret.Hash(), Access: t.access.Hash(), Next: t.refresh.Hash(),
 		}
-		c.Grace = s.policies.graces()
+		cmd.Grace = s.policies.gracePeriods()
 
-		again := func(_ *tokens, _ sessions.Key, at fsm.Time) fsm.Call {
-			c.Again = at
-			return call(sessions.OpRefresh, &c)
+		retryCall := func(_ *tokens, _ sessions.Key, at fsm.Time) fsm.Call {
+			cmd.Again = at
+			return call(sessions.OpRefresh, &cmd)
 		}
-		return s.exchange(c.Session, call(sessions.OpRefresh, &c), t, again)
+		return s.exchange(cmd.Session, call(sessions.OpRefresh, &cmd), t, retryCall)
 	}), nil
 }
 
 // planRotate plans the exchange of an access token.
-func (s *service) planRotate(req *pb.RotateSessionRequest, w serve.Who) (serve.Step, error) {
+func (s *service) planRotate(req *pb.RotateSessionRequest, who serve.Who) (serve.Step, error) {
 	old, err := sessiontoken.Parse(req.Token, sessiontoken.Access, s.acceptedTag())
 	if err != nil {
 		return serve.Step{}, rejectToken(tokenReason(err))
@@ -128,55 +129,55 @@ func (s *service) planRotate(req *pb.RotateSessionRequest, w serve.Who) (serve.S
 	}
 
 	token := sessions.ValidateRequest{Session: keyOf(old.Session), Token: old.Secret.Hash()}
-	return s.planExchange(req, w, token, p, req.StepUpDone, func(k sessions.Key, moved []byte) serve.Step {
+	return s.planExchange(req, who, token, p, req.StepUpDone, func(k sessions.Key, newProfile []byte) serve.Step {
 		t := tokens{cluster: old.Cluster, access: secret()}
-		c := sessions.RotateRequest{Session: k, Token: old.Secret.Hash(), Access: t.access.Hash(), Proved: req.StepUpDone}
+		cmd := sessions.RotateRequest{Session: k, Token: old.Secret.Hash(), Access: t.access.Hash(), Proved: req.StepUpDone}
 		if serve.AllHaveLevel(s.node, fsm.RulesLevel) {
-			t.refresh, t.family, t.hasRefresh = secret(), s.familyOf(w, k.User), true
-			c.Refresh, c.Family = t.refresh.Hash(), t.family.Hash()
+			t.refresh, t.family, t.hasRefresh = secret(), s.familyOf(who, k.User), true
+			cmd.Refresh, cmd.Family = t.refresh.Hash(), t.family.Hash()
 		}
 
-		if moved != nil {
-			c.Profile = moved
-			c.Device = p.hash
+		if newProfile != nil {
+			cmd.Profile = newProfile
+			cmd.Device = p.hash
 		}
-		return s.exchange(c.Session, call(sessions.OpRotate, &c), t, (*tokens).reissue)
+		return s.exchange(cmd.Session, call(sessions.OpRotate, &cmd), t, (*tokens).reissue)
 	}), nil
 }
 
-// planExchange plans a token exchange like planWrite, but first checks the client's address and device p against the session's
-// bindings and risk policy. The check is skipped if p is empty. If proved is set, the user has reauthenticated, and plan receives
-// the encrypted profile updated with p.
-func (s *service) planExchange(req proto.Message, w serve.Who, token sessions.ValidateRequest, p *presentation, proved bool,
-	plan func(k sessions.Key, moved []byte) serve.Step,
+// planExchange plans a token exchange. It first checks the client's address and device p against the session's bindings and risk
+// policy; if p is empty, it just calls planWrite. If stepUpDone is set, the user has reauthenticated, and plan receives the
+// encrypted profile updated with p.
+func (s *service) planExchange(req proto.Message, who serve.Who, token sessions.ValidateRequest, p *presentation, stepUpDone bool,
+	plan func(k sessions.Key, newProfile []byte) serve.Step,
 ) serve.Step {
 	if !p.ip.IsValid() && p.hash == 0 {
-		return s.planWrite(req, w, token.Session, func(k sessions.Key) serve.Step { return plan(k, nil) })
+		return s.planWrite(req, who, token.Session, func(k sessions.Key) serve.Step { return plan(k, nil) })
 	}
 
 	return serve.Step{Slot: token.Session.User.Slot(), Complete: func(ctx context.Context, _ serve.Done) (_ proto.Message, err error) {
-		repeated := w.Frame != nil || w.Key != ""
-		if token.Session, err = s.authorizeWrite(ctx, token.Session, repeated); err != nil {
+		mayBeRetry := who.Frame != nil || who.Key != ""
+		if token.Session, err = s.authorizeWrite(ctx, token.Session, mayBeRetry); err != nil {
 			return nil, err
 		}
 
-		moved, err := s.checkPresentation(ctx, &token, p, proved)
-		if err != nil && repeated && serve.KindOf(err) != serve.TokenRejected {
+		newProfile, err := s.checkPresentation(ctx, &token, p, stepUpDone)
+		if err != nil && mayBeRetry && serve.KindOf(err) != serve.TokenRejected {
 			return nil, fmt.Errorf("%w: read the session: %w", fsm.ErrOutcomeUnknown, err)
 		}
 		if err != nil {
 			return nil, err
 		}
-		if w.Frame != nil {
-			ctx = serve.WithWho(ctx, w)
+		if who.Frame != nil {
+			ctx = serve.WithWho(ctx, who)
 		}
 
-		return serve.Run(ctx, s.node, req, plan(token.Session, moved), sessions.TypeID)
+		return serve.Run(ctx, s.node, req, plan(token.Session, newProfile), sessions.TypeID)
 	}}
 }
 
 // checkPresentation checks p against the session's bindings and risk policy. After a step-up, it returns the updated, encrypted profile.
-func (s *service) checkPresentation(ctx context.Context, token *sessions.ValidateRequest, p *presentation, proved bool) (moved []byte, _ error) {
+func (s *service) checkPresentation(ctx context.Context, token *sessions.ValidateRequest, p *presentation, stepUpDone bool) (newProfile []byte, _ error) {
 	shard, err := serve.ShardAt(s.node, token.Session.User.Slot())
 	if err != nil {
 		return nil, err
@@ -187,83 +188,83 @@ func (s *service) checkPresentation(ctx context.Context, token *sessions.Validat
 		return nil, err
 	}
 
-	var i sessions.Info
-	if err := cmp.Or(results[0].Err(), i.Decode(results[0].Body)); err != nil {
+	var info sessions.Info
+	if err := cmp.Or(results[0].Err(), info.Decode(results[0].Body)); err != nil {
 		return nil, err
 	}
-	if i.Verdict != sessions.Valid && i.Verdict != sessions.StepUp {
+	if info.Verdict != sessions.Valid && info.Verdict != sessions.StepUp {
 		return nil, nil // the command rejects the token, so a forged one reveals nothing about the bindings
 	}
 
 	profile := &pb.SessionProfile{}
-	switch err := s.decryptInto(i.Profile, token.Session.User, profilePart, profile); {
+	switch err := s.decryptInto(info.Profile, token.Session.User, profilePart, profile); {
 	case err != nil:
 		return nil, err
 	case p.ip.IsValid() && !boundIPAllows(profile, p.ip):
 		return nil, rejectToken(reasonIP)
 	case p.hash != 0 && !boundDeviceAllows(profile, p.hash):
 		return nil, rejectToken(reasonDevice)
-	case proved:
+	case stepUpDone:
 		return s.updatedProfile(token.Session, profile, p), nil
-	case i.StepUp:
+	case info.StepUp:
 		return nil, nil
 	}
 
 	// A required step-up does not block the exchange, because the user needs a current token to complete it.
-	reason, err := s.assessRisk(&i, profile, p, applied.Time)
+	reason, err := s.assessRisk(&info, profile, p, applied.Time)
 	if reason == verdictReasons[sessions.Ended] {
 		return nil, rejectToken(reason)
 	}
 	return nil, err
 }
 
-// exchange returns the step that exchanges a session's tokens for t. If the request is a retry after a lost response, again
+// exchange returns the step that exchanges a session's tokens for t. If the request is a retry after a lost response, retryCall
 // supplies the command that issues t in place of the lost tokens.
-func (s *service) exchange(k sessions.Key, call fsm.Call, t tokens, again func(*tokens, sessions.Key, fsm.Time) fsm.Call) serve.Step {
+func (s *service) exchange(k sessions.Key, call fsm.Call, t tokens, retryCall func(*tokens, sessions.Key, fsm.Time) fsm.Call) serve.Step {
 	decode := func(r serve.Done) (*sessions.RefreshResult, error) {
 		if err := r.Err(); err != nil {
 			return nil, err
 		}
 
-		var made sessions.RefreshResult
-		if err := made.Decode(r.Body); err != nil {
+		var result sessions.RefreshResult
+		if err := result.Decode(r.Body); err != nil {
 			return nil, err
 		}
-		if made.Verdict != sessions.Valid {
-			return nil, rejectToken(verdictReasons[made.Verdict])
+		if result.Verdict != sessions.Valid {
+			return nil, rejectToken(verdictReasons[result.Verdict])
 		}
 
-		t.hasRefresh = t.hasRefresh && made.RefreshUntil != 0
-		return &made, nil
+		t.hasRefresh = t.hasRefresh && result.RefreshUntil != 0
+		return &result, nil
 	}
 
 	return serve.Step{
 		Slot: k.User.Slot(), Call: call,
 		Finish: func(r serve.Done) (proto.Message, error) {
-			made, err := decode(r)
+			result, err := decode(r)
 			if err != nil {
 				return nil, err
 			}
-			return t.message(k, made.Until, made.RefreshUntil), nil
+			return t.message(k, result.Until, result.RefreshUntil), nil
 		},
 		Complete: func(ctx context.Context, r serve.Done) (proto.Message, error) {
-			made, err := decode(r)
+			result, err := decode(r)
 			if err != nil {
 				return nil, err
 			}
 
-			if err := s.replace(ctx, k, again(&t, k, r.At)); err != nil {
+			if err := s.reissueTokens(ctx, k, retryCall(&t, k, r.At)); err != nil {
 				return nil, err
 			}
-			return t.message(k, made.Until, made.RefreshUntil), nil
+			return t.message(k, result.Until, result.RefreshUntil), nil
 		},
 	}
 }
 
 // familyOf derives the family secret that all refresh tokens of a session share. A retry derives the same secret. The derivation
 // is keyed with a cluster secret, because clients choose their own request identities.
-func (s *service) familyOf(w serve.Who, user sessions.UserKey) sessiontoken.Secret {
-	identity := identityOf(w)
+func (s *service) familyOf(who serve.Who, user sessions.UserKey) sessiontoken.Secret {
+	identity := identityOf(who)
 	if !serve.AllHaveLevel(s.node, fsm.RulesLevel) { // the retry may reach a node that runs an older binary
 		return identity
 	}
@@ -275,21 +276,21 @@ func (s *service) familyOf(w serve.Who, user sessions.UserKey) sessiontoken.Secr
 
 // identityOf returns a hash that is the same for a request and its retries, or random bytes if the request has no idempotency key
 // or frame identity.
-func identityOf(w serve.Who) (s sessiontoken.Secret) {
+func identityOf(who serve.Who) (s sessiontoken.Secret) {
 	switch {
-	case w.Frame != nil:
+	case who.Frame != nil:
 		h := sha256.New()
 		h.Write([]byte("holdfast refresh family"))
-		h.Write(w.Frame.Client)
+		h.Write(who.Frame.Client)
 		var b [16]byte
-		binary.BigEndian.PutUint32(b[:], w.Frame.Shard)
-		binary.BigEndian.PutUint64(b[4:], w.Frame.Seq)
-		binary.BigEndian.PutUint32(b[12:], uint32(w.Index))
+		binary.BigEndian.PutUint32(b[:], who.Frame.Shard)
+		binary.BigEndian.PutUint64(b[4:], who.Frame.Seq)
+		binary.BigEndian.PutUint32(b[12:], uint32(who.Index))
 		h.Write(b[:])
 		h.Sum(s[:0])
 		return s
-	case w.Key != "":
-		return sha256.Sum256([]byte("holdfast refresh family of key " + w.Key))
+	case who.Key != "":
+		return sha256.Sum256([]byte("holdfast refresh family of key " + who.Key))
 	}
 
 	return secret()

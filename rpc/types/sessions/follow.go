@@ -23,24 +23,24 @@ const maxEvents = 16 << 10
 // Follow implements the service. It streams events in the order in which the shard's leader applies them. Pings let the follower
 // check that it is up to date: a pong is sent only after the events of all changes that were acknowledged before the ping was
 // sent.
-func (s *service) Follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse]) error {
-	first, err := st.Recv()
+func (s *service) Follow(stream grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse]) error {
+	first, err := stream.Recv()
 	if err != nil {
 		return err
 	}
 
-	replica, here := s.node.Replica(first.Shard)
-	if !here || !replica.IsLeader() {
+	replica, ok := s.node.Replica(first.Shard)
+	if !ok || !replica.IsLeader() {
 		return fsm.ErrNotLeader
 	}
 
-	ctx, cancel := context.WithCancel(st.Context())
+	ctx, cancel := context.WithCancel(stream.Context())
 	defer cancel()
 
 	f := &follower{wake: make(chan struct{}, 1), pings: make(chan uint64, 1)}
-	if own := tenant.From(ctx, access.Read, access.Sessions); !own.All() {
+	if allowed := tenant.From(ctx, access.Read, access.Sessions); !allowed.All() {
 		f.userID = s.userID
-		f.sees = own.Has
+		f.maySee = allowed.Has
 	} else if first.WithUserIds {
 		f.userID = s.userID
 	}
@@ -52,17 +52,17 @@ func (s *service) Follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.Follow
 		defer s.caches.add(first.Shard, f)()
 	}
 
-	confirm, err := s.confirmer(ctx, replica, first)
+	confirm, err := s.newReadBarrier(ctx, replica, first)
 	if err != nil {
 		return err
 	}
 
 	f.pings <- first.Ping
-	ended := make(chan struct{})
-	s.streams.Go(func() { // Recv ends at the latest when this function returns
-		defer close(ended)
+	recvDone := make(chan struct{})
+	s.streams.Go(func() { // Recv returns at the latest when Follow does
+		defer close(recvDone)
 		for {
-			req, err := st.Recv()
+			req, err := stream.Recv()
 			if err != nil {
 				return
 			}
@@ -79,18 +79,18 @@ func (s *service) Follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.Follow
 		select {
 		case <-s.closing:
 			return fsm.ErrClosed
-		case <-ended:
+		case <-recvDone:
 			return nil
 		case <-ctx.Done():
 			return nil
 		case <-f.wake:
-			if err := f.send(st, 0); err != nil {
+			if err := f.send(stream, 0); err != nil {
 				return err
 			}
 		case ping := <-f.pings:
 			err := confirm()
 			if err == nil {
-				err = f.send(st, ping)
+				err = f.send(stream, ping)
 			}
 			if err != nil {
 				return err
@@ -101,12 +101,12 @@ func (s *service) Follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.Follow
 
 var errSplit = fmt.Errorf("%w: the shard has split: fetch the cluster map and follow both parts", fsm.ErrClosed)
 
-// confirmer returns a function that waits until the replica has reported the events of all acknowledged changes. The
+// newReadBarrier returns a function that waits until the replica has reported the events of all acknowledged changes. The
 // function fails once the shard's slots or its term have changed.
-func (s *service) confirmer(ctx context.Context, replica serve.Replica, req *pb.FollowRequest) (func() error, error) {
+func (s *service) newReadBarrier(ctx context.Context, replica serve.Replica, req *pb.FollowRequest) (func() error, error) {
 	_, term, _ := s.node.Leader(req.Shard)
 	half := replica.Applied().Half
-	if known, ok := serve.SlotsOf(s.node, req.Shard); !ok || !half.Slots().Covers(known) { // uncacheMoved relies on the topology
+	if known, ok := serve.SlotsOf(s.node, req.Shard); !ok || !half.Slots().Covers(known) { // uncacheMoved needs a topology that includes the split
 		ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 		defer cancel()
 		if err := s.node.CatchUp(ctx, req.Shard); err != nil {
@@ -123,12 +123,12 @@ func (s *service) confirmer(ctx context.Context, replica serve.Replica, req *pb.
 		defer cancel()
 
 		_, applied, err := replica.Query(ctx, []fsm.Call{call(sessions.OpCounts, &sessions.CountsRequest{})})
-		switch _, now, _ := s.node.Leader(req.Shard); {
+		switch _, currentTerm, _ := s.node.Leader(req.Shard); {
 		case err != nil:
 			return err
 		case applied.Half != half:
 			return errSplit
-		case now != term:
+		case currentTerm != term:
 			return errBehind
 		}
 		return nil
@@ -139,11 +139,11 @@ func (s *service) confirmer(ctx context.Context, replica serve.Replica, req *pb.
 type follower struct {
 	mu     sync.Mutex
 	events []shardEvent
-	behind bool
+	behind bool // events were lost, so the stream must close
 	wake   chan struct{}
 	pings  chan uint64
 	userID func(sessions.Event) string // nil if the follower needs no user ids
-	sees   func(user string) bool      // nil if it may see all users
+	maySee func(user string) bool      // authorizes events by user id; nil if the client may see all users
 }
 
 // userID returns the user of an event, or "" if this node cannot decrypt the profile.
@@ -155,7 +155,7 @@ func (s *service) userID(e sessions.Event) string {
 	return profile.UserId
 }
 
-// shardEvent is an event from the shard.
+// shardEvent is an encoded session event with the index and shard time of its log entry.
 type shardEvent struct {
 	body  []byte
 	index uint64
@@ -219,7 +219,7 @@ func (f *follower) message(body []byte, index uint64, at fsm.Time) (*pb.SessionE
 }
 
 // send sends the buffered events, and acknowledges a ping if pong is not 0.
-func (f *follower) send(st grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse], pong uint64) error {
+func (f *follower) send(stream grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse], pong uint64) error {
 	f.mu.Lock()
 	events := f.events
 	behind := f.behind
@@ -236,9 +236,9 @@ func (f *follower) send(st grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowR
 		case err != nil:
 			return err
 		case event == nil:
-		case f.sees == nil || f.sees(event.UserId):
+		case f.maySee == nil || f.maySee(event.UserId):
 			m.Events = append(m.Events, event)
-		case event.UserId == "": // it may be about a session that the follower has cached
+		case event.UserId == "": // cannot be authorized, but skipping it could leave a stale cache entry
 			return errBehind
 		}
 	}
@@ -246,5 +246,5 @@ func (f *follower) send(st grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowR
 	if len(m.Events) == 0 && pong == 0 {
 		return nil
 	}
-	return st.Send(m)
+	return stream.Send(m)
 }

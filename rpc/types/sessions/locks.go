@@ -14,39 +14,39 @@ type sessionLocks struct {
 }
 
 type sessionLock struct {
-	busy     chan struct{} // holds a value while locked
-	requests int           // the holder plus all waiters
+	busy chan struct{} // holds a value while locked
+	refs int           // the holder plus all waiters
 }
 
-// lock locks the session, or fails when ctx is canceled. The caller must call done to unlock it.
-func (t *sessionLocks) lock(ctx context.Context, k sessions.Key) (done func(), err error) {
-	t.mu.Lock()
-	if t.locks == nil {
-		t.locks = make(map[sessions.Key]*sessionLock)
+// lock locks the session, or fails when ctx is canceled. The caller must call unlock to release it.
+func (l *sessionLocks) lock(ctx context.Context, k sessions.Key) (unlock func(), err error) {
+	l.mu.Lock()
+	if l.locks == nil {
+		l.locks = make(map[sessions.Key]*sessionLock)
 	}
 
-	one := t.locks[k]
-	if one == nil {
-		one = &sessionLock{busy: make(chan struct{}, 1)}
-		t.locks[k] = one
+	entry := l.locks[k]
+	if entry == nil {
+		entry = &sessionLock{busy: make(chan struct{}, 1)}
+		l.locks[k] = entry
 	}
 
-	one.requests++
-	t.mu.Unlock()
+	entry.refs++
+	l.mu.Unlock()
 
-	leave := func() {
-		t.mu.Lock()
-		defer t.mu.Unlock()
-		if one.requests--; one.requests == 0 {
-			delete(t.locks, k)
+	release := func() {
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		if entry.refs--; entry.refs == 0 {
+			delete(l.locks, k)
 		}
 	}
 
 	select {
-	case one.busy <- struct{}{}:
-		return func() { <-one.busy; leave() }, nil
+	case entry.busy <- struct{}{}:
+		return func() { <-entry.busy; release() }, nil
 	case <-ctx.Done():
-		leave()
+		release()
 		return nil, ctx.Err()
 	}
 }

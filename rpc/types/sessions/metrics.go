@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// collector collects the numbers of sessions in the shards that this node leads. Each shard has one leader, so the sum
-// over all nodes is the number in the cluster.
+// collector exports the session counts of the shards that this node leads. Each shard has one leader, so the sum over all nodes is
+// the cluster total.
 type collector struct {
 	node                   serve.Node
 	active, created, ended *prometheus.Desc
@@ -46,14 +46,14 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 }
 
 func (c *collector) collect(ch chan<- prometheus.Metric, id uint32) {
-	replica, here := c.node.Replica(id)
-	if !here || !replica.IsLeader() {
+	replica, ok := c.node.Replica(id)
+	if !ok || !replica.IsLeader() {
 		return
 	}
 
-	r, _, err := replica.ReadLocal([]fsm.Call{call(sessions.OpCounts, &sessions.CountsRequest{})})
+	results, _, err := replica.ReadLocal([]fsm.Call{call(sessions.OpCounts, &sessions.CountsRequest{})})
 	var n sessions.Counts
-	if err != nil || r[0].Err() != nil || n.Decode(r[0].Body) != nil {
+	if err != nil || results[0].Err() != nil || n.Decode(results[0].Body) != nil {
 		return
 	}
 

@@ -23,35 +23,35 @@ var errNoSession error = fsm.Errorf(fsm.NotFound, "there is no such session, or 
 // its page tokens and totals cover all sessions.
 func searchNames(req *pb.SearchSessionsRequest) []string { return tenant.Given(req.UserId) }
 
-// owns reports whether p has a role for the user of a session.
-func (s *service) owns(p *access.Principal, role access.Role, i *sessions.Info) (bool, error) {
-	own := tenant.Of(p, role, access.Sessions)
-	if own.All() {
+// owns reports whether principal p has the given role for the session's user.
+func (s *service) owns(p *access.Principal, role access.Role, info *sessions.Info) (bool, error) {
+	allowed := tenant.Of(p, role, access.Sessions)
+	if allowed.All() {
 		return true, nil
 	}
 
 	var profile pb.SessionProfile
-	err := s.decryptInto(i.Profile, i.Session.User, profilePart, &profile)
-	return err == nil && own.Has(profile.UserId), err
+	err := s.decryptInto(info.Profile, info.Session.User, profilePart, &profile)
+	return err == nil && allowed.Has(profile.UserId), err
 }
 
 // authorizeWrite returns k if the client may modify that session. The check cannot go stale, because a session's user never changes.
 // Otherwise it returns a nonexistent key in the same shard: a command on that key is a no-op, but still returns the recorded
-// result of an earlier attempt. repeated means that there may have been such an attempt.
-func (s *service) authorizeWrite(ctx context.Context, k sessions.Key, repeated bool) (sessions.Key, error) {
+// result of an earlier attempt. mayBeRetry means that there may have been such an attempt.
+func (s *service) authorizeWrite(ctx context.Context, k sessions.Key, mayBeRetry bool) (sessions.Key, error) {
 	if tenant.From(ctx, access.Write, access.Sessions).All() {
 		return k, nil
 	}
 
-	own := false
-	i, err := s.attributesOf(ctx, k)
+	allowed := false
+	info, err := s.attributesOf(ctx, k)
 	if err == nil {
-		own, err = s.owns(access.From(ctx), access.Write, &i)
+		allowed, err = s.owns(access.From(ctx), access.Write, &info)
 	}
-	if err != nil && repeated {
+	if err != nil && mayBeRetry {
 		err = fmt.Errorf("%w: read the session: %w", fsm.ErrOutcomeUnknown, err)
 	}
-	if !own {
+	if !allowed {
 		k = nonexistentKey(k)
 	}
 
@@ -60,9 +60,9 @@ func (s *service) authorizeWrite(ctx context.Context, k sessions.Key, repeated b
 
 // planWrite authorizes and plans a command on one session. For a tenant, the command runs outside its frame and is planned only
 // after authorizeWrite has checked ownership. A retry follows the same path as its first attempt, which may have had different grants.
-func (s *service) planWrite(req proto.Message, w serve.Who, k sessions.Key, plan func(sessions.Key) serve.Step) serve.Step {
+func (s *service) planWrite(req proto.Message, who serve.Who, k sessions.Key, plan func(sessions.Key) serve.Step) serve.Step {
 	var step serve.Step
-	if tenant.Of(w.Principal, access.Write, access.Sessions).All() {
+	if tenant.Of(who.Principal, access.Write, access.Sessions).All() {
 		step = plan(k)
 	}
 
@@ -79,12 +79,12 @@ func (s *service) planWrite(req proto.Message, w serve.Who, k sessions.Key, plan
 			return nil, fmt.Errorf("%w: an earlier attempt was executed with other grants", fsm.ErrOutcomeUnknown)
 		}
 
-		k, err := s.authorizeWrite(ctx, k, w.Frame != nil || w.Key != "")
+		k, err := s.authorizeWrite(ctx, k, who.Frame != nil || who.Key != "")
 		if err != nil {
 			return nil, err
 		}
-		if w.Frame != nil {
-			ctx = serve.WithWho(ctx, w)
+		if who.Frame != nil {
+			ctx = serve.WithWho(ctx, who)
 		}
 		return serve.Run(ctx, s.node, req, plan(k), sessions.TypeID)
 	}

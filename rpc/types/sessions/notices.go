@@ -9,24 +9,24 @@ import (
 
 // withNotices returns the combined service for sessions and back-channel logout.
 func (s *service) withNotices(env serve.Env) (*serve.Service, error) {
-	own := s.service()
-	n, err := notices.Open(env, s.describeNotice)
+	base := s.service()
+	logout, err := notices.Open(env, s.describeNotice)
 	if err != nil {
-		own.Close()
+		base.Close()
 		return nil, err
 	}
 
-	both := *own
-	both.Ops, both.Metrics = append(both.Ops, n.Ops...), append(both.Metrics, n.Metrics...)
-	both.Caps = n.Caps
-	both.Effects = n.Effects
-	both.HeldWork = n.HeldWork
+	combined := *base
+	combined.Ops, combined.Metrics = append(combined.Ops, logout.Ops...), append(combined.Metrics, logout.Metrics...)
+	combined.Caps = logout.Caps
+	combined.Effects = logout.Effects
+	combined.HeldWork = logout.HeldWork
 
-	both.Close = func() {
-		n.Close()
-		own.Close()
+	combined.Close = func() {
+		logout.Close()
+		base.Close()
 	}
-	return &both, nil
+	return &combined, nil
 }
 
 // describeNotice decrypts a notice. It returns the zero value for internal sessions.

@@ -40,7 +40,7 @@ func (s *service) CreateOwn(ctx context.Context, profile []byte, idle, life time
 
 // ListOwn returns the internal sessions. A profile is empty if this node cannot decrypt it.
 func (s *service) ListOwn(ctx context.Context) ([]*pb.HeldSession, error) {
-	list, err := run[*pb.HeldSessions](ctx, s, new(pb.ListSessionsRequest), s.listing(internalUser, sessions.OpList), nil)
+	list, err := run[*pb.HeldSessions](ctx, s, new(pb.ListSessionsRequest), s.listStep(internalUser, sessions.OpList), nil)
 	return list.GetSessions(), err
 }
 
@@ -69,7 +69,7 @@ func (s *service) HasOnlyOwn(ctx context.Context, typeID uint8) (bool, error) {
 	for at := (cursor{slot: uint32(internalUser.Slot())}); ; {
 		page, err := s.scanPage(ctx, &at)
 		switch {
-		case serve.CodeOf(err) == fsm.Restoring: // so the data is in another shard
+		case serve.CodeOf(err) == fsm.Restoring: // a restore is in progress, so the data is in another shard
 			return false, nil
 		case err != nil || slices.ContainsFunc(page.List, func(i sessions.Info) bool { return i.Session.User != internalUser }):
 			return false, err

@@ -15,8 +15,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// kind is a type of sessions with its default policy. The timeouts comply with NIST SP 800-63B-4: at level 2 (web,
-// api), an idle session ends after at most an hour, and any session after at most a day. mobile is at level 1.
+// kind is a session type's name and default policy. The timeouts comply with NIST SP 800-63B-4. Web and api sessions meet assurance
+// level 2: an idle timeout of at most an hour, and an absolute timeout of at most a day. Mobile sessions meet level 1.
 type kind struct {
 	name     string
 	defaults catalog.SessionPolicy
@@ -70,6 +70,7 @@ var actionsByName = map[string]sessions.RiskAction{"ignore": 0, "flag": sessions
 // policyTable has the policies by kind.
 type policyTable [len(kinds)]policy
 
+// policy is a session policy with its risk actions parsed.
 type policy struct {
 	catalog.SessionPolicy
 	onNetwork, onTwoNetworks, onDevice, onBurst sessions.RiskAction
@@ -105,19 +106,19 @@ func (p *policies) refresh() error {
 
 	t := new(policyTable)
 	for k := sessions.Web; int(k) < len(kinds); k++ {
-		own := kinds[k].defaults
-		own.Type = kinds[k].name
-		own.OnLimit = onLimitReject
-		own.IPBinding = bindingOff
+		effective := kinds[k].defaults
+		effective.Type = kinds[k].name
+		effective.OnLimit = onLimitReject
+		effective.IPBinding = bindingOff
 
 		for i := range list {
-			if list[i].Type == own.Type {
-				two := own.OnTwoNetworks // an inherited policy may lack it
-				own = list[i]
-				own.OnTwoNetworks = cmp.Or(own.OnTwoNetworks, two)
+			if list[i].Type == effective.Type {
+				defaultAction := effective.OnTwoNetworks // a policy stored by an older version may lack this field
+				effective = list[i]
+				effective.OnTwoNetworks = cmp.Or(effective.OnTwoNetworks, defaultAction)
 			}
 		}
-		t[k] = policy{own, actionsByName[own.OnNetwork], actionsByName[own.OnTwoNetworks], actionsByName[own.OnDevice], actionsByName[own.OnBurst]}
+		t[k] = policy{effective, actionsByName[effective.OnNetwork], actionsByName[effective.OnTwoNetworks], actionsByName[effective.OnDevice], actionsByName[effective.OnBurst]}
 	}
 
 	p.table.Store(t)
@@ -127,8 +128,8 @@ func (p *policies) refresh() error {
 // of returns the policy of a kind.
 func (p *policies) of(k sessions.Kind) *policy { return &p.table.Load()[k] }
 
-// graces returns how long exchanged tokens stay valid, by kind.
-func (p *policies) graces() (g [len(kinds) - 1]fsm.Millis) {
+// gracePeriods returns the refresh grace period of each kind, indexed by kind minus 1.
+func (p *policies) gracePeriods() (g [len(kinds) - 1]fsm.Millis) {
 	for i := range g {
 		g[i] = p.of(sessions.Kind(i + 1)).Grace
 	}
@@ -142,29 +143,29 @@ const (
 
 // ListPolicies implements the service.
 func (s *service) ListPolicies(context.Context, *pb.ListSessionPoliciesRequest) (*pb.ListSessionPoliciesResponse, error) {
-	m := &pb.ListSessionPoliciesResponse{}
+	resp := &pb.ListSessionPoliciesResponse{}
 	for k := sessions.Web; int(k) < len(kinds); k++ {
-		m.Policies = append(m.Policies, policyMessage(&s.policies.of(k).SessionPolicy))
+		resp.Policies = append(resp.Policies, policyMessage(&s.policies.of(k).SessionPolicy))
 	}
-	return m, nil
+	return resp, nil
 }
 
 // PutPolicy implements the service.
 func (s *service) PutPolicy(ctx context.Context, req *pb.PutSessionPolicyRequest) (*pb.SessionPolicy, error) {
 	for {
-		m, from, err := s.putPolicy(ctx, req)
+		resp, baseRevision, err := s.putPolicy(ctx, req)
 		if serve.CodeOf(err) != fsm.Conflict || req.ExpectedRevision != 0 {
-			return m, err
+			return resp, err
 		}
-		if refreshErr := s.policies.refresh(); refreshErr != nil || s.policies.of(kindNamed(req.Type)).Revision == from {
+		if refreshErr := s.policies.refresh(); refreshErr != nil || s.policies.of(kindNamed(req.Type)).Revision == baseRevision {
 			return nil, err // this node does not know the new revision yet
 		}
 	}
 }
 
-// putPolicy changes a policy. It returns the revision on which the change is based, which is the last one that this
-// node knows.
-func (s *service) putPolicy(ctx context.Context, req *pb.PutSessionPolicyRequest) (m *pb.SessionPolicy, from uint32, err error) {
+// putPolicy makes one compare-and-swap attempt to update a policy. baseRevision is the revision that it started from, the latest
+// that this node knows.
+func (s *service) putPolicy(ctx context.Context, req *pb.PutSessionPolicyRequest) (resp *pb.SessionPolicy, baseRevision uint32, err error) {
 	p, err := s.changedPolicy(req)
 	if err == nil && req.ExpectedRevision != 0 && req.ExpectedRevision != p.Revision {
 		err = fsm.Errorf(fsm.Conflict, "the policy of %s sessions has revision %d, not %d", req.Type, p.Revision, req.ExpectedRevision)
@@ -182,15 +183,15 @@ func (s *service) putPolicy(ctx context.Context, req *pb.PutSessionPolicyRequest
 		return nil, p.Revision, err
 	}
 
-	p.Actor = serve.Actor(ctx) // with the old revision, so that concurrent changes are detected
-	made, err := serve.ChangeCatalog[catalog.SessionPolicy](ctx, s.node, catalog.Call(catalog.OpPutSessionPolicy, p))
+	p.Actor = serve.Actor(ctx) // p still has the old revision, so the catalog detects concurrent changes
+	stored, err := serve.ChangeCatalog[catalog.SessionPolicy](ctx, s.node, catalog.Call(catalog.OpPutSessionPolicy, p))
 	if err != nil {
 		return nil, p.Revision, err
 	}
-	return policyMessage(&made), p.Revision, nil
+	return policyMessage(&stored), p.Revision, nil
 }
 
-// changedPolicy returns the current policy of a type with the changes of the request.
+// changedPolicy validates req and returns the current policy with the requested changes applied.
 func (s *service) changedPolicy(req *pb.PutSessionPolicyRequest) (p catalog.SessionPolicy, err error) {
 	k := kindNamed(req.Type)
 	if k == 0 {

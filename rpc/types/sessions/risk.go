@@ -12,8 +12,8 @@ import (
 
 // assessRisk checks the address and device that presented a token against the session's bindings and risk policy, and records any
 // risk signal. It returns the reason for rejecting the token, or "" to accept it.
-func (s *service) assessRisk(i *sessions.Info, profile *pb.SessionProfile, p *presentation, now fsm.Time) (string, error) {
-	policy := s.policies.of(i.Kind)
+func (s *service) assessRisk(info *sessions.Info, profile *pb.SessionProfile, p *presentation, now fsm.Time) (string, error) {
+	policy := s.policies.of(info.Kind)
 	sameDevice := p.hash == 0 || profile.DeviceHash == 0 || p.hash == profile.DeviceHash
 
 	switch {
@@ -25,32 +25,33 @@ func (s *service) assessRisk(i *sessions.Info, profile *pb.SessionProfile, p *pr
 
 	// Requests that violate a binding were rejected above, so an attacker who tries a stolen token cannot get the user's session
 	// flagged.
-	var alternating, moved bool
-	if own := ownAddress(profile, p.ip); own != nil && *own == "" {
+	var alternating, networkChanged bool
+	if storedAddr := storedAddress(profile, p.ip); storedAddr != nil && *storedAddr == "" {
 		if sameDevice {
-			s.storeOtherIP(i, profile, p.ip)
+			s.storeOtherIP(info, profile, p.ip)
 		}
-	} else if own != nil {
-		from, err := parseIP(*own)
+	} else if storedAddr != nil {
+		from, err := parseIP(*storedAddr)
 		if err != nil {
 			return "", err
 		}
 
-		before := network(from)
-		there := network(p.ip)
-		alternating = policy.onTwoNetworks != 0 && s.activity.travel.observe(i.Session, before, there, now)
-		moved = before != there && s.shouldRaise(i, policy.onNetwork, now)
+		storedNet := network(from)
+		requestNet := network(p.ip)
+		alternating = policy.onTwoNetworks != 0 && s.activity.travel.observe(info.Session, storedNet, requestNet, now)
+		networkChanged = storedNet != requestNet && s.shouldRaise(info, policy.onNetwork, now)
 	}
 
+	// Raise at most one signal. A network change takes precedence only if its action is stronger.
 	switch {
-	case !sameDevice && s.shouldRaise(i, policy.onDevice, now) && !(moved && policy.onNetwork > policy.onDevice):
-		return s.raiseSignal(i, sessions.DeviceChanged, policy.onDevice, profile, p), nil
+	case !sameDevice && s.shouldRaise(info, policy.onDevice, now) && !(networkChanged && policy.onNetwork > policy.onDevice):
+		return s.raiseSignal(info, sessions.DeviceChanged, policy.onDevice, profile, p), nil
 	// This case bypasses shouldRaise: the network change may already have flagged the session, but TwoNetworks is a stronger
 	// signal.
-	case alternating && !(moved && policy.onNetwork > policy.onTwoNetworks) && s.activity.travel.shouldReport(i.Session, i.Flagged && policy.onTwoNetworks == sessions.Flag, now):
-		return s.raiseSignal(i, sessions.TwoNetworks, policy.onTwoNetworks, profile, p), nil
-	case moved:
-		return s.raiseSignal(i, sessions.NetworkChanged, policy.onNetwork, profile, p), nil
+	case alternating && !(networkChanged && policy.onNetwork > policy.onTwoNetworks) && s.activity.travel.shouldReport(info.Session, info.Flagged && policy.onTwoNetworks == sessions.Flag, now):
+		return s.raiseSignal(info, sessions.TwoNetworks, policy.onTwoNetworks, profile, p), nil
+	case networkChanged:
+		return s.raiseSignal(info, sessions.NetworkChanged, policy.onNetwork, profile, p), nil
 	}
 
 	return "", nil
@@ -59,7 +60,7 @@ func (s *service) assessRisk(i *sessions.Info, profile *pb.SessionProfile, p *pr
 // Reasons why a binding rejects a token.
 const reasonIP, reasonDevice = "ip_mismatch", "device_mismatch"
 
-// boundIPAllows reports whether a session may be used from an address, which is invalid if it is not known.
+// boundIPAllows reports whether the session's IP binding allows ip. The zero Addr stands for an unknown address.
 func boundIPAllows(profile *pb.SessionProfile, ip netip.Addr) bool {
 	if profile.IpBinding == "" || profile.IpBinding == bindingOff {
 		return true
@@ -72,15 +73,14 @@ func boundIPAllows(profile *pb.SessionProfile, ip netip.Addr) bool {
 	return bound == ip || (profile.IpBinding == bindingSubnet && network(bound) == network(ip))
 }
 
-// boundDeviceAllows reports whether a session may be used on a device, whose hash is 0 if it is not known.
+// boundDeviceAllows reports whether the session's device binding allows a device. Hash 0 stands for an unknown device.
 func boundDeviceAllows(profile *pb.SessionProfile, hash uint64) bool {
 	return !profile.DeviceBinding || (hash != 0 && hash == profile.DeviceHash)
 }
 
-// ownAddress returns the field of the profile with the session's address of the same family as ip. Each family has its
-// own field, because many users switch between IPv4 and IPv6 all the time. It returns nil if the session or the request
-// has no address.
-func ownAddress(profile *pb.SessionProfile, ip netip.Addr) *string {
+// storedAddress returns a pointer to the profile field that holds the session's address in ip's address family. Each family has its own
+// field, because many users switch between IPv4 and IPv6. It returns nil if the session or the request has no address.
+func storedAddress(profile *pb.SessionProfile, ip netip.Addr) *string {
 	if profile.Ip == "" || !ip.IsValid() {
 		return nil
 	}
@@ -91,15 +91,15 @@ func ownAddress(profile *pb.SessionProfile, ip netip.Addr) *string {
 }
 
 // storeOtherIP stores the first address seen in the session's other address family.
-func (s *service) storeOtherIP(i *sessions.Info, profile *pb.SessionProfile, ip netip.Addr) {
+func (s *service) storeOtherIP(info *sessions.Info, profile *pb.SessionProfile, ip netip.Addr) {
 	next := proto.Clone(profile).(*pb.SessionProfile)
 	next.OtherIp = ip.String()
-	if ciphertext, err := s.encrypt(next, i.Session.User, profilePart); err == nil && len(ciphertext) <= sessions.MaxProfile {
-		s.activity.amend(sessions.AmendRequest{Session: i.Session, Profile: ciphertext})
+	if ciphertext, err := s.encrypt(next, info.Session.User, profilePart); err == nil && len(ciphertext) <= sessions.MaxProfile {
+		s.activity.amend(sessions.AmendRequest{Session: info.Session, Profile: ciphertext})
 	}
 }
 
-// network returns the network of an address, which a household or an office shares.
+// network returns the /24 (IPv4) or /48 (IPv6) prefix of an address, which approximates one household or office.
 func network(a netip.Addr) netip.Prefix {
 	bits := networkBits6
 	if a.Is4() {
@@ -111,27 +111,27 @@ func network(a netip.Addr) netip.Prefix {
 
 // shouldRaise reports whether to raise a risk signal. A flagged session is not flagged again until its activity is due to be recorded;
 // otherwise a session that is used from two places would cause a write on every validation.
-func (s *service) shouldRaise(i *sessions.Info, act sessions.RiskAction, now fsm.Time) bool {
-	again := i.Flagged && act == sessions.Flag
-	return act != 0 && !(again && (i.Idle == 0 || now < i.Seen+fsm.Time(allowedLag(i.Idle))))
+func (s *service) shouldRaise(info *sessions.Info, action sessions.RiskAction, now fsm.Time) bool {
+	alreadyFlagged := info.Flagged && action == sessions.Flag
+	return action != 0 && !(alreadyFlagged && (info.Idle == 0 || now < info.Seen+fsm.Time(allowedLag(info.Idle))))
 }
 
 // raiseSignal records a risk signal. It returns the reason for rejecting the token, or "" if the action leaves it valid.
-func (s *service) raiseSignal(i *sessions.Info, sign sessions.RiskSignal, act sessions.RiskAction, profile *pb.SessionProfile, p *presentation) string {
-	req := sessions.MarkRequest{Session: i.Session, Signal: sign, Action: act}
+func (s *service) raiseSignal(info *sessions.Info, signal sessions.RiskSignal, action sessions.RiskAction, profile *pb.SessionProfile, p *presentation) string {
+	req := sessions.MarkRequest{Session: info.Session, Signal: signal, Action: action}
 
 	// A flagged session adopts the new address or device, so that the next request does not raise the signal again. With a
 	// step-up, it adopts them only when the step-up is completed.
 	switch {
-	case act != sessions.Flag:
-	case sign == sessions.DeviceChanged:
-		req.Profile = s.updatedProfile(i.Session, profile, p) // with the address, because the flag suppresses a further signal
+	case action != sessions.Flag:
+	case signal == sessions.DeviceChanged:
+		req.Profile = s.updatedProfile(info.Session, profile, p) // with the address, because the flag suppresses a further signal
 	default:
-		req.Profile = s.updatedProfile(i.Session, profile, &presentation{ip: p.ip})
+		req.Profile = s.updatedProfile(info.Session, profile, &presentation{ip: p.ip})
 	}
 
 	s.activity.mark(req)
-	switch act {
+	switch action {
 	case sessions.RequireStepUp:
 		return verdictReasons[sessions.StepUp]
 	case sessions.EndSession:
@@ -144,8 +144,8 @@ func (s *service) raiseSignal(i *sessions.Info, sign sessions.RiskSignal, act se
 // values for searches. It returns nil if the profile cannot be stored.
 func (s *service) updatedProfile(k sessions.Key, profile *pb.SessionProfile, p *presentation) []byte {
 	next := proto.CloneOf(profile)
-	if own := ownAddress(next, p.ip); own != nil {
-		*own = p.ip.String()
+	if storedAddr := storedAddress(next, p.ip); storedAddr != nil {
+		*storedAddr = p.ip.String()
 	}
 	if next.Ip != profile.Ip && next.LoginIp == "" {
 		next.LoginIp = profile.Ip
@@ -159,7 +159,7 @@ func (s *service) updatedProfile(k sessions.Key, profile *pb.SessionProfile, p *
 		}
 	}
 
-	for _, loginDevice := range [...][]byte{next.LoginDevice, nil} { // two large devices do not fit
+	for _, loginDevice := range [...][]byte{next.LoginDevice, nil} { // drop the login device if the profile is too large with it
 		next.LoginDevice = loginDevice
 		if ciphertext, err := s.encrypt(next, k.User, profilePart); err == nil && len(ciphertext) <= sessions.MaxProfile {
 			return ciphertext

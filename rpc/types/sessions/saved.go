@@ -15,6 +15,7 @@ import (
 // This file handles saved sessions: those of web frameworks that generate their own tokens. The first two bytes of a
 // token's hash are the slot.
 
+// savedHash validates a token hash from a request and returns it with its slot.
 func savedHash(b []byte) (h sessions.Hash, slot uint16, err error) {
 	if len(b) != len(h) {
 		return h, 0, serve.Invalidf("token_hash has %d bytes, it must have %d", len(b), len(h))
@@ -23,6 +24,7 @@ func savedHash(b []byte) (h sessions.Hash, slot uint16, err error) {
 	return h, h.Slot(), nil
 }
 
+// savedContext returns the encryption context of a saved session.
 func savedContext(h *sessions.Hash) []byte { return append(h[:len(h):len(h)], savedPart...) }
 
 func (s *service) planSave(req *pb.SavedSession, _ serve.Who) (serve.Step, error) {
@@ -30,18 +32,18 @@ func (s *service) planSave(req *pb.SavedSession, _ serve.Who) (serve.Step, error
 	if err != nil {
 		return serve.Step{}, err
 	}
-	if len(req.Data) > sessions.MaxSaved-256 {
+	if len(req.Data) > sessions.MaxSaved-256 { // leave room for the encryption overhead
 		return serve.Step{}, serve.Invalidf("the session has %d bytes, at most %d are allowed", len(req.Data), sessions.MaxSaved-256)
 	}
 	if req.ExpiresAtMs <= 0 {
 		return serve.Step{}, serve.Invalidf("expires_at_ms is missing")
 	}
 
-	c := sessions.SaveRequest{Token: h, Until: fsm.Time(req.ExpiresAtMs)}
-	if c.Sealed, err = s.cipher.Encrypt(req.Data, savedContext(&h)); err != nil {
+	cmd := sessions.SaveRequest{Token: h, Until: fsm.Time(req.ExpiresAtMs)}
+	if cmd.Sealed, err = s.cipher.Encrypt(req.Data, savedContext(&h)); err != nil {
 		return serve.Step{}, err
 	}
-	return serve.Step{Slot: slot, Call: call(sessions.OpSave, &c), Finish: savedDone}, nil
+	return serve.Step{Slot: slot, Call: call(sessions.OpSave, &cmd), Finish: finishSaved}, nil
 }
 
 func planDrop(req *pb.SavedSession, _ serve.Who) (serve.Step, error) {
@@ -49,10 +51,10 @@ func planDrop(req *pb.SavedSession, _ serve.Who) (serve.Step, error) {
 	if err != nil {
 		return serve.Step{}, err
 	}
-	return serve.Step{Slot: slot, Call: call(sessions.OpDrop, &sessions.DropRequest{Token: h}), Finish: savedDone}, nil
+	return serve.Step{Slot: slot, Call: call(sessions.OpDrop, &sessions.DropRequest{Token: h}), Finish: finishSaved}, nil
 }
 
-func savedDone(r serve.Done) (proto.Message, error) {
+func finishSaved(r serve.Done) (proto.Message, error) {
 	if err := r.Err(); err != nil {
 		return nil, err
 	}
@@ -101,10 +103,10 @@ func (s *service) savedMessage(v *sessions.Saved) (*pb.SavedSession, error) {
 const scanPage = 500
 
 func (s *service) planScanSaved(req *pb.ScanSavedRequest, w serve.Who) (serve.Step, error) {
-	c := sessions.ScanSavedRequest{Limit: scanPage}
+	cmd := sessions.ScanSavedRequest{Limit: scanPage}
 	if len(req.After) > 0 {
 		var err error
-		if c.After, _, err = savedHash(req.After); err != nil {
+		if cmd.After, _, err = savedHash(req.After); err != nil {
 			return serve.Step{}, err
 		}
 	}
@@ -113,14 +115,14 @@ func (s *service) planScanSaved(req *pb.ScanSavedRequest, w serve.Who) (serve.St
 		return serve.Step{}, serve.Invalidf("end_slot is %d, the maximum is %d", req.EndSlot, slotCount)
 	}
 
-	own, ok := serve.SlotsOf(s.node, w.Frame.Shard)
+	slots, ok := serve.SlotsOf(s.node, w.Frame.Shard)
 	if !ok {
 		return serve.Step{}, serve.ErrNoTopology
 	}
 
-	end := cmp.Or(req.EndSlot, uint32(own.Last)+1)
+	end := cmp.Or(req.EndSlot, uint32(slots.Last)+1)
 	return serve.Step{Complete: func(ctx context.Context, _ serve.Done) (proto.Message, error) {
-		return s.scanSaved(ctx, &c, uint32(max(own.First, c.After.Slot())), end)
+		return s.scanSaved(ctx, &cmd, uint32(max(slots.First, cmd.After.Slot())), end)
 	}}, nil
 }
 

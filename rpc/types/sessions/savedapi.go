@@ -29,6 +29,7 @@ type savedRequest interface {
 	GetToken() string
 }
 
+// onNamespace makes an operation authorize against the request's namespace, and requires sessions.TouchSavedLevel.
 func onNamespace[Q any, P interface {
 	*Q
 	savedRequest
@@ -54,18 +55,18 @@ func hashOf(c *check.Fields, req savedRequest) sessions.Hash {
 		c.Failf("token is required")
 	}
 
-	in := space.New("", req.GetNamespace())
-	return sha256.Sum256([]byte(in.Token(req.GetToken())))
+	sp := space.New("", req.GetNamespace())
+	return sha256.Sum256([]byte(sp.Token(req.GetToken())))
 }
 
 // expiryOf validates expires_in and converts it to an absolute time on the clock of the session's shard.
 func (s *service) expiryOf(c *check.Fields, h sessions.Hash, seconds float64) fsm.Time {
-	const least = 0.001
-	most := serve.Seconds(sessions.MaxLife)
-	c.Between("expires_in", seconds, least, most)
+	const minSeconds = 0.001
+	maxSeconds := serve.Seconds(sessions.MaxLife)
+	c.Between("expires_in", seconds, minSeconds, maxSeconds)
 	shard, err := serve.ShardAt(s.node, h.Slot())
 	c.Add(err)
-	return s.node.Now(shard) + fsm.Time(c.Millis("expires_in", seconds, least, most))
+	return s.node.Now(shard) + fsm.Time(c.Millis("expires_in", seconds, minSeconds, maxSeconds))
 }
 
 func (s *service) planSaveSession(req *pb.SaveSessionRequest, w serve.Who) (serve.Step, error) {
@@ -81,8 +82,8 @@ func (s *service) planSaveSession(req *pb.SaveSessionRequest, w serve.Who) (serv
 		return serve.Step{}, c.Err
 	}
 
-	in := space.New(req.Framework, req.Namespace)
-	step, err := s.planSave(&pb.SavedSession{TokenHash: h[:], Data: in.Pack(req.Data), ExpiresAtMs: int64(until)}, w)
+	sp := space.New(req.Framework, req.Namespace)
+	step, err := s.planSave(&pb.SavedSession{TokenHash: h[:], Data: sp.Pack(req.Data), ExpiresAtMs: int64(until)}, w)
 	step.Finish = savedResult
 	return step, err
 }
@@ -101,7 +102,7 @@ func planDropSession(req *pb.SavedSessionRequest, _ serve.Who) (serve.Step, erro
 }
 
 func savedResult(d serve.Done) (proto.Message, error) {
-	resp, err := savedDone(d)
+	resp, err := finishSaved(d)
 	saved, _ := resp.(*pb.SavedSession)
 	return &pb.SavedSessionResult{Found: saved.GetFound()}, err
 }
@@ -116,17 +117,18 @@ func (s *service) planFindSession(req *pb.SavedSessionRequest, w serve.Who) (ser
 	step.Finish = func(d serve.Done) (proto.Message, error) {
 		resp, err := read(d)
 		if saved, _ := resp.(*pb.SavedSession); err == nil && saved.Found {
-			return unpacked(saved, req.Namespace)
+			return unpackSaved(saved, req.Namespace)
 		}
 		return &pb.FoundSession{}, err
 	}
 	return step, c.Err
 }
 
-func unpacked(saved *pb.SavedSession, namespace string) (*pb.FoundSession, error) {
+// unpackSaved strips the space tag from a saved session, and reports which framework the tag belongs to.
+func unpackSaved(saved *pb.SavedSession, namespace string) (*pb.FoundSession, error) {
 	for _, framework := range frameworks() {
-		in := space.New(framework, namespace)
-		if data, own := in.Unpack(saved.Data); own {
+		sp := space.New(framework, namespace)
+		if data, ok := sp.Unpack(saved.Data); ok {
 			return &pb.FoundSession{Found: true, Data: data, ExpiresAt: serve.Timestamp(fsm.Time(saved.ExpiresAtMs)), Framework: framework}, nil
 		}
 	}

@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	maxFound = 500 // so that a page of the largest sessions fits into a gRPC message
-	maxScans = 20  // pages that one call reads from shards
+	maxSearchResults = 500 // so that a page of the largest sessions fits into a gRPC message
+	maxSearchScans   = 20  // pages that one call reads from shards
 )
 
 func parseSearch(req *pb.SearchSessionsRequest) (*filter, error) {
@@ -31,7 +31,7 @@ func parseSearch(req *pb.SearchSessionsRequest) (*filter, error) {
 		if err := req.CreatedAfter.CheckValid(); err != nil {
 			return nil, serve.Invalidf("created_after: %v", err)
 		}
-		f.since = fsm.Time(max(req.CreatedAfter.AsTime().UnixMilli(), 0))
+		f.createdSince = fsm.Time(max(req.CreatedAfter.AsTime().UnixMilli(), 0))
 	}
 
 	if req.UserId != "" {
@@ -52,64 +52,64 @@ func (s *service) Search(ctx context.Context, req *pb.SearchSessionsRequest) (*p
 		return nil, err
 	}
 
-	size = min(size, maxFound)
-	at, err := parseCursor(req.PageToken)
+	size = min(size, maxSearchResults)
+	pos, err := parseCursor(req.PageToken)
 
 	oneUser, user := req.UserId != "", userKey(req.UserId)
 	if oneUser && req.PageToken == "" { // the sessions of a user are adjacent
-		at = cursor{uint32(user.Slot()), sessions.Key{User: user}}
+		pos = cursor{uint32(user.Slot()), sessions.Key{User: user}}
 	}
-	if err != nil || (oneUser && at.after.User != user) {
+	if err != nil || (oneUser && pos.after.User != user) {
 		return nil, serve.ErrPageToken
 	}
 
-	m := &pb.SearchSessionsResponse{}
+	resp := &pb.SearchSessionsResponse{}
 	if req.PageToken == "" && !oneUser && *f == (filter{kind: f.kind}) {
-		if m.Total, err = s.total(ctx, req.Type); err != nil {
+		if resp.Total, err = s.total(ctx, req.Type); err != nil {
 			return nil, err
 		}
 	}
 
-	end := time.Now().Add(callTime(ctx))
-	for range maxScans {
-		checked := at
-		page, err := s.scanPage(ctx, &at)
+	deadline := time.Now().Add(scanBudget(ctx))
+	for range maxSearchScans {
+		resumeAt := pos
+		page, err := s.scanPage(ctx, &pos)
 		if err != nil {
 			return nil, err
 		}
 
 		for n := range page.List {
-			i := &page.List[n]
-			if oneUser && i.Session.User != user {
-				return m, nil
+			info := &page.List[n]
+			if oneUser && info.Session.User != user {
+				return resp, nil
 			}
 
-			switch ok, err := s.selects(f, i); {
+			switch ok, err := s.matchesFilter(f, info); {
 			case err != nil:
-				m.Unreadable++
-			case ok && len(m.Sessions) == size:
-				m.NextPageToken = checked.String()
-				return m, nil
+				resp.Unreadable++
+			case ok && len(resp.Sessions) == size:
+				resp.NextPageToken = resumeAt.String()
+				return resp, nil
 			case ok:
-				found, err := s.foundSession(i)
+				found, err := s.foundSession(info)
 				if err != nil {
 					return nil, err
 				}
-				m.Sessions = append(m.Sessions, found)
+				resp.Sessions = append(resp.Sessions, found)
 			}
-			checked.after = i.Session
+			resumeAt.after = info.Session
 		}
 
-		if at.slot == slotCount || (oneUser && at.after.User != user) {
-			return m, nil
+		if pos.slot == slotCount || (oneUser && pos.after.User != user) {
+			return resp, nil
 		}
-		if !time.Now().Before(end) {
+		if !time.Now().Before(deadline) {
 			break
 		}
 	}
 
-	m.NextPageToken = at.String()
-	return m, nil
+	resp.NextPageToken = pos.String()
+	return resp, nil
 }
 
 // total returns the number of active sessions of a type, or of all types if it is empty.
@@ -128,8 +128,8 @@ func (s *service) total(ctx context.Context, typ string) (*float64, error) {
 	return &sum, nil
 }
 
-// foundSession converts a session for the API. It leaves out data that cannot be decrypted, because a sweep would still
-// end the session.
+// foundSession converts a search hit to its API form. If the profile cannot be decrypted, it returns the session without it, because
+// RevokeMatching would still revoke that session.
 func (s *service) foundSession(i *sessions.Info) (*pb.Session, error) {
 	framed, err := s.framedSession(i)
 	if errors.Is(err, fieldcrypt.ErrUnreadable) {

@@ -1,5 +1,6 @@
-// Package sessions implements the service for sessions. It generates their tokens, encrypts their data, and detects
-// suspicious use.
+// Package sessions implements the session service on top of the state machine in fsm/types/sessions, whose package comment defines
+// the terms. The service generates tokens, encrypts session data, applies session policies and detects suspicious use. Most
+// operations have a plan function that turns a request into a serve.Step, which frames, gRPC and REST share.
 package sessions
 
 import (
@@ -55,7 +56,7 @@ type service struct {
 	caches         caches
 	tag            atomic.Pointer[clusterTag]
 	closing        <-chan struct{} // closed when streams must end
-	streams        sync.WaitGroup  // readers of Follow
+	streams        sync.WaitGroup  // goroutines that receive from Follow streams
 }
 
 func open(env serve.Env) (*service, error) {
@@ -66,7 +67,7 @@ func open(env serve.Env) (*service, error) {
 	return &service{node: env.Node, cipher: env.Cipher, policies: policies, activity: newActivityBatcher(env.Node, policies, env.Log), closing: env.Closing}, nil
 }
 
-// service returns the operations. Their numbers in frames differ from those in the log.
+// service returns the service's operations. The numbers are their frame opcodes, which differ from the opcodes in the Raft log.
 func (s *service) service() *serve.Service {
 	return &serve.Service{
 		Ops: append([]serve.Op{
@@ -113,7 +114,8 @@ type clusterTag struct {
 	tag sessiontoken.Cluster
 }
 
-// acceptedTag returns the cluster tag that tokens must carry, or zero if any tag is accepted.
+// acceptedTag returns the cluster tag that tokens must carry. It returns zero, which accepts any tag, if the cluster has restored
+// sessions.
 func (s *service) acceptedTag() sessiontoken.Cluster {
 	if t := s.node.Topology(); t != nil && t.Cluster.RestoredSessions {
 		return sessiontoken.Cluster{}
@@ -150,7 +152,8 @@ func (s *service) do(ctx context.Context, slot uint16, call fsm.Call) ([]byte, e
 	return serve.Only(out)
 }
 
-// run executes a step for a gRPC or REST call. It returns the frame form of the response, which the caller converts.
+// run executes a step for a gRPC or REST call, unless err, the error from planning it, is not nil. It returns the response in the
+// form that frames use, which the caller converts.
 func run[M proto.Message](ctx context.Context, s *service, req proto.Message, step serve.Step, err error) (M, error) {
 	var none M
 	if err != nil {
@@ -166,7 +169,7 @@ func run[M proto.Message](ctx context.Context, s *service, req proto.Message, st
 
 // Validate implements the service.
 func (s *service) Validate(ctx context.Context, req *pb.ValidateSessionRequest) (*pb.ValidateSessionResponse, error) {
-	device, err := encoded(req.Device)
+	device, err := encodeDevice(req.Device)
 	if err != nil {
 		return nil, err
 	}
@@ -177,8 +180,8 @@ func (s *service) Validate(ctx context.Context, req *pb.ValidateSessionRequest) 
 		return nil, err
 	}
 
-	about, err := apiSession(framed.Session)
-	return &pb.ValidateSessionResponse{Valid: framed.Valid, Reason: framed.Reason, Session: about}, err
+	session, err := apiSession(framed.Session)
+	return &pb.ValidateSessionResponse{Valid: framed.Valid, Reason: framed.Reason, Session: session}, err
 }
 
 // Get implements the service.

@@ -22,8 +22,8 @@ import (
 // This file implements RevokeMatching, which scans all sessions shard by shard. Each call processes a batch and returns a cursor
 // for the next call, so a sweep can be interrupted at any time and puts little load on the shards.
 
-// cursor is the position of a sweep: after a session or, if there is none, at the shard that begins with a slot. It
-// stays valid when shards split.
+// cursor is the position of a scan over all shards. The scan resumes after the session key after or, if that is zero, at the shard
+// that starts at slot. A cursor stays valid when shards split.
 type cursor struct {
 	slot  uint32
 	after sessions.Key
@@ -56,7 +56,7 @@ type filter struct {
 	from   netip.Prefix
 
 	// Only searches have these conditions.
-	since                    fsm.Time
+	createdSince             fsm.Time
 	service                  string
 	suspicious, impersonated bool
 }
@@ -79,14 +79,14 @@ func parseFilter(req *pb.RevokeMatchingRequest) (*filter, error) {
 	if req.IpRange != "" {
 		prefix, err := netip.ParsePrefix(req.IpRange)
 		if err != nil {
-			one, oneErr := parseIP(req.IpRange)
-			if oneErr != nil {
+			addr, addrErr := parseIP(req.IpRange)
+			if addrErr != nil {
 				return nil, serve.Invalidf("ip_range %.64q is neither an address nor a prefix such as 192.0.2.0/24", req.IpRange)
 			}
-			prefix = netip.PrefixFrom(one, one.BitLen())
+			prefix = netip.PrefixFrom(addr, addr.BitLen())
 		}
 
-		if at := prefix.Addr(); at.Is4In6() && prefix.Bits() >= 96 { // sessions have such addresses as IPv4
+		if at := prefix.Addr(); at.Is4In6() && prefix.Bits() >= 96 { // sessions store IPv4-mapped addresses as IPv4
 			prefix = netip.PrefixFrom(at.Unmap(), prefix.Bits()-96)
 		}
 		f.from = prefix.Masked()
@@ -99,7 +99,7 @@ func (f *filter) matches(i *sessions.Info, profile *pb.SessionProfile, device, l
 	if (f.kind != 0 && i.Kind != f.kind) || (f.before != 0 && i.Created >= f.before) {
 		return false
 	}
-	if i.Created < f.since || (f.suspicious && !i.Flagged && !i.StepUp) {
+	if i.Created < f.createdSince || (f.suspicious && !i.Flagged && !i.StepUp) {
 		return false
 	}
 	if (f.service != "" && profile.Service != f.service) || (f.impersonated && profile.Impersonator == "") {
@@ -107,7 +107,7 @@ func (f *filter) matches(i *sessions.Info, profile *pb.SessionProfile, device, l
 	}
 
 	inRange := func(ip string) bool {
-		a, _ := parseIP(ip) // if there is none, no prefix contains the result
+		a, _ := parseIP(ip) // an empty ip yields the zero Addr, which no prefix contains
 		return f.from.Contains(a)
 	}
 	if f.from.IsValid() && !inRange(profile.Ip) && !inRange(profile.OtherIp) && !inRange(profile.LoginIp) {
@@ -122,14 +122,14 @@ func containsText(v *structpb.Value, text string) bool {
 	case *structpb.Value_StringValue:
 		return strings.Contains(strings.ToLower(v.StringValue), text)
 	case *structpb.Value_StructValue:
-		for _, one := range v.StructValue.GetFields() {
-			if containsText(one, text) {
+		for _, elem := range v.StructValue.GetFields() {
+			if containsText(elem, text) {
 				return true
 			}
 		}
 	case *structpb.Value_ListValue:
-		for _, one := range v.ListValue.GetValues() {
-			if containsText(one, text) {
+		for _, elem := range v.ListValue.GetValues() {
+			if containsText(elem, text) {
 				return true
 			}
 		}
@@ -139,8 +139,8 @@ func containsText(v *structpb.Value, text string) bool {
 }
 
 const (
-	matchPage = 500
-	// matchTime is the maximum duration of a call.
+	matchPage = 500 // sessions per shard query
+	// matchTime is how long one RevokeMatching or Search call keeps scanning.
 	matchTime = 2 * time.Second
 )
 
@@ -155,57 +155,57 @@ func (s *service) RevokeMatching(ctx context.Context, req *pb.RevokeMatchingRequ
 		return nil, err
 	}
 
-	at, err := parseCursor(req.Next)
+	pos, err := parseCursor(req.Next)
 	if err != nil {
 		return nil, err
 	}
 
-	m := &pb.RevokeMatchingResponse{}
-	most := callTime(ctx)
-	for begin, first := time.Now(), true; first || time.Since(begin) < most; first = false {
-		more, err := s.sweepPage(ctx, f, &at, req.DryRun, m)
+	resp := &pb.RevokeMatchingResponse{}
+	budget := scanBudget(ctx)
+	for begin, first := time.Now(), true; first || time.Since(begin) < budget; first = false {
+		more, err := s.sweepPage(ctx, f, &pos, req.DryRun, resp)
 		if err != nil {
 			return nil, err
 		}
 
 		if !more {
-			m.Percent = 100
-			return m, nil
+			resp.Percent = 100
+			return resp, nil
 		}
 	}
 
-	m.Next = at.String()
-	m.Percent = 100 * float64(at.slot) / slotCount
-	if at.after != (sessions.Key{}) {
-		m.Percent = 100 * float64(at.after.User.Slot()) / slotCount
+	resp.Next = pos.String()
+	resp.Percent = 100 * float64(pos.slot) / slotCount
+	if pos.after != (sessions.Key{}) {
+		resp.Percent = 100 * float64(pos.after.User.Slot()) / slotCount
 	}
-	return m, nil
+	return resp, nil
 }
 
 // sweepPage processes a page of sessions and advances the cursor. It returns false when all sessions are processed.
-func (s *service) sweepPage(ctx context.Context, f *filter, at *cursor, dry bool, m *pb.RevokeMatchingResponse) (bool, error) {
-	page, err := s.scanPage(ctx, at)
+func (s *service) sweepPage(ctx context.Context, f *filter, pos *cursor, dryRun bool, resp *pb.RevokeMatchingResponse) (bool, error) {
+	page, err := s.scanPage(ctx, pos)
 	if err != nil {
 		return false, err
 	}
 
 	var matches []sessions.Key
 	for i := range page.List {
-		m.Scanned++
-		if ok, err := s.selects(f, &page.List[i]); err != nil {
-			m.Unreadable++
+		resp.Scanned++
+		if ok, err := s.matchesFilter(f, &page.List[i]); err != nil {
+			resp.Unreadable++
 		} else if ok {
 			matches = append(matches, page.List[i].Session)
 		}
 	}
 
 	n := uint32(len(matches))
-	if !dry {
+	if !dryRun {
 		n, err = s.revokeAll(ctx, matches)
 	}
 
-	m.Revoked += n
-	return at.slot < slotCount, err
+	resp.Revoked += n
+	return pos.slot < slotCount, err
 }
 
 // revokeAll ends sessions in any shards, and returns how many were live.
@@ -225,17 +225,17 @@ func (s *service) revokeAll(ctx context.Context, list []sessions.Key) (uint32, e
 	return revoked.Load(), err
 }
 
-// callTime returns how long a call may scan.
-func callTime(ctx context.Context) time.Duration {
-	most := matchTime
+// scanBudget returns how long a call may scan.
+func scanBudget(ctx context.Context) time.Duration {
+	budget := matchTime
 	if end, ok := ctx.Deadline(); ok {
-		most = min(most, time.Until(end)/2) // so that the client gets the response before its deadline
+		budget = min(budget, time.Until(end)/2) // so that the client gets the response before its deadline
 	}
-	return most
+	return budget
 }
 
-// selects reports whether a session matches f. It fails if f needs data that cannot be decrypted.
-func (s *service) selects(f *filter, i *sessions.Info) (bool, error) {
+// matchesFilter reports whether a session matches f. It fails if f needs data that cannot be decrypted.
+func (s *service) matchesFilter(f *filter, i *sessions.Info) (bool, error) {
 	if i.Session.User == internalUser {
 		return false, nil
 	}
@@ -256,9 +256,9 @@ func (s *service) selects(f *filter, i *sessions.Info) (bool, error) {
 }
 
 // scanPage returns the next page of sessions, and moves the cursor past them.
-func (s *service) scanPage(ctx context.Context, at *cursor) (*sessions.Infos, error) {
-	slot := max(uint16(at.slot), at.after.Slot())
-	resp, end, err := s.scanAt(ctx, slot, call(sessions.OpScan, &sessions.ScanRequest{After: at.after, Limit: matchPage}))
+func (s *service) scanPage(ctx context.Context, pos *cursor) (*sessions.Infos, error) {
+	slot := max(uint16(pos.slot), pos.after.Slot())
+	resp, end, err := s.scanAt(ctx, slot, call(sessions.OpScan, &sessions.ScanRequest{After: pos.after, Limit: matchPage}))
 	if err != nil {
 		return nil, err
 	}
@@ -269,9 +269,9 @@ func (s *service) scanPage(ctx context.Context, at *cursor) (*sessions.Infos, er
 	}
 
 	if page.More {
-		at.after = page.Next
+		pos.after = page.Next
 	} else {
-		*at = cursor{slot: end}
+		*pos = cursor{slot: end}
 	}
 	return &page, nil
 }

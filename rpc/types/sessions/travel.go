@@ -21,8 +21,8 @@ type travelDetector struct {
 
 // networkHistory is the current and the previous network of a session that has changed its network.
 type networkHistory struct {
-	before, now             netip.Prefix
-	changed, reported, used fsm.Time // used is the last use from another network than the stored one, or the last change
+	before, now               netip.Prefix
+	changed, reportedAt, used fsm.Time // last network change, last risk signal, and last change or use from outside the stored network
 }
 
 const (
@@ -38,74 +38,74 @@ const (
 // observe records that a session was used from a network, and reports whether it is alternating between two networks. stored is the
 // network in the session's profile. Only networks of the same address family are compared, because many users switch between IPv4
 // and IPv6.
-func (p *travelDetector) observe(k sessions.Key, stored, from netip.Prefix, at fsm.Time) bool {
-	if stored == from && p.numTracked.Load() == 0 {
+func (d *travelDetector) observe(k sessions.Key, stored, from netip.Prefix, at fsm.Time) bool {
+	if stored == from && d.numTracked.Load() == 0 {
 		return false
 	}
 
-	p.mu.Lock()
-	defer p.mu.Unlock()
+	d.mu.Lock()
+	defer d.mu.Unlock()
 
-	p.prune(at)
-	e, known := p.tracked[k]
+	d.prune(at)
+	history, known := d.tracked[k]
 	if !known {
-		if stored == from || len(p.tracked) >= maxTracked {
+		if stored == from || len(d.tracked) >= maxTracked {
 			return false
 		}
-		e.now = stored
+		history.now = stored
 	}
 
-	if e.now.Addr().Is4() != from.Addr().Is4() || (e.now == from && stored == from) {
+	if history.now.Addr().Is4() != from.Addr().Is4() || (history.now == from && stored == from) {
 		return false
 	}
-	if e.now != from && at <= e.changed { // probably from before the change, because concurrent requests can arrive in any order
+	if history.now != from && at <= history.changed { // probably from before the change, because concurrent requests can arrive in any order
 		return false
 	}
 
-	both := from == e.before && at-e.changed <= returnWindow
-	if e.now != from {
-		e.before = e.now
-		e.now = from
-		e.changed = at
+	alternating := from == history.before && at-history.changed <= returnWindow
+	if history.now != from {
+		history.before = history.now
+		history.now = from
+		history.changed = at
 	}
 
-	e.used = max(e.used, at) // keep the entry while the session is used, or the next use would look like the first from there
-	p.tracked[k] = e
-	p.numTracked.Store(int64(len(p.tracked)))
-	return both
+	history.used = max(history.used, at) // keep the entry while the session is used, or the next use would look like the first from there
+	d.tracked[k] = history
+	d.numTracked.Store(int64(len(d.tracked)))
+	return alternating
 }
 
 // shouldReport decides whether to report a session that alternates between networks, and records the time of the report. If throttle is
 // true, it returns false while the last report is recent.
-func (p *travelDetector) shouldReport(k sessions.Key, throttle bool, at fsm.Time) bool {
-	p.mu.Lock()
-	defer p.mu.Unlock()
+func (d *travelDetector) shouldReport(k sessions.Key, throttle bool, at fsm.Time) bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
 
-	e, known := p.tracked[k]
-	if throttle && e.reported != 0 && at-e.reported < reportInterval {
+	history, known := d.tracked[k]
+	if throttle && history.reportedAt != 0 && at-history.reportedAt < reportInterval {
 		return false
 	}
 
 	if known {
-		e.reported = at
-		p.tracked[k] = e
+		history.reportedAt = at
+		d.tracked[k] = history
 	}
 	return true
 }
 
 // prune stops tracking sessions that have not been used from another network recently. It runs at most once per reportInterval,
 // and ignores earlier timestamps because shard clocks differ slightly. The caller holds mu.
-func (p *travelDetector) prune(at fsm.Time) {
-	if at < p.lastPruned+reportInterval {
+func (d *travelDetector) prune(at fsm.Time) {
+	if at < d.lastPruned+reportInterval {
 		return
 	}
 
-	p.lastPruned = at
-	for k, e := range p.tracked {
-		if at-e.used >= reportInterval {
-			delete(p.tracked, k)
+	d.lastPruned = at
+	for k, history := range d.tracked {
+		if at-history.used >= reportInterval {
+			delete(d.tracked, k)
 		}
 	}
 
-	p.numTracked.Store(int64(len(p.tracked)))
+	d.numTracked.Store(int64(len(d.tracked)))
 }

@@ -64,15 +64,15 @@ func (s *service) planValidate(req *pb.PresentedToken, w serve.Who) (serve.Step,
 				return rejection, nil
 			}
 
-			var i sessions.Info
-			if err := i.Decode(r.Body); err != nil {
+			var info sessions.Info
+			if err := info.Decode(r.Body); err != nil {
 				return nil, err
 			}
 
-			if own, err := s.owns(w.Principal, access.Read, &i); !own && i.Verdict != sessions.RotatedAway { // that verdict has no profile
+			if allowed, err := s.owns(w.Principal, access.Read, &info); !allowed && info.Verdict != sessions.RotatedAway { // RotatedAway carries no profile to authorize
 				return &pb.HeldValidation{Reason: verdictReasons[sessions.UnknownToken]}, err
 			}
-			return s.validationResponse(&i, p, r.At)
+			return s.validationResponse(&info, p, r.At)
 		},
 	}, nil
 }
@@ -90,10 +90,11 @@ func decoyToken(text string) (t sessiontoken.Token) {
 type presentation struct {
 	ip     netip.Addr
 	device []byte // encoded
-	hash   uint64 // of the device, 0 for none
+	hash   uint64 // deviceHash of the device, or 0 if there is none
 }
 
-// presentationOf checks an address and a device, because they may be stored in the session. Both are optional.
+// presentationOf parses a request's address and device, either of which may be empty. It validates both, because they may be stored
+// in the session's profile.
 func presentationOf(ip string, device *structpb.Struct) (_ *presentation, err error) {
 	p := &presentation{}
 	if ip != "" {
@@ -110,12 +111,12 @@ func presentationOf(ip string, device *structpb.Struct) (_ *presentation, err er
 	}
 
 	p.hash = deviceHash(device)
-	p.device, err = encoded(device)
+	p.device, err = encodeDevice(device)
 	return p, err
 }
 
 // validationResponse builds the validation response from the shard's result and the request's address and device.
-func (s *service) validationResponse(i *sessions.Info, p *presentation, now fsm.Time) (*pb.HeldValidation, error) {
+func (s *service) validationResponse(info *sessions.Info, p *presentation, now fsm.Time) (*pb.HeldValidation, error) {
 	buf := &struct { // one allocation for all three
 		resp    pb.HeldValidation
 		session pb.HeldSession
@@ -124,18 +125,18 @@ func (s *service) validationResponse(i *sessions.Info, p *presentation, now fsm.
 
 	m := &buf.resp
 	profile := &buf.profile
-	if i.Verdict == sessions.UnknownToken || i.Verdict == sessions.RotatedAway {
-		m.Reason = verdictReasons[i.Verdict]
+	if info.Verdict == sessions.UnknownToken || info.Verdict == sessions.RotatedAway {
+		m.Reason = verdictReasons[info.Verdict]
 		return m, nil // without a current token, the client must not see the session
 	}
 
 	m.Session = &buf.session
-	if err := s.fillFramed(m.Session, i); err != nil {
+	if err := s.fillFramed(m.Session, info); err != nil {
 		return nil, err
 	}
 
-	if i.Verdict != sessions.Valid {
-		m.Reason = verdictReasons[i.Verdict]
+	if info.Verdict != sessions.Valid {
+		m.Reason = verdictReasons[info.Verdict]
 		return m, nil
 	}
 
@@ -144,46 +145,46 @@ func (s *service) validationResponse(i *sessions.Info, p *presentation, now fsm.
 		return nil, err
 	}
 
-	if m.Reason, err = s.assessRisk(i, profile, p, now); err != nil {
+	if m.Reason, err = s.assessRisk(info, profile, p, now); err != nil {
 		return nil, err
 	}
 	if m.Valid = m.Reason == ""; m.Valid {
-		s.activity.recordUse(i, now)
+		s.activity.recordUse(info, now)
 	}
 	return m, nil
 }
 
 // framedSession returns a session in the form that frames contain.
-func (s *service) framedSession(i *sessions.Info) (*pb.HeldSession, error) {
+func (s *service) framedSession(info *sessions.Info) (*pb.HeldSession, error) {
 	m := &pb.HeldSession{}
-	return m, s.fillFramed(m, i)
+	return m, s.fillFramed(m, info)
 }
 
-// fillFramed sets the fields of a HeldSession.
-func (s *service) fillFramed(m *pb.HeldSession, i *sessions.Info) error {
-	m.SessionId = i.Session.Append(make([]byte, 0, sessions.KeyBytes))
-	m.Type = kinds[i.Kind].name
-	m.CreatedAtMs = int64(i.Created)
-	m.LastSeenAtMs = int64(i.Seen)
-	m.ExpiresAtMs = int64(i.Until)
-	m.RefreshExpiresAtMs = int64(i.RefreshUntil)
-	m.IdleTimeoutMs = i.Idle
-	m.Flagged = i.Flagged
-	m.StepUpRequired = i.StepUp
-	m.AttributesVersion = uint32(i.Version)
+// fillFramed fills m from i, decrypting the profile and the attributes.
+func (s *service) fillFramed(m *pb.HeldSession, info *sessions.Info) error {
+	m.SessionId = info.Session.Append(make([]byte, 0, sessions.KeyBytes))
+	m.Type = kinds[info.Kind].name
+	m.CreatedAtMs = int64(info.Created)
+	m.LastSeenAtMs = int64(info.Seen)
+	m.ExpiresAtMs = int64(info.Until)
+	m.RefreshExpiresAtMs = int64(info.RefreshUntil)
+	m.IdleTimeoutMs = info.Idle
+	m.Flagged = info.Flagged
+	m.StepUpRequired = info.StepUp
+	m.AttributesVersion = uint32(info.Version)
 
-	if i.Verdict == sessions.Ended {
-		m.Ended = i.Reason.String()
-		m.EndedAtMs = int64(i.Until)
+	if info.Verdict == sessions.Ended {
+		m.Ended = info.Reason.String()
+		m.EndedAtMs = int64(info.Until)
 		m.ExpiresAtMs = 0
 	}
 
 	var err error
-	if m.Profile, err = s.decrypt(i.Profile, i.Session.User, profilePart); err != nil {
+	if m.Profile, err = s.decrypt(info.Profile, info.Session.User, profilePart); err != nil {
 		return err
 	}
 
-	m.Attributes, err = s.decrypt(i.Attributes, i.Session.User, attributesPart)
+	m.Attributes, err = s.decrypt(info.Attributes, info.Session.User, attributesPart)
 	return err
 }
 
@@ -249,15 +250,15 @@ func (s *service) planGet(req *pb.GetSessionRequest, w serve.Who) (serve.Step, e
 				return nil, err
 			}
 
-			var i sessions.Info
-			if err := i.Decode(r.Body); err != nil {
+			var info sessions.Info
+			if err := info.Decode(r.Body); err != nil {
 				return nil, err
 			}
 
-			if own, err := s.owns(w.Principal, access.Read, &i); !own {
+			if allowed, err := s.owns(w.Principal, access.Read, &info); !allowed {
 				return nil, cmp.Or(err, errNoSession)
 			}
-			return s.framedSession(&i)
+			return s.framedSession(&info)
 		},
 	}, nil
 }
@@ -276,10 +277,10 @@ func (s *service) list(req *pb.ListSessionsRequest, op uint8) (serve.Step, error
 	if err := checkUser(req.UserId); err != nil {
 		return serve.Step{}, err
 	}
-	return s.listing(userKey(req.UserId), op), nil
+	return s.listStep(userKey(req.UserId), op), nil
 }
 
-func (s *service) listing(user sessions.UserKey, op uint8) serve.Step {
+func (s *service) listStep(user sessions.UserKey, op uint8) serve.Step {
 	return serve.Step{
 		Slot: user.Slot(), Call: call(op, &sessions.ListRequest{User: user}),
 		Finish: func(r serve.Done) (proto.Message, error) {
@@ -334,8 +335,8 @@ func (s *service) planRevoke(req *pb.RevokeSessionRequest, w serve.Who) (serve.S
 	}
 
 	return s.planWrite(req, w, keyOf(id), func(k sessions.Key) serve.Step {
-		c := sessions.RevokeRequest{Reason: sessions.Revoked, Sessions: []sessions.Key{k}}
-		return revokeStep(id.Slot(), call(sessions.OpRevoke, &c))
+		cmd := sessions.RevokeRequest{Reason: sessions.Revoked, Sessions: []sessions.Key{k}}
+		return revokeStep(id.Slot(), call(sessions.OpRevoke, &cmd))
 	}), nil
 }
 
@@ -344,7 +345,7 @@ func planRevokeUser(req *pb.RevokeUserRequest, _ serve.Who) (serve.Step, error) 
 		return serve.Step{}, err
 	}
 
-	c := sessions.RevokeUserRequest{User: userKey(req.UserId), Reason: sessions.Revoked, Login: nameHash(req.Login)}
+	cmd := sessions.RevokeUserRequest{User: userKey(req.UserId), Reason: sessions.Revoked, Login: nameHash(req.Login)}
 	if req.Except != "" {
 		id, err := sessiontoken.ParseID(req.Except)
 		if err != nil {
@@ -352,13 +353,13 @@ func planRevokeUser(req *pb.RevokeUserRequest, _ serve.Who) (serve.Step, error) 
 		}
 
 		k := keyOf(id)
-		if k.User != c.User {
+		if k.User != cmd.User {
 			return serve.Step{}, serve.Invalidf("except is a session of another user")
 		}
-		c.Except = k.Number
+		cmd.Except = k.Number
 	}
 
-	return revokeStep(c.User.Slot(), call(sessions.OpRevokeUser, &c)), nil
+	return revokeStep(cmd.User.Slot(), call(sessions.OpRevokeUser, &cmd)), nil
 }
 
 func planErase(req *pb.EraseUserRequest, _ serve.Who) (serve.Step, error) {
@@ -376,7 +377,7 @@ func (s *service) planClearFlag(req *pb.ClearSessionFlagRequest, w serve.Who) (s
 	})
 }
 
-// planWriteLive plans a command that fails if its session has ended.
+// planWriteLive plans a command on one session. The step returns resp on success, and errNoSession if the session has ended.
 func (s *service) planWriteLive(req proto.Message, w serve.Who, sessionID string, resp proto.Message, command func(sessions.Key) fsm.Call) (serve.Step, error) {
 	id, err := sessiontoken.ParseID(sessionID)
 	if err != nil {
@@ -416,19 +417,19 @@ func (s *service) planLogout(req *pb.LogoutRequest, w serve.Who) (serve.Step, er
 	}
 
 	return s.planWrite(req, w, keyOf(token.Session), func(k sessions.Key) serve.Step {
-		c := sessions.LogoutRequest{Session: k, Token: token.Secret.Hash()}
+		cmd := sessions.LogoutRequest{Session: k, Token: token.Secret.Hash()}
 		if token.Kind == sessiontoken.Refresh {
-			c.Token = token.Family.Hash()
+			cmd.Token = token.Family.Hash()
 		}
 
 		switch {
 		case req.Everywhere:
-			c.Scope = sessions.Everywhere
+			cmd.Scope = sessions.Everywhere
 		case req.WholeLogin:
-			c.Scope = sessions.WholeLogin
+			cmd.Scope = sessions.WholeLogin
 		}
 
-		return serve.Step{Slot: token.Session.Slot(), Call: call(sessions.OpLogout, &c), Finish: func(r serve.Done) (proto.Message, error) {
+		return serve.Step{Slot: token.Session.Slot(), Call: call(sessions.OpLogout, &cmd), Finish: func(r serve.Done) (proto.Message, error) {
 			if err := r.Err(); err != nil {
 				return nil, err
 			}

@@ -1,9 +1,9 @@
-// Package sessiontoken defines the format of session tokens and ids. The SDK and the server use it. A token says which
-// shard has its session, and to which cluster it belongs.
+// Package sessiontoken defines the format of session tokens and ids. The SDK and the server use it. A token
+// identifies its cluster and the hash slot of its session, so it can be routed without a lookup.
 //
 // A token is a prefix for its kind, followed by the URL-safe base64 encoding of
 //
-//	cluster (4 bytes) | user key (16) | number (8) | secret (32) | family (32, refresh tokens alone) | CRC-32C (4)
+//	cluster (4 bytes) | user key (16) | number (8) | secret (32) | family (32, refresh tokens only) | CRC-32C (4)
 //
 // The user key and the number identify the session. The first two bytes of the user key are its slot. The secret is
 // random, and only its holder can use the session. The checksum detects tokens that were cut off or mistyped. It does
@@ -42,8 +42,8 @@ const (
 	// IDBytes is the size of an ID: the user key and the number.
 	IDBytes = 16 + 8
 	// SecretBytes is the size of a secret.
-	SecretBytes = 32
-	sumBytes    = 4
+	SecretBytes   = 32
+	checksumBytes = 4
 )
 
 // MaxText is the maximum length of tokens and ids as text.
@@ -63,7 +63,7 @@ type Cluster [clusterBytes]byte
 
 // ClusterOf returns the Cluster for a cluster id.
 func ClusterOf(id string) (c Cluster) {
-	sum := sha256.Sum256([]byte("holdfast cluster " + clusterid.Parse(id).Origin)) // tokens outlive a recovery
+	sum := sha256.Sum256([]byte("holdfast cluster " + clusterid.Parse(id).Origin)) // use the original id, so that tokens survive a recovery
 	copy(c[:], sum[:])
 	return c
 }
@@ -80,7 +80,7 @@ type Token struct {
 	Cluster Cluster
 	Session ID
 	Secret  Secret
-	// Family is the same in all refresh tokens of a session.
+	// Family is a secret that all refresh tokens of a session share. It lets the server tell a reused token from a forged one.
 	Family Secret
 }
 
@@ -107,7 +107,7 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // String returns the encoded token.
 func (t *Token) String() string {
-	b := make([]byte, 0, clusterBytes+IDBytes+2*SecretBytes+sumBytes)
+	b := make([]byte, 0, clusterBytes+IDBytes+2*SecretBytes+checksumBytes)
 	b = append(append(append(b, t.Cluster[:]...), t.Session[:]...), t.Secret[:]...)
 	prefix := prefixAccess
 	if t.Kind == Refresh {
@@ -124,7 +124,7 @@ func Parse(text string, kind Kind, cluster Cluster) (Token, error) {
 	t := Token{Kind: kind}
 	prefix := prefixAccess
 	other := prefixRefresh
-	size := clusterBytes + IDBytes + SecretBytes + sumBytes
+	size := clusterBytes + IDBytes + SecretBytes + checksumBytes
 
 	if kind == Refresh {
 		prefix = prefixRefresh
@@ -150,7 +150,7 @@ func Parse(text string, kind Kind, cluster Cluster) (Token, error) {
 		return Token{}, ErrMalformed
 	}
 
-	body, sum := b[:size-sumBytes], binary.BigEndian.Uint32(b[size-sumBytes:])
+	body, sum := b[:size-checksumBytes], binary.BigEndian.Uint32(b[size-checksumBytes:])
 	if crc32.Checksum(body, castagnoli)^uint32(kind) != sum {
 		return Token{}, ErrMalformed
 	}
@@ -168,7 +168,7 @@ func Parse(text string, kind Kind, cluster Cluster) (Token, error) {
 	return t, nil
 }
 
-// strict accepts only one encoding for each value, apart from line breaks, which it ignores.
+// strict accepts only the canonical encoding of a value, except that it ignores line breaks.
 var strict = base64.RawURLEncoding.Strict()
 
 // decode decodes base64 into b. The text must have exactly the right length, which also excludes line breaks. It does

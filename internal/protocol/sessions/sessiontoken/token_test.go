@@ -8,12 +8,12 @@ import (
 )
 
 var (
-	here  = ClusterOf("here")
-	other = ClusterOf("elsewhere")
+	thisCluster  = ClusterOf("here")
+	otherCluster = ClusterOf("elsewhere")
 )
 
 func sample(kind Kind) Token {
-	t := Token{Kind: kind, Cluster: here}
+	t := Token{Kind: kind, Cluster: thisCluster}
 	for i := range t.Session {
 		t.Session[i] = byte(i + 1)
 	}
@@ -39,7 +39,7 @@ func TestTokenFormatIsFixed(t *testing.T) {
 		if got := token.String(); got != text {
 			t.Errorf("kind %d: got %s, want %s", kind, got, text)
 		}
-		if got, err := Parse(text, kind, here); err != nil || got != token {
+		if got, err := Parse(text, kind, thisCluster); err != nil || got != token {
 			t.Errorf("Parse(%s) = %+v, %v; want %+v", text, got, err, token)
 		}
 	}
@@ -75,31 +75,31 @@ func TestParse(t *testing.T) {
 		cluster Cluster
 		want    error
 	}{
-		"access":                       {a, Access, here, nil},
-		"refresh":                      {r, Refresh, here, nil},
+		"access":                       {a, Access, thisCluster, nil},
+		"refresh":                      {r, Refresh, thisCluster, nil},
 		"of any cluster":               {a, Access, Cluster{}, nil},
-		"refresh for access":           {r, Access, here, ErrKind},
-		"access for refresh":           {a, Refresh, here, ErrKind},
-		"of another cluster":           {a, Access, other, ErrForeign},
-		"refresh of another cluster":   {r, Refresh, other, ErrForeign},
-		"nothing":                      {"", Access, here, ErrMalformed},
-		"a prefix":                     {prefixAccess, Access, here, ErrMalformed},
-		"another prefix":               {"xyz_" + a[4:], Access, here, ErrMalformed},
-		"the prefix of the other kind": {prefixRefresh + a[4:], Refresh, here, ErrMalformed},
-		"no prefix":                    {a[4:], Access, here, ErrMalformed},
-		"a byte less":                  {a[:len(a)-1], Access, here, ErrMalformed},
-		"a byte more":                  {a + "A", Access, here, ErrMalformed},
-		"a space before":               {" " + a, Access, here, ErrMalformed},
-		"a line break after":           {a + "\n", Access, here, ErrMalformed},
-		"a line break inside":          {a[:20] + "\r\n" + a[20:], Access, here, ErrMalformed},
-		"a line break for a byte":      {a[:20] + "\n" + a[21:], Access, here, ErrMalformed},
-		"padding":                      {a + "==", Access, here, ErrMalformed},
-		"the other alphabet":           {strings.NewReplacer("-", "+", "_", "/").Replace(a[4:]), Access, here, ErrMalformed},
-		"very long":                    {prefixAccess + strings.Repeat("A", 1<<20), Access, here, ErrMalformed},
-		"a secret mistyped":            {flip(a, 50), Access, here, ErrMalformed},
-		"a cluster mistyped":           {flip(a, 5), Access, here, ErrMalformed},
-		"a sum mistyped":               {flip(a, len(a)-3), Access, here, ErrMalformed},
-		"an id":                        {access.Session.String(), Access, here, ErrMalformed},
+		"refresh for access":           {r, Access, thisCluster, ErrKind},
+		"access for refresh":           {a, Refresh, thisCluster, ErrKind},
+		"of another cluster":           {a, Access, otherCluster, ErrForeign},
+		"refresh of another cluster":   {r, Refresh, otherCluster, ErrForeign},
+		"nothing":                      {"", Access, thisCluster, ErrMalformed},
+		"a prefix":                     {prefixAccess, Access, thisCluster, ErrMalformed},
+		"another prefix":               {"xyz_" + a[4:], Access, thisCluster, ErrMalformed},
+		"the prefix of the other kind": {prefixRefresh + a[4:], Refresh, thisCluster, ErrMalformed},
+		"no prefix":                    {a[4:], Access, thisCluster, ErrMalformed},
+		"a byte less":                  {a[:len(a)-1], Access, thisCluster, ErrMalformed},
+		"a byte more":                  {a + "A", Access, thisCluster, ErrMalformed},
+		"a space before":               {" " + a, Access, thisCluster, ErrMalformed},
+		"a line break after":           {a + "\n", Access, thisCluster, ErrMalformed},
+		"a line break inside":          {a[:20] + "\r\n" + a[20:], Access, thisCluster, ErrMalformed},
+		"a line break for a byte":      {a[:20] + "\n" + a[21:], Access, thisCluster, ErrMalformed},
+		"padding":                      {a + "==", Access, thisCluster, ErrMalformed},
+		"the other alphabet":           {strings.NewReplacer("-", "+", "_", "/").Replace(a[4:]), Access, thisCluster, ErrMalformed},
+		"very long":                    {prefixAccess + strings.Repeat("A", 1<<20), Access, thisCluster, ErrMalformed},
+		"a secret mistyped":            {flip(a, 50), Access, thisCluster, ErrMalformed},
+		"a cluster mistyped":           {flip(a, 5), Access, thisCluster, ErrMalformed},
+		"a sum mistyped":               {flip(a, len(a)-3), Access, thisCluster, ErrMalformed},
+		"an id":                        {access.Session.String(), Access, thisCluster, ErrMalformed},
 	}
 
 	for name, test := range tests {
@@ -156,8 +156,8 @@ func TestParseID(t *testing.T) {
 }
 
 func TestClustersAndSecretsDiffer(t *testing.T) {
-	if here == other || here == (Cluster{}) {
-		t.Errorf("got clusters %x and %x, want different ones", here, other)
+	if thisCluster == otherCluster || thisCluster == (Cluster{}) {
+		t.Errorf("got clusters %x and %x, want different ones", thisCluster, otherCluster)
 	}
 
 	a := Secret{1}
@@ -239,14 +239,14 @@ func FuzzToken(f *testing.F) {
 func TestParseAnyReadsBothKinds(t *testing.T) {
 	for _, kind := range []Kind{Access, Refresh} {
 		want := sample(kind)
-		if got, err := ParseAny(want.String(), here); err != nil || got != want {
+		if got, err := ParseAny(want.String(), thisCluster); err != nil || got != want {
 			t.Errorf("kind %d: got %+v, error %v; want %+v", kind, got, err, want)
 		}
 
-		if _, err := ParseAny(want.String(), other); !errors.Is(err, ErrForeign) {
+		if _, err := ParseAny(want.String(), otherCluster); !errors.Is(err, ErrForeign) {
 			t.Errorf("kind %d, another cluster: got error %v, want ErrForeign", kind, err)
 		}
-		if _, err := ParseAny(want.String()[1:], here); !errors.Is(err, ErrMalformed) {
+		if _, err := ParseAny(want.String()[1:], thisCluster); !errors.Is(err, ErrMalformed) {
 			t.Errorf("kind %d, without the first character: got error %v, want ErrMalformed", kind, err)
 		}
 	}

@@ -10,24 +10,24 @@ import (
 // applications without a namespace, and changes neither tokens nor data.
 type Space struct {
 	name string
-	mark []byte
+	tag  []byte // appended to the data of each session
 }
 
-// A saved session's data ends with its space's tag: markBegin followed by a hash of the space's name. The gob and JSON decoders
+// A saved session's data ends with its space's tag: tagPrefix followed by a hash of the space's name. The gob and JSON decoders
 // stop at the end of a value, so older versions that are unaware of tags can still read the data.
 const (
-	markBegin = "\x00hf-app\x00"
-	markBytes = len(markBegin) + 16
+	tagPrefix = "\x00hf-app\x00"
+	tagBytes  = len(tagPrefix) + 16
 )
 
 // New returns the space of a framework and a namespace. The namespace may be empty.
 func New(framework, name string) Space {
 	sum := sha256.Sum256([]byte(framework + "\x00" + name))
-	return Space{name, append([]byte(markBegin), sum[:markBytes-len(markBegin)]...)}
+	return Space{name, append([]byte(tagPrefix), sum[:tagBytes-len(tagPrefix)]...)}
 }
 
-// Token returns the token under which a session is saved. Equal tokens in different namespaces result in different
-// tokens.
+// Token returns the token under which a session is saved. It prefixes the namespace, so that equal tokens
+// in different namespaces do not collide.
 func (s *Space) Token(token string) string {
 	if s.name == "" {
 		return token
@@ -36,14 +36,14 @@ func (s *Space) Token(token string) string {
 }
 
 // Pack appends the tag to the data of a session.
-func (s *Space) Pack(data []byte) []byte { return append(data[:len(data):len(data)], s.mark...) }
+func (s *Space) Pack(data []byte) []byte { return append(data[:len(data):len(data)], s.tag...) }
 
 // Unpack removes the tag from the data of a saved session. It returns false if the session belongs to another space.
 // Sessions without a tag belong to all applications without a namespace.
-func (s *Space) Unpack(saved []byte) (data []byte, own bool) {
-	n := len(saved) - markBytes
-	if n < 0 || !bytes.HasPrefix(saved[n:], []byte(markBegin)) {
+func (s *Space) Unpack(saved []byte) (data []byte, ok bool) {
+	n := len(saved) - tagBytes
+	if n < 0 || !bytes.HasPrefix(saved[n:], []byte(tagPrefix)) {
 		return saved, s.name == ""
 	}
-	return saved[:n], bytes.Equal(saved[n:], s.mark)
+	return saved[:n], bytes.Equal(saved[n:], s.tag)
 }

@@ -22,8 +22,8 @@ import (
 )
 
 const (
-	// checkEvery is how often a node looks for changes of leaders and settings.
-	checkEvery = time.Second
+	// checkInterval is how often a node checks for leadership and settings changes.
+	checkInterval = time.Second
 	// The retry backoff doubles from minBackoff to maxBackoff.
 	minBackoff = time.Second
 	maxBackoff = time.Minute
@@ -31,7 +31,7 @@ const (
 	maxInFlight = 8
 )
 
-// signal wakes a goroutine. It has a capacity of 1.
+// signal wakes a goroutine. It must have capacity 1, so that notifications coalesce and never block.
 type signal chan struct{}
 
 func (s signal) notify() {
@@ -44,18 +44,18 @@ func (s signal) notify() {
 // supervise delivers the notices of the shards that this node leads.
 func (s *service) supervise(ctx context.Context) {
 	s.awaitSettings(ctx)
-	if sleep.For(ctx, checkEvery) != nil { // the request that stored the first receiver subscribes the shards itself
+	if sleep.For(ctx, checkInterval) != nil { // the request that stored the first receiver subscribes the shards itself
 		return
 	}
 
-	leaderjob.WhileLeading(ctx, s.Node, leaderjob.Options{Interval: checkEvery}, func(ctx context.Context, shard uint32, replica serve.Replica) {
+	leaderjob.WhileLeading(ctx, s.Node, leaderjob.Options{Interval: checkInterval}, func(ctx context.Context, shard uint32, replica serve.Replica) {
 		for ctx.Err() == nil {
 			s.leadUntilChanged(ctx, shard, replica)
 		}
 	})
 }
 
-// leadUntilChanged runs lead until ctx ends or the settings change.
+// leadUntilChanged runs lead until ctx is canceled or the settings change.
 func (s *service) leadUntilChanged(ctx context.Context, shard uint32, replica serve.Replica) {
 	var running sync.WaitGroup
 	defer running.Wait()
@@ -68,7 +68,7 @@ func (s *service) leadUntilChanged(ctx context.Context, shard uint32, replica se
 		running.Go(func() { s.lead(ctx, shard, replica, all) })
 	}
 
-	for sleep.For(ctx, checkEvery) == nil {
+	for sleep.For(ctx, checkInterval) == nil {
 		if s.current().GetVersion() != all.GetVersion() {
 			return
 		}
@@ -97,7 +97,7 @@ func (s *service) awaitSettings(ctx context.Context) {
 	}
 }
 
-// lead delivers the notices of a shard until ctx ends.
+// lead updates the shard's subscriptions, then delivers its notices until ctx is canceled.
 func (s *service) lead(ctx context.Context, shard uint32, replica serve.Replica, all *pb.NoticeSettings) {
 	for s.subscribe(ctx, shard, all) != nil {
 		if sleep.For(ctx, minBackoff) != nil {
@@ -112,11 +112,11 @@ func (s *service) lead(ctx context.Context, shard uint32, replica serve.Replica,
 
 	var running sync.WaitGroup
 	for _, r := range all.Receivers {
-		if r.Receiver.Paused { // its notices wait, up to its backlog
+		if r.Receiver.Paused { // its notices accumulate, up to its backlog limit
 			continue
 		}
 
-		c := &deliveryWorker{service: s, shard: shard, version: all.Version, to: r, failed: make(signal, 1), dropBefore: dropBefore}
+		c := &deliveryWorker{service: s, shard: shard, version: all.Version, receiver: r, failed: make(signal, 1), dropBefore: dropBefore}
 		if c.send = s.webhookSender(r); r.Receiver.Protocol == protocolOIDC {
 			c.send = s.tokenSender(r.Receiver, all.SealedKey)
 		}
@@ -148,13 +148,13 @@ func (s *service) webhookSender(r *pb.StoredReceiver) sender {
 // deliveryWorker delivers the notices of one outbox.
 type deliveryWorker struct {
 	*service
-	shard   uint32
-	version uint64 // of the settings
-	to      *pb.StoredReceiver
-	send    sender
-	failed  signal // there is something to retry
+	shard    uint32
+	version  uint64 // of the settings
+	receiver *pb.StoredReceiver
+	send     sender
+	failed   signal // wakes deliverRetries after a failed first attempt
 
-	dropBefore fsm.Time // see serve.AwaitDeliveries
+	dropBefore fsm.Time // older notices are discarded; see serve.AwaitDeliveries
 }
 
 // deliverFresh makes the first attempt for each notice.
@@ -167,12 +167,12 @@ func (c *deliveryWorker) deliverFresh(ctx context.Context, replica serve.Replica
 	})()
 
 	for ctx.Err() == nil {
-		switch a, err := c.attempt(ctx, false); {
+		switch attempts, err := c.attempt(ctx, false); {
 		case err != nil:
-			wait(ctx, nil, minBackoff)
-		case len(a.Outcomes) == 0:
-			wait(ctx, ended, maxBackoff)
-		case a.Error != "":
+			waitForSignal(ctx, nil, minBackoff)
+		case len(attempts.Outcomes) == 0:
+			waitForSignal(ctx, ended, maxBackoff)
+		case attempts.Error != "":
 			c.failed.notify()
 		}
 	}
@@ -180,64 +180,66 @@ func (c *deliveryWorker) deliverFresh(ctx context.Context, replica serve.Replica
 
 // deliverRetries retries failed notices, with exponential backoff while none of them succeeds.
 func (c *deliveryWorker) deliverRetries(ctx context.Context) {
-	for pause := minBackoff; sleep.For(ctx, pause) == nil; {
-		switch a, err := c.attempt(ctx, true); {
+	for backoff := minBackoff; sleep.For(ctx, backoff) == nil; {
+		switch attempts, err := c.attempt(ctx, true); {
 		case err != nil:
-			pause = max(pause, minBackoff)
-		case len(a.Outcomes) == 0:
-			wait(ctx, c.failed, maxBackoff) // failures of a former leader are not signaled
-			pause = minBackoff
-		case a.Error == "" || slices.Contains(a.Outcomes, pb.Attempts_DELIVERED):
-			pause = 0
+			backoff = max(backoff, minBackoff)
+		case len(attempts.Outcomes) == 0:
+			waitForSignal(ctx, c.failed, maxBackoff) // failures of a former leader are not signaled
+			backoff = minBackoff
+		case attempts.Error == "" || slices.Contains(attempts.Outcomes, pb.Attempts_DELIVERED):
+			backoff = 0
 		default:
-			if pause < maxBackoff && 2*pause >= maxBackoff { // once for each outage
-				c.Log.Warn("cannot deliver back-channel logouts; see holdfast session receiver list", "receiver", c.to.Receiver.Name, "shard", c.shard)
+			if backoff < maxBackoff && 2*backoff >= maxBackoff { // once for each outage
+				c.Log.Warn("cannot deliver back-channel logouts; see holdfast session receiver list", "receiver", c.receiver.Receiver.Name, "shard", c.shard)
 			}
-			pause = min(max(2*pause, minBackoff), maxBackoff)
+			backoff = min(max(2*backoff, minBackoff), maxBackoff)
 		}
 	}
 }
 
-func wait(ctx context.Context, wake signal, most time.Duration) {
+// waitForSignal blocks until wake fires, timeout passes or ctx is canceled. wake may be nil.
+func waitForSignal(ctx context.Context, wake signal, timeout time.Duration) {
 	select {
 	case <-wake:
-	case <-time.After(most):
+	case <-time.After(timeout):
 	case <-ctx.Done():
 	}
 }
 
 var errOutdated = errors.New("the receivers have changed")
 
-// attempt sends the first notices of a queue and records the outcomes in the shard. If that fails, they stay queued.
+// attempt sends one batch from the head of the fresh or retry queue, and records the outcomes in the shard. If recording fails, the
+// notices stay queued and are sent again.
 func (c *deliveryWorker) attempt(ctx context.Context, retries bool) (*pb.Attempts, error) {
-	a := &pb.Attempts{Queue: &pb.QueueName{Receiver: c.to.Id, Retries: retries}}
+	attempts := &pb.Attempts{Queue: &pb.QueueName{Receiver: c.receiver.Id, Retries: retries}}
 	batch := &pb.NoticeBatch{}
-	if err := c.call(ctx, c.shard, sessions.OpNotices, a.Queue, batch); err != nil || len(batch.Notices) == 0 {
-		return a, err
+	if err := c.call(ctx, c.shard, sessions.OpNotices, attempts.Queue, batch); err != nil || len(batch.Notices) == 0 {
+		return attempts, err
 	}
 	if c.current().GetVersion() != c.version {
 		return nil, errOutdated
 	}
 
-	a.First = batch.First
-	a.Outcomes = make([]pb.Attempts_Outcome, len(batch.Notices))
+	attempts.First = batch.First
+	attempts.Outcomes = make([]pb.Attempts_Outcome, len(batch.Notices))
 	var requests errgroup.Group
 	requests.SetLimit(maxInFlight)
 
 	for i, n := range batch.Notices {
 		requests.Go(func() (err error) {
-			a.Outcomes[i], err = c.deliver(ctx, n)
+			attempts.Outcomes[i], err = c.deliver(ctx, n)
 			return err
 		})
 	}
 
 	if err := requests.Wait(); err != nil {
-		a.Error = strings.ToValidUTF8(fmt.Sprintf("%.200s", err), "?")
+		attempts.Error = strings.ToValidUTF8(fmt.Sprintf("%.200s", err), "?")
 	}
 	if err := ctx.Err(); err != nil {
 		return nil, err // not the receiver's failure
 	}
-	return a, c.call(ctx, c.shard, sessions.OpAttempts, a, &pb.None{})
+	return attempts, c.call(ctx, c.shard, sessions.OpAttempts, attempts, &pb.None{})
 }
 
 func (c *deliveryWorker) deliver(ctx context.Context, n *pb.Notice) (pb.Attempts_Outcome, error) {
@@ -249,7 +251,7 @@ func (c *deliveryWorker) deliver(ctx context.Context, n *pb.Notice) (pb.Attempts
 	if err != nil {
 		return pb.Attempts_FAILED, fmt.Errorf("read the session: %w", err)
 	}
-	if only := c.to.Receiver.Service; e.SessionID == "" || (only != "" && only != e.Service) { // shards cannot read the service
+	if wantService := c.receiver.Receiver.Service; e.SessionID == "" || (wantService != "" && wantService != e.Service) { // filtered here, because the service name is encrypted in the shard
 		return pb.Attempts_FILTERED, nil
 	}
 	// A session ends only once, so its id identifies the notice.

@@ -27,10 +27,10 @@ const ServiceName = "holdfast.sessions.v1.LogoutNotices"
 // REST registers the service's REST handlers.
 var REST = serve.REST(pb.RegisterLogoutNoticesHandlerClient, pb.NewLogoutNoticesClient)
 
-// The kind and name of the record in the catalog. They are stored and must not change.
+// settingsName is the name of the single settings record in the catalog. It is stored and must not change.
 const settingsName = "all"
 
-// Settings has a single value, with all receivers.
+// Settings is the catalog setting that holds all receivers in a single record.
 var Settings = serve.SettingKind[pb.NoticeSettings, *pb.NoticeSettings]{
 	Name: "list of logout receivers",
 	Valid: func(all *pb.NoticeSettings) bool {
@@ -95,8 +95,8 @@ func (s *service) current() *pb.NoticeSettings {
 	return stored.Value
 }
 
-// change stores the next version of the settings. After a concurrent change, it calls edit again.
-func (s *service) change(ctx context.Context, edit func(*pb.NoticeSettings) error) (*pb.NoticeSettings, error) {
+// updateSettings applies edit to a copy of the settings and stores it as the next version. On a conflict, it calls edit again.
+func (s *service) updateSettings(ctx context.Context, edit func(*pb.NoticeSettings) error) (*pb.NoticeSettings, error) {
 	return s.settings.Update(ctx, settingsName, func(old *pb.NoticeSettings) (*pb.NoticeSettings, error) {
 		next := cmp.Or(proto.CloneOf(old), &pb.NoticeSettings{})
 		next.Version++

@@ -26,12 +26,12 @@ import (
 )
 
 const (
-	// logoutEvent and tokenLife are from OpenID Connect Back-Channel Logout 1.0, sections 2.4 and 4.
+	// logoutEvent and tokenTTL are from OpenID Connect Back-Channel Logout 1.0, sections 2.4 and 4.
 	logoutEvent = "http://schemas.openid.net/event/backchannel-logout"
-	tokenLife   = 2 * time.Minute
+	tokenTTL    = 2 * time.Minute
 
-	keyContext = "logout key" // for package fieldcrypt; must not change
-	maxPEM     = 8 << 10
+	keyContext  = "logout key" // for package fieldcrypt; must not change
+	maxPEMBytes = 8 << 10
 )
 
 // tokenSender returns a sender of logout tokens. Each attempt has a new token, because tokens expire and receivers
@@ -47,7 +47,7 @@ func (s *service) tokenSender(r *pb.Receiver, encryptedKey []byte) sender {
 		now := time.Now()
 		token, err := jwt.Signed(signer).Claims(map[string]any{
 			"iss": r.Issuer, "aud": r.Audience, "sub": e.UserID, "sid": e.SessionID, "jti": rand.Text(),
-			"iat": now.Unix(), "exp": now.Add(tokenLife).Unix(), "events": map[string]struct{}{logoutEvent: {}},
+			"iat": now.Unix(), "exp": now.Add(tokenTTL).Unix(), "events": map[string]struct{}{logoutEvent: {}},
 		}).Serialize()
 		if err != nil {
 			return fmt.Errorf("sign the logout token: %w", err)
@@ -80,7 +80,7 @@ func (s *service) SetLogoutKey(ctx context.Context, req *pb.SetLogoutKeyRequest)
 	if req.Generate == (req.PrivateKey != "") {
 		return nil, serve.Invalidf("set either private_key or generate")
 	}
-	if err := cmp.Or(serve.CheckText("key_id", req.KeyId), serve.CheckLongText("private_key", req.PrivateKey, maxPEM)); err != nil {
+	if err := cmp.Or(serve.CheckText("key_id", req.KeyId), serve.CheckLongText("private_key", req.PrivateKey, maxPEMBytes)); err != nil {
 		return nil, err
 	}
 
@@ -89,7 +89,7 @@ func (s *service) SetLogoutKey(ctx context.Context, req *pb.SetLogoutKeyRequest)
 		return nil, err
 	}
 
-	_, err = s.change(ctx, func(all *pb.NoticeSettings) error { return s.setKey(all, key) })
+	_, err = s.updateSettings(ctx, func(all *pb.NoticeSettings) error { return s.setKey(all, key) })
 	return &pb.LogoutKey{KeyId: key.KeyID, Algorithm: key.Algorithm}, err
 }
 
@@ -132,7 +132,7 @@ func (s *service) setKey(all *pb.NoticeSettings, key *jose.JSONWebKey) error {
 	return err
 }
 
-// newKey returns the key in a PEM text, or a random one if the text is empty.
+// newKey parses a PEM-encoded private key, or generates an RSA key if text is empty. An empty id defaults to the key's thumbprint.
 func newKey(text, id string) (_ *jose.JSONWebKey, err error) {
 	key := &jose.JSONWebKey{Use: "sig"}
 	if text != "" {

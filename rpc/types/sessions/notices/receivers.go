@@ -47,8 +47,8 @@ func (s *service) PutReceiver(ctx context.Context, req *pb.PutReceiverRequest) (
 	}
 
 	resp := &pb.PutReceiverResponse{Name: req.Name}
-	stored, err := s.change(ctx, func(all *pb.NoticeSettings) (err error) {
-		i, found := find(all, req.Name)
+	stored, err := s.updateSettings(ctx, func(all *pb.NoticeSettings) (err error) {
+		i, found := findReceiver(all, req.Name)
 		if !found {
 			if len(all.Receivers) >= maxReceivers {
 				return fsm.Errorf(fsm.Exhausted, "cannot add a receiver: the maximum is %d; delete one first", maxReceivers)
@@ -70,20 +70,20 @@ func (s *service) PutReceiver(ctx context.Context, req *pb.PutReceiverRequest) (
 	}
 
 	resp.MissingShards = s.subscribeAll(ctx, stored)
-	if resp.MissingShards > 0 && resp.Secret == "" { // an error would lose a generated secret
+	if resp.MissingShards > 0 && resp.Secret == "" { // with a generated secret, succeed anyway: the client sees it only once
 		return nil, fmt.Errorf("%w: the receiver is stored, but not all shards have confirmed it: repeat the request", fsm.ErrOutcomeUnknown)
 	}
 	return resp, nil
 }
 
-// subscribeAll gives all shards the list of receivers, and returns how many did not confirm it.
+// subscribeAll sends the list of receivers to all shards, and returns how many shards did not acknowledge it.
 func (s *service) subscribeAll(ctx context.Context, all *pb.NoticeSettings) uint32 {
-	most := serve.RequestTimeout
-	if end, ok := ctx.Deadline(); ok {
-		most = time.Until(end) / 2 // so that the client gets the response before its deadline
+	timeout := serve.RequestTimeout
+	if deadline, ok := ctx.Deadline(); ok {
+		timeout = time.Until(deadline) / 2 // so that the client gets the response before its deadline
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, most)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
 	var missing atomic.Uint32
@@ -94,14 +94,15 @@ func (s *service) subscribeAll(ctx context.Context, all *pb.NoticeSettings) uint
 		}
 		return err
 	})
-	if err != nil { // even if all known shards have confirmed, one may have split before
+	if err != nil { // even if all known shards acknowledged, a split may have added another
 		missing.CompareAndSwap(0, 1)
 	}
 
 	return missing.Load()
 }
 
-// setSecret stores the given secret. If there is neither a given nor a stored one, it generates one.
+// setSecret encrypts and stores the given webhook secret. If given is empty, it keeps the stored secret, or generates and returns
+// one if there is none.
 func (s *service) setSecret(r *pb.StoredReceiver, given string) (generated string, err error) {
 	if given == "" {
 		if len(r.SealedSecret) > 0 {
@@ -143,7 +144,7 @@ func checkReceiver(r *pb.Receiver, secret string) error {
 	return cmp.Or(err, serve.CheckText("service", r.Service), serve.CheckText("issuer", r.Issuer), serve.CheckText("audience", r.Audience))
 }
 
-// reasonBits converts the names of reasons to pb.Subscription.Reasons.
+// reasonBits converts reason names to the bit mask in pb.Subscription.Reasons. An empty list selects all reasons.
 func reasonBits(names []string) (bits uint32, err error) {
 	if len(names) == 0 {
 		return ^uint32(0), nil
@@ -164,14 +165,15 @@ func reasonBits(names []string) (bits uint32, err error) {
 	return bits, nil
 }
 
-func find(all *pb.NoticeSettings, name string) (int, bool) {
+// findReceiver returns the index of the named receiver in the sorted list, or the index at which to insert it.
+func findReceiver(all *pb.NoticeSettings, name string) (int, bool) {
 	return slices.BinarySearchFunc(all.Receivers, name, func(r *pb.StoredReceiver, name string) int { return strings.Compare(r.Receiver.Name, name) })
 }
 
 // DeleteReceiver implements the service. The leaders of the shards close its outboxes when they see the change.
 func (s *service) DeleteReceiver(ctx context.Context, req *pb.DeleteReceiverRequest) (*pb.DeleteReceiverResponse, error) {
-	_, err := s.change(ctx, func(all *pb.NoticeSettings) error {
-		i, found := find(all, req.Name)
+	_, err := s.updateSettings(ctx, func(all *pb.NoticeSettings) error {
+		i, found := findReceiver(all, req.Name)
 		if !found {
 			return fsm.Errorf(fsm.NotFound, "no receiver %.64q", req.Name)
 		}
@@ -181,7 +183,7 @@ func (s *service) DeleteReceiver(ctx context.Context, req *pb.DeleteReceiverRequ
 	return &pb.DeleteReceiverResponse{}, err
 }
 
-// subscribe gives a shard the list of receivers.
+// subscribe sends the list of receivers to a shard.
 func (s *service) subscribe(ctx context.Context, shard uint32, all *pb.NoticeSettings) error {
 	req := &pb.Subscriptions{Version: all.Version}
 	for _, r := range all.Receivers {
@@ -214,8 +216,8 @@ func (s *service) effects(_ context.Context, by func(string) bool) (found []serv
 }
 
 func (s *service) pause(ctx context.Context, name string) error {
-	_, err := s.change(ctx, func(all *pb.NoticeSettings) error {
-		i, found := find(all, name)
+	_, err := s.updateSettings(ctx, func(all *pb.NoticeSettings) error {
+		i, found := findReceiver(all, name)
 		if !found {
 			return fsm.Errorf(fsm.NotFound, "no receiver %q", name)
 		}

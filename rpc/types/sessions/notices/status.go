@@ -28,7 +28,7 @@ func (s *service) eachOutbox(ctx context.Context, receivers []*pb.StoredReceiver
 	defer cancel()
 
 	var mu sync.Mutex
-	ask := func(shard uint32) {
+	queryShard := func(shard uint32) {
 		all := &pb.Outboxes{}
 		if s.call(ctx, shard, sessions.OpOutboxes, &pb.None{}, all) != nil {
 			return // a partial status is better than none
@@ -46,7 +46,7 @@ func (s *service) eachOutbox(ctx context.Context, receivers []*pb.StoredReceiver
 
 	var calls sync.WaitGroup
 	for _, shard := range shards {
-		calls.Go(func() { ask(shard) })
+		calls.Go(func() { queryShard(shard) })
 	}
 	calls.Wait()
 }
@@ -113,8 +113,8 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	}
 
 	for _, id := range c.s.shards() {
-		replica, here := c.s.Node.Replica(id)
-		if !here || !replica.IsLeader() {
+		replica, ok := c.s.Node.Replica(id)
+		if !ok || !replica.IsLeader() {
 			continue
 		}
 
