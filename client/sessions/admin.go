@@ -36,7 +36,8 @@ type Sweep struct {
 	// Unreadable is the number of sessions that could not be checked because their encryption key is missing. They do
 	// not match.
 	Unreadable int
-	Percent    float64
+	// Percent is the progress of the whole sweep, from 0 to 100.
+	Percent float64
 	// Next is the cursor to pass as Filter.From to resume the sweep. It is empty when the sweep is complete.
 	Next string
 }
@@ -57,9 +58,9 @@ func (s *Sessions) RevokeMatching(ctx context.Context, filter Filter) iter.Seq2[
 			req.CreatedBefore = timestamppb.New(filter.CreatedBefore)
 		}
 
-		err := checkTexts(namedField{"type", req.Type}, namedField{"ip_range", req.IpRange}, namedField{"next", req.Next})
-		if len(req.Device) > maxDevice {
-			err = tooLarge("device", len(req.Device), maxDevice)
+		err := checkFieldLengths(namedField{"type", req.Type}, namedField{"ip_range", req.IpRange}, namedField{"next", req.Next})
+		if len(req.Device) > maxDeviceBytes {
+			err = tooLarge("device", len(req.Device), maxDeviceBytes)
 		}
 
 		if err != nil {
@@ -67,40 +68,40 @@ func (s *Sessions) RevokeMatching(ctx context.Context, filter Filter) iter.Seq2[
 			return
 		}
 
-		for at := (Sweep{Next: filter.From}); ; {
-			r, err := s.sweep(ctx, req)
+		for progress := (Sweep{Next: filter.From}); ; {
+			resp, err := s.sweep(ctx, req)
 			if err != nil {
-				yield(at, fmt.Errorf("revoke matching sessions: %w", err))
+				yield(progress, fmt.Errorf("revoke matching sessions: %w", err))
 				return
 			}
 
-			at.Scanned += int(r.Scanned)
-			at.Matched += int(r.Revoked)
-			at.Unreadable += int(r.Unreadable)
-			at.Percent = r.Percent
+			progress.Scanned += int(resp.Scanned)
+			progress.Matched += int(resp.Revoked)
+			progress.Unreadable += int(resp.Unreadable)
+			progress.Percent = resp.Percent
 
-			at.Next = r.Next
-			if !yield(at, nil) || at.Next == "" {
+			progress.Next = resp.Next
+			if !yield(progress, nil) || progress.Next == "" {
 				return
 			}
-			req.Next = at.Next
+			req.Next = progress.Next
 		}
 	}
 }
 
 // sweep processes one batch of a sweep.
-func (s *Sessions) sweep(ctx context.Context, req *pb.RevokeMatchingRequest) (r *pb.RevokeMatchingResponse, err error) {
-	again := conn.ReadOnly
+func (s *Sessions) sweep(ctx context.Context, req *pb.RevokeMatchingRequest) (resp *pb.RevokeMatchingResponse, err error) {
+	idempotency := conn.ReadOnly
 	if !req.DryRun {
-		again = conn.Idempotent
+		idempotency = conn.Idempotent
 		defer s.cache.invalidateAll()
 	}
-	return conn.Call(ctx, s.c, again, s.admin().RevokeMatching, req)
+	return conn.Call(ctx, s.c, idempotency, s.admin().RevokeMatching, req)
 }
 
 func (s *Sessions) admin() pb.SessionsClient { return pb.NewSessionsClient(s.c) }
 
-// Stats contains the numbers of sessions in the cluster.
+// Stats holds cluster-wide session counts.
 type Stats struct {
 	// Active is the number of sessions now. Created and Ended are totals since the cluster was created.
 	Active, Created map[Type]int
@@ -109,11 +110,11 @@ type Stats struct {
 
 // Stats returns the cluster's session counts. It queries each shard separately, so the counts are not a consistent snapshot.
 func (s *Sessions) Stats(ctx context.Context) (Stats, error) {
-	r, err := conn.Call(ctx, s.c, conn.ReadOnly, s.admin().Stats, &pb.SessionStatsRequest{})
+	resp, err := conn.Call(ctx, s.c, conn.ReadOnly, s.admin().Stats, &pb.SessionStatsRequest{})
 	if err != nil {
 		return Stats{}, err
 	}
-	return Stats{countsOf[Type](r.Active), countsOf[Type](r.Created), countsOf[EndReason](r.Ended)}, nil
+	return Stats{countsOf[Type](resp.Active), countsOf[Type](resp.Created), countsOf[EndReason](resp.Ended)}, nil
 }
 
 func countsOf[K ~string](m map[string]float64) map[K]int {
@@ -138,12 +139,13 @@ const (
 // Policy holds the defaults for one session type and the action for each risk signal. A Login can override the defaults.
 type Policy struct {
 	Type Type
-	// IdleTimeout may be NoIdleTimeout.
+	// IdleTimeout, AbsoluteTimeout and RefreshTimeout are the defaults for the Login fields of the same names. IdleTimeout may
+	// be NoIdleTimeout.
 	IdleTimeout, AbsoluteTimeout, RefreshTimeout time.Duration
 	// RefreshGrace is how long an exchanged refresh token stays valid, because other browser tabs may still use it. It is
 	// between 10 seconds and 2 minutes.
 	RefreshGrace time.Duration
-	// MaxSessions and MaxDevices may be NoLimit.
+	// MaxSessions and MaxDevices are the default limits per user. Each may be NoLimit.
 	MaxSessions, MaxDevices int
 	OnLimit                 OnLimit
 	IPBinding               IPBinding
@@ -154,38 +156,38 @@ type Policy struct {
 	//   - OnBurst: more than Burst times in ten seconds. Burst may be NoLimit.
 	OnNetworkChange, OnTwoNetworks, OnDeviceChange, OnBurst RiskAction
 	Burst                                                   int
-	// Revision is the number of changes. It is 0 while the policy has its default values.
+	// Revision counts the updates of the policy. It is 0 while the policy has its default values.
 	Revision  uint32
 	UpdatedAt time.Time
 }
 
 // Policies returns the policies of all session types.
 func (s *Sessions) Policies(ctx context.Context) ([]Policy, error) {
-	r, err := conn.Call(ctx, s.c, conn.ReadOnly, s.admin().ListPolicies, &pb.ListSessionPoliciesRequest{})
+	resp, err := conn.Call(ctx, s.c, conn.ReadOnly, s.admin().ListPolicies, &pb.ListSessionPoliciesRequest{})
 	if err != nil {
 		return nil, err
 	}
 
-	list := make([]Policy, len(r.Policies))
-	for i, m := range r.Policies {
-		list[i] = policyOf(m)
+	list := make([]Policy, len(resp.Policies))
+	for i, m := range resp.Policies {
+		list[i] = policyFromProto(m)
 	}
 	return list, nil
 }
 
 // Policy returns the policy of a session type.
-func (s *Sessions) Policy(ctx context.Context, of Type) (Policy, error) {
+func (s *Sessions) Policy(ctx context.Context, sessionType Type) (Policy, error) {
 	list, err := s.Policies(ctx)
 	if err != nil {
 		return Policy{}, err
 	}
 
 	for _, p := range list {
-		if p.Type == of {
+		if p.Type == sessionType {
 			return p, nil
 		}
 	}
-	return Policy{}, fmt.Errorf("%w: no session type %q", conn.ErrNotFound, of)
+	return Policy{}, fmt.Errorf("%w: no session type %q", conn.ErrNotFound, sessionType)
 }
 
 // PutPolicy updates the policy of p.Type and returns the new policy. Zero fields of p are left unchanged. RefreshGrace and the
@@ -199,12 +201,12 @@ func (s *Sessions) Policy(ctx context.Context, of Type) (Policy, error) {
 func (s *Sessions) PutPolicy(ctx context.Context, p Policy) (Policy, error) {
 	req := &pb.PutSessionPolicyRequest{
 		Type: string(p.Type), IdleTimeout: seconds(p.IdleTimeout), AbsoluteTimeout: seconds(p.AbsoluteTimeout),
-		RefreshTimeout: seconds(p.RefreshTimeout), RefreshGrace: seconds(p.RefreshGrace), MaxSessions: limitOf(p.MaxSessions), MaxDevices: limitOf(p.MaxDevices),
+		RefreshTimeout: seconds(p.RefreshTimeout), RefreshGrace: seconds(p.RefreshGrace), MaxSessions: limitToProto(p.MaxSessions), MaxDevices: limitToProto(p.MaxDevices),
 		OnLimit: string(p.OnLimit), IpBinding: string(p.IPBinding), OnNetworkChange: string(p.OnNetworkChange),
-		OnTwoNetworks: string(p.OnTwoNetworks), OnDeviceChange: string(p.OnDeviceChange), OnBurst: string(p.OnBurst), Burst: limitOf(p.Burst), ExpectedRevision: p.Revision,
+		OnTwoNetworks: string(p.OnTwoNetworks), OnDeviceChange: string(p.OnDeviceChange), OnBurst: string(p.OnBurst), Burst: limitToProto(p.Burst), ExpectedRevision: p.Revision,
 	}
 
-	err := checkTexts(
+	err := checkFieldLengths(
 		namedField{"type", req.Type}, namedField{"on_limit", req.OnLimit}, namedField{"ip_binding", req.IpBinding}, namedField{"on_network_change", req.OnNetworkChange},
 		namedField{"on_two_networks", req.OnTwoNetworks}, namedField{"on_device_change", req.OnDeviceChange}, namedField{"on_burst", req.OnBurst},
 	)
@@ -212,15 +214,15 @@ func (s *Sessions) PutPolicy(ctx context.Context, p Policy) (Policy, error) {
 		return Policy{}, err
 	}
 
-	r, err := conn.Call(ctx, s.c, conn.NotIdempotent, s.admin().PutPolicy, req)
+	resp, err := conn.Call(ctx, s.c, conn.NotIdempotent, s.admin().PutPolicy, req)
 	if err != nil {
 		return Policy{}, err
 	}
-	return policyOf(r), nil
+	return policyFromProto(resp), nil
 }
 
-func policyOf(m *pb.SessionPolicy) Policy {
-	bound := func(n uint32) int {
+func policyFromProto(m *pb.SessionPolicy) Policy {
+	limitOrNoLimit := func(n uint32) int {
 		if n == 0 {
 			return NoLimit
 		}
@@ -229,9 +231,9 @@ func policyOf(m *pb.SessionPolicy) Policy {
 
 	p := Policy{
 		Type: Type(m.Type), IdleTimeout: duration(m.IdleTimeout), AbsoluteTimeout: duration(m.AbsoluteTimeout),
-		RefreshTimeout: duration(m.RefreshTimeout), RefreshGrace: duration(m.RefreshGrace), MaxSessions: bound(m.MaxSessions), MaxDevices: bound(m.MaxDevices),
+		RefreshTimeout: duration(m.RefreshTimeout), RefreshGrace: duration(m.RefreshGrace), MaxSessions: limitOrNoLimit(m.MaxSessions), MaxDevices: limitOrNoLimit(m.MaxDevices),
 		OnLimit: OnLimit(m.OnLimit), IPBinding: IPBinding(m.IpBinding), OnNetworkChange: RiskAction(m.OnNetworkChange),
-		OnTwoNetworks: RiskAction(m.OnTwoNetworks), OnDeviceChange: RiskAction(m.OnDeviceChange), OnBurst: RiskAction(m.OnBurst), Burst: bound(m.Burst), Revision: m.Revision,
+		OnTwoNetworks: RiskAction(m.OnTwoNetworks), OnDeviceChange: RiskAction(m.OnDeviceChange), OnBurst: RiskAction(m.OnBurst), Burst: limitOrNoLimit(m.Burst), Revision: m.Revision,
 		UpdatedAt: timeOf(m.UpdatedAt),
 	}
 	if p.IdleTimeout == 0 {

@@ -20,19 +20,19 @@ import (
 
 // onSweep sets how node n1 handles RevokeMatching. try counts the requests from 1. It returns the received requests.
 func onSweep(f *fake.Cluster, sweep func(try int) (*pb.RevokeMatchingResponse, error)) *[]*pb.RevokeMatchingRequest {
-	var asked []*pb.RevokeMatchingRequest
-	f.Nodes["n1"].Sweep = func(q *pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
+	var requests []*pb.RevokeMatchingRequest
+	f.Nodes["n1"].Sweep = func(req *pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
 		f.Mu.Lock()
 		defer f.Mu.Unlock()
-		asked = append(asked, proto.Clone(q).(*pb.RevokeMatchingRequest))
-		return sweep(len(asked))
+		requests = append(requests, proto.Clone(req).(*pb.RevokeMatchingRequest))
+		return sweep(len(requests))
 	}
-	return &asked
+	return &requests
 }
 
-func TestRevokeMatchingAddsUpItsSteps(t *testing.T) {
+func TestRevokeMatchingAccumulatesProgress(t *testing.T) {
 	f := fake.New(t, "n1")
-	asked := onSweep(f, func(try int) (*pb.RevokeMatchingResponse, error) {
+	requests := onSweep(f, func(try int) (*pb.RevokeMatchingResponse, error) {
 		return []*pb.RevokeMatchingResponse{
 			{Scanned: 500, Revoked: 3, Unreadable: 1, Percent: 40, Next: "there"}, {Scanned: 20, Revoked: 4, Percent: 100},
 		}[try-1], nil
@@ -41,48 +41,48 @@ func TestRevokeMatchingAddsUpItsSteps(t *testing.T) {
 	c := fakeclient.Dial(f, 0)
 	before := time.UnixMilli(1_700_000_000_000)
 	var got []sessions.Sweep
-	for at, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{
+	for progress, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{
 		Type: sessions.API, Device: "tv", CreatedBefore: before, IPRange: "192.0.2.0/24", From: "here", DryRun: true,
 	}) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		got = append(got, at)
+		got = append(got, progress)
 	}
 
 	want := []sessions.Sweep{
 		{Scanned: 500, Matched: 3, Unreadable: 1, Percent: 40, Next: "there"}, {Scanned: 520, Matched: 7, Unreadable: 1, Percent: 100},
 	}
 	if !slices.Equal(got, want) {
-		t.Errorf("%+v", got)
+		t.Errorf("RevokeMatching yielded %+v, want cumulative counts", got)
 	}
 
 	for i, next := range []string{"here", "there"} {
-		q := (*asked)[i]
-		if q.Next != next || q.Type != "api" || q.Device != "tv" || !q.CreatedBefore.AsTime().Equal(before) || q.IpRange != "192.0.2.0/24" || !q.DryRun {
-			t.Errorf("request %d: %v", i, q)
+		req := (*requests)[i]
+		if req.Next != next || req.Type != "api" || req.Device != "tv" || !req.CreatedBefore.AsTime().Equal(before) || req.IpRange != "192.0.2.0/24" || !req.DryRun {
+			t.Errorf("request %d: %v", i, req)
 		}
 	}
 }
 
-func TestRevokeMatchingStopsWithItsLoop(t *testing.T) {
+func TestRevokeMatchingStopsOnBreak(t *testing.T) {
 	f := fake.New(t, "n1")
-	asked := onSweep(f, func(int) (*pb.RevokeMatchingResponse, error) { return &pb.RevokeMatchingResponse{Next: "on"}, nil })
+	requests := onSweep(f, func(int) (*pb.RevokeMatchingResponse, error) { return &pb.RevokeMatchingResponse{Next: "on"}, nil })
 
 	c := fakeclient.Dial(f, 0)
 	for range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web}) {
 		break
 	}
 
-	if len(*asked) != 1 {
-		t.Errorf("got %d requests, want 1", len(*asked))
+	if len(*requests) != 1 {
+		t.Errorf("got %d requests, want 1", len(*requests))
 	}
 }
 
 func TestRevokeMatchingRetriesFailedSteps(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		asked := onSweep(f, func(try int) (*pb.RevokeMatchingResponse, error) {
+		requests := onSweep(f, func(try int) (*pb.RevokeMatchingResponse, error) {
 			switch try {
 			case 1:
 				return nil, fake.CallError(t, codes.Unavailable, "UNAVAILABLE")
@@ -95,19 +95,19 @@ func TestRevokeMatchingRetriesFailedSteps(t *testing.T) {
 		})
 
 		c := fakeclient.Dial(f, 0)
-		for at, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web}) {
-			if err != nil || at.Matched != 2 || len(*asked) != 4 {
-				t.Errorf("got %+v, %v after %d requests, want 2 matches after 4", at, err, len(*asked))
+		for progress, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web}) {
+			if err != nil || progress.Matched != 2 || len(*requests) != 4 {
+				t.Errorf("got %+v, %v after %d requests, want 2 matches after 4", progress, err, len(*requests))
 			}
 		}
 	})
 }
 
-func TestRevokeMatchingReturnsItsPositionWithAnError(t *testing.T) {
+func TestRevokeMatchingReturnsCursorOnError(t *testing.T) {
 	for name, tt := range map[string]struct {
 		code   codes.Code
 		reason string
-		dry    bool
+		dryRun bool
 		want   error
 	}{
 		"refused":           {codes.InvalidArgument, "INVALID", false, client.ErrInvalid},
@@ -128,32 +128,32 @@ func TestRevokeMatchingReturnsItsPositionWithAnError(t *testing.T) {
 				})
 
 				c := fakeclient.Dial(f, 3*time.Second)
-				begun := time.Now()
+				start := time.Now()
 
 				steps := 0
-				for at, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web, DryRun: tt.dry}) {
+				for progress, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web, DryRun: tt.dryRun}) {
 					if steps++; steps == 1 {
 						continue
 					}
-					if !errors.Is(err, tt.want) || at.Next != "half" || at.Scanned != 9 {
-						t.Errorf("%+v, %v", at, err)
+					if !errors.Is(err, tt.want) || progress.Next != "half" || progress.Scanned != 9 {
+						t.Errorf("got %+v, %v; want the first step's progress and the expected error", progress, err)
 					}
 				}
 
-				if steps != 2 || time.Since(begun) > 3*time.Second {
-					t.Errorf("got %d steps in %v, want 2 within 3s", steps, time.Since(begun))
+				if steps != 2 || time.Since(start) > 3*time.Second {
+					t.Errorf("got %d steps in %v, want 2 within 3s", steps, time.Since(start))
 				}
 			})
 		})
 	}
 }
 
-func TestRevokeMatchingClearsTheCache(t *testing.T) {
+func TestRevokeMatchingClearsCache(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		r := newRegister(f)
+		r := newFakeSessions(f)
 		token, _ := r.login("alice", nil)
-		r.hangs = true // no event arrives
+		r.streamsHang = true // no event arrives
 
 		onSweep(f, func(int) (*pb.RevokeMatchingResponse, error) {
 			r.revoke(token)
@@ -162,7 +162,7 @@ func TestRevokeMatchingClearsTheCache(t *testing.T) {
 
 		c := fakeclient.Dial(f, 0)
 		if v := validate(t, c, token, sessions.MaxStale(time.Hour)); !v.Valid {
-			t.Fatalf("%+v", v)
+			t.Fatalf("Validate = %+v, want valid", v)
 		}
 
 		for _, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web}) {
@@ -178,7 +178,7 @@ func TestRevokeMatchingClearsTheCache(t *testing.T) {
 }
 
 // A retry could overwrite a newer policy, or report the change of the first attempt as a conflict.
-func TestPutPolicyIsNotRetriedAfterAnUnknownOutcome(t *testing.T) {
+func TestPutPolicyIsNotRetriedAfterUnknownOutcome(t *testing.T) {
 	for name, tt := range map[string]struct {
 		code   codes.Code
 		reason string
@@ -209,7 +209,7 @@ func TestPutPolicyIsNotRetriedAfterAnUnknownOutcome(t *testing.T) {
 	}
 }
 
-func TestCanceledPutPolicyHasAnUnknownOutcome(t *testing.T) {
+func TestCanceledPutPolicyHasUnknownOutcome(t *testing.T) {
 	f := fake.New(t, "n1")
 	ctx, cancel := context.WithCancel(t.Context())
 	f.Nodes["n1"].Put = func(*pb.PutSessionPolicyRequest) (*pb.SessionPolicy, error) {
@@ -220,6 +220,6 @@ func TestCanceledPutPolicyHasAnUnknownOutcome(t *testing.T) {
 
 	_, err := fakeclient.Dial(f, 0).Sessions().PutPolicy(ctx, sessions.Policy{Type: sessions.Web})
 	if !errors.Is(err, client.ErrOutcomeUnknown) {
-		t.Errorf("got %v", err)
+		t.Errorf("PutPolicy = %v, want ErrOutcomeUnknown", err)
 	}
 }

@@ -15,21 +15,22 @@ import (
 // Limits on the data of a session. The nodes have the same limits. The SDK checks them first, so that a large value
 // from a browser does not delay the operations of other callers in the same frame.
 const (
-	maxText       = 512      // bytes of a user id and of other names
-	maxDevice     = 2 << 10  // bytes
-	maxAttributes = 16 << 10 // bytes
-	maxNames      = 64       // attributes
-	maxDepth      = 16       // levels of nested values
-	maxSaved      = 65280    // bytes of a session in Saved
+	maxFieldBytes      = 512      // user id and other string fields
+	maxDeviceBytes     = 2 << 10  // bytes
+	maxAttributesBytes = 16 << 10 // bytes
+	maxAttributeCount  = 64       // attributes per session
+	maxDepth           = 16       // levels of nested values
+	maxSavedBytes      = 65280    // data of a session in Saved
 )
 
 // namedField is a string field of a request, with the field's name for error messages.
 type namedField struct{ name, value string }
 
-func checkTexts(texts ...namedField) error {
+// checkFieldLengths returns an ErrInvalid for the first field that is longer than maxFieldBytes.
+func checkFieldLengths(texts ...namedField) error {
 	for _, t := range texts {
-		if len(t.value) > maxText {
-			return tooLarge(t.name, len(t.value), maxText)
+		if len(t.value) > maxFieldBytes {
+			return tooLarge(t.name, len(t.value), maxFieldBytes)
 		}
 	}
 	return nil
@@ -47,26 +48,26 @@ func CheckDevice(device map[string]any) error {
 }
 
 func deviceObject(m map[string]any) (*structpb.Struct, error) {
-	for _, name := range [...]string{"fingerprint", "id"} { // they identify the device
+	for _, name := range [...]string{"fingerprint", "id"} { // these keys identify the device
 		switch m[name].(type) {
 		case nil, string:
 		default:
 			return nil, fmt.Errorf("%w: device: %s must be a string", conn.ErrInvalid, name)
 		}
 	}
-	return boundedStruct("device", m, maxDevice)
+	return boundedStruct("device", m, maxDeviceBytes)
 }
 
 func attributesObject(m map[string]any) (*structpb.Struct, error) {
-	if len(m) > maxNames {
-		return nil, fmt.Errorf("%w: %d attributes, at most %d are allowed", conn.ErrInvalid, len(m), maxNames)
+	if len(m) > maxAttributeCount {
+		return nil, fmt.Errorf("%w: %d attributes, at most %d are allowed", conn.ErrInvalid, len(m), maxAttributeCount)
 	}
-	return boundedStruct("attributes", m, maxAttributes)
+	return boundedStruct("attributes", m, maxAttributesBytes)
 }
 
 // boundedStruct converts JSON values to a Struct, and returns an error if its encoded size exceeds limit bytes.
 func boundedStruct(what string, m map[string]any, limit int) (*structpb.Struct, error) {
-	if !isUTF8(m) { // object would put the string into its error, but it may be long or private
+	if !isUTF8(m) { // checked first: the error from object would quote the string, which may be long or private
 		return nil, fmt.Errorf("%w: %s: a string is not UTF-8", conn.ErrInvalid, what)
 	}
 
@@ -87,19 +88,20 @@ func boundedStruct(what string, m map[string]any, limit int) (*structpb.Struct, 
 	return o, nil
 }
 
+// isUTF8 reports whether all strings and map keys in the JSON value v are valid UTF-8.
 func isUTF8(v any) bool {
 	switch v := v.(type) {
 	case string:
 		return utf8.ValidString(v)
 	case []any:
-		for _, one := range v {
-			if !isUTF8(one) {
+		for _, elem := range v {
+			if !isUTF8(elem) {
 				return false
 			}
 		}
 	case map[string]any:
-		for name, one := range v {
-			if !utf8.ValidString(name) || !isUTF8(one) {
+		for name, elem := range v {
+			if !utf8.ValidString(name) || !isUTF8(elem) {
 				return false
 			}
 		}
@@ -108,6 +110,7 @@ func isUTF8(v any) bool {
 	return true
 }
 
+// checkValue returns an error if v contains a non-finite number or is nested more than depth levels deep.
 func checkValue(v *structpb.Value, depth int) error {
 	if depth == 0 {
 		return fmt.Errorf("values are nested more than %d deep", maxDepth)
@@ -116,14 +119,14 @@ func checkValue(v *structpb.Value, depth int) error {
 		return errors.New("a number is not finite")
 	}
 
-	for _, one := range v.GetListValue().GetValues() {
-		if err := checkValue(one, depth-1); err != nil {
+	for _, elem := range v.GetListValue().GetValues() {
+		if err := checkValue(elem, depth-1); err != nil {
 			return err
 		}
 	}
 
-	for _, one := range v.GetStructValue().GetFields() {
-		if err := checkValue(one, depth-1); err != nil {
+	for _, elem := range v.GetStructValue().GetFields() {
+		if err := checkValue(elem, depth-1); err != nil {
 			return err
 		}
 	}

@@ -18,7 +18,7 @@ import (
 // A large request would delay the operations of other callers, which share its frame.
 func TestTooLargeValuesAreRejectedByTheSDK(t *testing.T) {
 	f := fake.New(t, "n1")
-	token, id := newRegister(f).login("alice", nil)
+	token, id := newFakeSessions(f).login("alice", nil)
 	c := fakeclient.Dial(f, 0)
 	s := c.Sessions()
 	ctx := t.Context()

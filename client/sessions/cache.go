@@ -29,8 +29,8 @@ type cache struct {
 }
 
 const (
-	cacheStripes = 64
-	defaultBytes = 64 << 20
+	cacheStripes      = 64
+	defaultCacheBytes = 64 << 20
 )
 
 // cacheKey is the SHA-256 of a token. So the cache contains no tokens, and the duration of a lookup reveals nothing
@@ -53,17 +53,17 @@ type cacheEntry struct {
 	expiresAt         int64        // when the entry expires and the token must be revalidated
 	ip                string
 	device            map[string]any
-	withoutAttributes bool // without attributes
+	withoutAttributes bool // the session was fetched without its attributes
 	session           *Session
 	bytes             int
 
 	dead atomic.Bool // the session may have ended or changed
-	used atomic.Bool // used since evict last looked at the entry
+	used atomic.Bool // hit since evict last sampled the entry
 }
 
 func newCache(c *conn.Conn, size int) *cache {
 	if size <= 0 {
-		size = defaultBytes
+		size = defaultCacheBytes
 	}
 
 	k := &cache{c: c, createdAt: time.Now(), stripeCapacity: size / cacheStripes, feeds: make(map[uint32]*feed)}
@@ -73,6 +73,7 @@ func newCache(c *conn.Conn, size int) *cache {
 	return k
 }
 
+// now returns the monotonic time in nanoseconds since the cache was created.
 func (k *cache) now() int64 { return int64(time.Since(k.createdAt)) }
 
 func (k *cache) stripe(key *cacheKey) *cacheStripe { return &k.stripes[key[0]%cacheStripes] }
@@ -91,9 +92,9 @@ func (k *cache) find(key *cacheKey, o *ValidateOption) (Validation, bool) {
 	}
 
 	e.feed.noteMaxStale(o.stale)
-	proven := e.lastKnownValid() // must be read before dead: otherwise a pong that arrived after an end event could confirm the entry
+	validAt := e.lastKnownValid() // must be read before dead: otherwise a pong that arrived after an end event could confirm the entry
 
-	age := max(now-proven, 0)
+	age := max(now-validAt, 0)
 	if e.dead.Load() || age > int64(o.stale) || now >= e.expiresAt || !e.matches(o) {
 		return Validation{}, false
 	}
@@ -152,7 +153,7 @@ func sameDevice(stored, presented map[string]any) bool {
 // it.
 func (k *cache) begin(key cacheKey, id sessiontoken.ID, shard uint32, o *ValidateOption) *cacheEntry {
 	f := k.feed(shard, id.Slot())
-	// The order matters: a feed that starts without a MaxStale waits maxPing before its second ping.
+	// The order matters: a feed that starts without a MaxStale waits maxPingInterval before its second ping.
 	f.noteMaxStale(o.stale)
 	f.follow()
 
@@ -162,23 +163,23 @@ func (k *cache) begin(key cacheKey, id sessiontoken.ID, shard uint32, o *Validat
 }
 
 // Cache hits count as session activity, but the cluster does not see them. To report the activity, an entry expires after 1/16 of
-// the idle timeout, capped at maxUnused. The minimum is minUnused, or 1/4 of a very short timeout. Nodes record activity at the
+// the idle timeout, capped at maxActivityInterval. The minimum is minActivityInterval, or 1/4 of a very short timeout. Nodes record activity at the
 // same intervals. A session may therefore time out early by this amount, but never late.
 const (
-	minUnused = time.Second
-	maxUnused = time.Minute
+	minActivityInterval = time.Second
+	maxActivityInterval = time.Minute
 )
 
 // fill completes an entry with the result of its validation and stores it. It returns false if the entry was not
 // stored, because the session has ended or changed in the meantime or the entry is too large.
 func (k *cache) fill(e *cacheEntry, v *validated) bool {
-	life := v.Session.ExpiresAt.Sub(v.at)
+	ttl := v.Session.ExpiresAt.Sub(v.at)
 	if idle := v.Session.IdleTimeout; idle > 0 {
-		noted := v.at.Sub(v.Session.LastSeenAt)
-		life = min(life, max(min(minUnused, idle/4), min(idle/16, maxUnused)-noted))
+		sinceLastSeen := v.at.Sub(v.Session.LastSeenAt)
+		ttl = min(ttl, max(min(minActivityInterval, idle/4), min(idle/16, maxActivityInterval)-sinceLastSeen))
 	}
 
-	e.expiresAt = e.startedAt + int64(life)
+	e.expiresAt = e.startedAt + int64(ttl)
 	e.session = v.Session
 	e.device, _ = decodeObject(v.device) // cannot fail: it was just encoded
 
@@ -188,18 +189,18 @@ func (k *cache) fill(e *cacheEntry, v *validated) bool {
 	}
 
 	st := k.stripe(&e.key)
-	var gone []*cacheEntry
+	var removed []*cacheEntry
 
 	st.mu.Lock()
 	alive := !e.dead.Load() // a later event will find the entry in the stripe
 	if alive {
 		if old := st.entries[e.key]; old != nil {
 			st.remove(old)
-			gone = append(gone, old)
+			removed = append(removed, old)
 		}
 
 		for st.bytes+e.bytes > k.stripeCapacity {
-			gone = append(gone, st.evict(k.now()))
+			removed = append(removed, st.evict(k.now()))
 		}
 
 		st.entries[e.key] = e
@@ -208,7 +209,7 @@ func (k *cache) fill(e *cacheEntry, v *validated) bool {
 
 	st.mu.Unlock()
 
-	for _, old := range gone {
+	for _, old := range removed {
 		old.feed.remove(old)
 	}
 	return alive

@@ -15,15 +15,15 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
-func TestValidateWithoutMaxStaleAsksTheCluster(t *testing.T) {
+func TestValidateWithoutMaxStaleBypassesCache(t *testing.T) {
 	f := fake.New(t, "n1")
-	r := newRegister(f)
+	r := newFakeSessions(f)
 
 	token, _ := r.login("alice", nil)
 	c := fakeclient.Dial(f, 0)
 	for n := range 3 {
 		if v := validate(t, c, token); !v.Valid || v.Session.UserID != "alice" || v.Age != 0 {
-			t.Fatalf("%+v", v)
+			t.Fatalf("Validate = %+v, want a valid, uncached session of alice", v)
 		}
 		if r.validations() != n+1 {
 			t.Fatalf("%d validations reached the cluster, want %d", r.validations(), n+1)
@@ -36,19 +36,19 @@ func TestValidateWithoutMaxStaleAsksTheCluster(t *testing.T) {
 	}
 }
 
-func TestWithoutAStreamCachedResultsExpireAfterMaxStale(t *testing.T) {
+func TestCacheEntryExpiresAfterMaxStaleWithoutStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		r := newRegister(f)
-		r.rejects = true
+		r := newFakeSessions(f)
+		r.rejectStreams = true
 		token, _ := r.login("alice", nil)
 
 		c := fakeclient.Dial(f, 0)
-		begun := time.Now()
-		for time.Since(begun) <= 500*time.Millisecond {
+		start := time.Now()
+		for time.Since(start) <= 500*time.Millisecond {
 			v := validate(t, c, token, sessions.MaxStale(500*time.Millisecond))
-			if !v.Valid || v.Age != time.Since(begun) {
-				t.Fatalf("after %v: %+v", time.Since(begun), v)
+			if !v.Valid || v.Age != time.Since(start) {
+				t.Fatalf("after %v: %+v", time.Since(start), v)
 			}
 			time.Sleep(time.Millisecond)
 		}
@@ -72,14 +72,14 @@ func TestWithoutAStreamCachedResultsExpireAfterMaxStale(t *testing.T) {
 func TestPingsKeepCachedResultsFresh(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		r := newRegister(f)
+		r := newFakeSessions(f)
 		token, _ := r.login("alice", nil)
 
 		c := fakeclient.Dial(f, 0)
-		oldest := time.Duration(0)
+		maxAge := time.Duration(0)
 		for range 5500 { // less than a minute: after that, the cluster must record a use
 			v := validate(t, c, token, sessions.MaxStale(400*time.Millisecond))
-			oldest = max(oldest, v.Age)
+			maxAge = max(maxAge, v.Age)
 			time.Sleep(10 * time.Millisecond)
 		}
 
@@ -87,8 +87,8 @@ func TestPingsKeepCachedResultsFresh(t *testing.T) {
 		if n := r.validations(); n > 2 {
 			t.Errorf("%d validations reached the cluster in 55 s", n)
 		}
-		if oldest > 400*time.Millisecond {
-			t.Errorf("a result was %v old, want at most 400ms", oldest)
+		if maxAge > 400*time.Millisecond {
+			t.Errorf("a result was %v old, want at most 400ms", maxAge)
 		}
 	})
 }
@@ -97,7 +97,7 @@ func TestPingsKeepCachedResultsFresh(t *testing.T) {
 func TestCacheRespectsShortIdleTimeouts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		r := newRegister(f)
+		r := newFakeSessions(f)
 
 		token, _ := r.login("alice", func(s *pb.HeldSession) { s.IdleTimeoutMs = 1000 })
 		c := fakeclient.Dial(f, 0)
@@ -112,26 +112,26 @@ func TestCacheRespectsShortIdleTimeouts(t *testing.T) {
 	})
 }
 
-// fresh returns a client that has the token in its cache, with a stream that keeps it fresh.
-func fresh(t *testing.T, f *fake.Cluster, token string, bound time.Duration) *client.Client {
+// warmClient returns a client that has the token in its cache, with a stream that keeps it fresh.
+func warmClient(t *testing.T, f *fake.Cluster, token string, bound time.Duration) *client.Client {
 	t.Helper()
 	c := fakeclient.Dial(f, 0)
 	validate(t, c, token, sessions.MaxStale(bound))
 
-	for range 2 { // the first result is useless, because its validation started before the stream
+	for range 2 { // pings cannot confirm the first result, because its validation started before the stream
 		time.Sleep(bound + 50*time.Millisecond)
 		validate(t, c, token, sessions.MaxStale(bound))
 	}
 	return c
 }
 
-func TestEventsEndCachedSessionsAtOnce(t *testing.T) {
+func TestEndEventInvalidatesCacheImmediately(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		r := newRegister(f)
+		r := newFakeSessions(f)
 		token, _ := r.login("alice", nil)
 		other, _ := r.login("alice", nil)
-		c := fresh(t, f, token, 300*time.Millisecond)
+		c := warmClient(t, f, token, 300*time.Millisecond)
 		validate(t, c, token, sessions.MaxStale(time.Hour))
 		validate(t, c, other, sessions.MaxStale(time.Hour))
 
@@ -151,22 +151,22 @@ func TestEventsEndCachedSessionsAtOnce(t *testing.T) {
 // Each fault delays or loses the event of the revocation in a different way, at a random time. In all cases the session
 // must be invalid at the latest MaxStale after the revocation was acknowledged.
 func TestMaxStaleHoldsUnderFaults(t *testing.T) {
-	faults := map[string]func(r *register, f *fake.Cluster){
-		"no fault":           func(*register, *fake.Cluster) {},
-		"the stream hangs":   func(r *register, _ *fake.Cluster) { r.set(func() { r.hangs = true }) },
-		"events are delayed": func(r *register, _ *fake.Cluster) { r.set(func() { r.latency = 350 * time.Millisecond }) },
-		"events are late":    func(r *register, _ *fake.Cluster) { r.set(func() { r.latency = 1500 * time.Millisecond }) },
-		"the stream is cut":  func(r *register, _ *fake.Cluster) { r.cutStreams() },
-		"the stream is cut for good": func(r *register, _ *fake.Cluster) {
-			r.set(func() { r.rejects = true })
+	faults := map[string]func(r *fakeSessions, f *fake.Cluster){
+		"no fault":           func(*fakeSessions, *fake.Cluster) {},
+		"the stream hangs":   func(r *fakeSessions, _ *fake.Cluster) { r.set(func() { r.streamsHang = true }) },
+		"events are delayed": func(r *fakeSessions, _ *fake.Cluster) { r.set(func() { r.latency = 350 * time.Millisecond }) },
+		"events are late":    func(r *fakeSessions, _ *fake.Cluster) { r.set(func() { r.latency = 1500 * time.Millisecond }) },
+		"the stream is cut":  func(r *fakeSessions, _ *fake.Cluster) { r.cutStreams() },
+		"the stream is cut for good": func(r *fakeSessions, _ *fake.Cluster) {
+			r.set(func() { r.rejectStreams = true })
 			r.cutStreams()
 		},
-		"another node leads, and the old one hangs": func(r *register, f *fake.Cluster) {
-			r.set(func() { r.hangs = true })
+		"another node leads, and the old one hangs": func(r *fakeSessions, f *fake.Cluster) {
+			r.set(func() { r.streamsHang = true })
 			f.Lead(1, "n2")
 			f.Lead(2, "n2")
 		},
-		"another node leads": func(r *register, f *fake.Cluster) {
+		"another node leads": func(r *fakeSessions, f *fake.Cluster) {
 			f.Lead(1, "n2")
 			f.Lead(2, "n2")
 			r.cutStreams()
@@ -176,43 +176,45 @@ func TestMaxStaleHoldsUnderFaults(t *testing.T) {
 	for name, fault := range faults {
 		t.Run(name, func(t *testing.T) {
 			for seed := range uint64(4) {
-				synctest.Test(t, func(t *testing.T) { checkBound(t, seed, fault) })
+				synctest.Test(t, func(t *testing.T) { checkMaxStale(t, seed, fault) })
 			}
 		})
 	}
 }
 
-func checkBound(t *testing.T, seed uint64, fault func(*register, *fake.Cluster)) {
+// checkMaxStale revokes a session and injects fault, each at a random time, while it validates the token in a loop. It fails if
+// the token is accepted more than MaxStale after the revocation.
+func checkMaxStale(t *testing.T, seed uint64, fault func(*fakeSessions, *fake.Cluster)) {
 	const bound = 500 * time.Millisecond
-	chance := rand.New(rand.NewPCG(seed, 7))
+	rng := rand.New(rand.NewPCG(seed, 7))
 	f := fake.New(t, "n1", "n2")
-	r := newRegister(f)
+	r := newFakeSessions(f)
 	token, _ := r.login("alice", nil)
-	c := fresh(t, f, token, bound)
+	c := warmClient(t, f, token, bound)
 
-	begun := time.Now()
+	start := time.Now()
 	after := func(d time.Duration) <-chan time.Time { return time.After(d) }
-	span := func(most time.Duration) time.Duration { return time.Duration(chance.Int64N(int64(most))) }
-	at := span(800 * time.Millisecond)
-	broken := span(800 * time.Millisecond)
-	revoke := after(at)
-	breaks := after(broken)
+	randDuration := func(limit time.Duration) time.Duration { return time.Duration(rng.Int64N(int64(limit))) }
+	revokeDelay := randDuration(800 * time.Millisecond)
+	faultDelay := randDuration(800 * time.Millisecond)
+	revoke := after(revokeDelay)
+	injectFault := after(faultDelay)
 	var revoked time.Time
-	last := begun
+	lastValidAt := start
 	for end := after(2500 * time.Millisecond); ; {
 		select {
 		case <-revoke:
 			r.revoke(token)
 			revoked = time.Now()
-		case <-breaks:
+		case <-injectFault:
 			fault(r, f)
 		case <-end:
-			if revoked.IsZero() || last.Before(begun.Add(at-bound)) {
-				t.Fatalf("seed %d: the test is useless: the last successful validation was after %v", seed, last.Sub(begun))
+			if revoked.IsZero() || lastValidAt.Before(start.Add(revokeDelay-bound)) {
+				t.Fatalf("seed %d: the test is vacuous: the last successful validation was after %v", seed, lastValidAt.Sub(start))
 			}
 			return
-		case <-time.After(span(5 * time.Millisecond)):
-			asked := time.Now()
+		case <-time.After(randDuration(5 * time.Millisecond)):
+			requestedAt := time.Now()
 			v := validate(t, c, token, sessions.MaxStale(bound))
 			if v.Age > bound {
 				t.Fatalf("seed %d: a result is %v old", seed, v.Age)
@@ -221,22 +223,22 @@ func checkBound(t *testing.T, seed uint64, fault func(*register, *fake.Cluster))
 				continue
 			}
 
-			if last = asked; !revoked.IsZero() && asked.Sub(revoked) > bound {
+			if lastValidAt = requestedAt; !revoked.IsZero() && requestedAt.Sub(revoked) > bound {
 				t.Fatalf("seed %d: valid %v after the revocation; revoked after %v, fault after %v",
-					seed, asked.Sub(revoked), at, broken)
+					seed, requestedAt.Sub(revoked), revokeDelay, faultDelay)
 			}
 		}
 	}
 }
 
 // The session is revoked after its validation. The event of the revocation arrives before the result of the validation.
-func TestResultsThatArriveAfterAnEndEventAreNotCached(t *testing.T) {
+func TestCacheDropsResultReceivedAfterEndEvent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		r := newRegister(f)
+		r := newFakeSessions(f)
 		warm, _ := r.login("alice", nil)
 		token, _ := r.login("alice", nil)
-		c := fresh(t, f, warm, 300*time.Millisecond)
+		c := warmClient(t, f, warm, 300*time.Millisecond)
 		hold := make(chan struct{})
 		r.set(func() { r.hold = hold })
 
@@ -258,7 +260,7 @@ func TestResultsThatArriveAfterAnEndEventAreNotCached(t *testing.T) {
 	})
 }
 
-func TestOwnChangesClearTheCacheWithoutEvents(t *testing.T) {
+func TestLocalWritesInvalidateCacheWithoutEvents(t *testing.T) {
 	ends := map[string]func(c *client.Client, token, id string) error{
 		"logout": func(c *client.Client, token, _ string) error {
 			_, err := c.Sessions().Logout(t.Context(), token)
@@ -281,14 +283,14 @@ func TestOwnChangesClearTheCacheWithoutEvents(t *testing.T) {
 	for name, end := range ends {
 		t.Run(name, func(t *testing.T) {
 			f := fake.New(t, "n1")
-			r := newRegister(f)
-			r.rejects = true
+			r := newFakeSessions(f)
+			r.rejectStreams = true
 			token, id := r.login("alice", nil)
 			c := fakeclient.Dial(f, 0)
 
 			validate(t, c, token, sessions.MaxStale(time.Hour))
 			if validate(t, c, token, sessions.MaxStale(time.Hour)); r.validations() != 1 {
-				t.Fatalf("%d validations", r.validations())
+				t.Fatalf("%d validations reached the cluster, want 1", r.validations())
 			}
 
 			if err := end(c, token, id); err != nil {
@@ -308,7 +310,7 @@ func TestCachedSessionsAreValidatedBeforeTheyBecomeIdle(t *testing.T) {
 		t.Run(tc.idle.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := fake.New(t, "n1")
-				r := newRegister(f)
+				r := newFakeSessions(f)
 
 				token, _ := r.login("alice", func(s *pb.HeldSession) { s.IdleTimeoutMs = tc.idle.Milliseconds() })
 				c := fakeclient.Dial(f, 0)
@@ -321,22 +323,22 @@ func TestCachedSessionsAreValidatedBeforeTheyBecomeIdle(t *testing.T) {
 					}
 
 					time.Sleep(time.Millisecond)
-					r.set(func() { r.seen(token) })
+					r.set(func() { r.recordUse(token) })
 				}
 			})
 		})
 	}
 }
 
-// seen records a use of a session. Called with mu held.
-func (r *register) seen(token string) {
+// recordUse records a use of a session. Called with mu held.
+func (r *fakeSessions) recordUse(token string) {
 	r.responses[token].Session.LastSeenAtMs = time.Now().UnixMilli()
 }
 
-func TestCachedResultsExpireWithTheSession(t *testing.T) {
+func TestCachedResultsExpireWithSession(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		r := newRegister(f)
+		r := newFakeSessions(f)
 		token, _ := r.login("alice", func(s *pb.HeldSession) {
 			s.ExpiresAtMs = time.Now().Add(90 * time.Second).UnixMilli()
 		})
@@ -355,14 +357,14 @@ func TestCachedResultsExpireWithTheSession(t *testing.T) {
 	})
 }
 
-func TestCachedResultsAreOnlyUsedForTheSameOptions(t *testing.T) {
+func TestCachedResultsAreOnlyUsedForSameOptions(t *testing.T) {
 	phone := func(extra any) sessions.ValidateOption {
 		return sessions.OnDevice(map[string]any{"id": "phone", "screen": 6, "n": extra})
 	}
 
 	for name, tc := range map[string]struct {
-		first, second []sessions.ValidateOption
-		asks          int
+		first, second   []sessions.ValidateOption
+		wantValidations int
 	}{
 		"the same address":      {[]sessions.ValidateOption{sessions.FromIP("10.0.0.1")}, []sessions.ValidateOption{sessions.FromIP("10.0.0.1")}, 1},
 		"another address":       {[]sessions.ValidateOption{sessions.FromIP("10.0.0.1")}, []sessions.ValidateOption{sessions.FromIP("10.0.0.2")}, 2},
@@ -376,14 +378,14 @@ func TestCachedResultsAreOnlyUsedForTheSameOptions(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := fake.New(t, "n1")
-			r := newRegister(f)
+			r := newFakeSessions(f)
 			token, _ := r.login("alice", nil)
 			c := fakeclient.Dial(f, 0)
 			validate(t, c, token, append(tc.first, sessions.MaxStale(time.Hour))...)
 
 			validate(t, c, token, append(tc.second, sessions.MaxStale(time.Hour))...)
-			if r.validations() != tc.asks {
-				t.Errorf("%d validations, want %d", r.validations(), tc.asks)
+			if r.validations() != tc.wantValidations {
+				t.Errorf("%d validations, want %d", r.validations(), tc.wantValidations)
 			}
 		})
 	}
@@ -392,7 +394,7 @@ func TestCachedResultsAreOnlyUsedForTheSameOptions(t *testing.T) {
 func TestEventStreamsAreOnlyOpenWhileMaxStaleIsUsed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		r := newRegister(f)
+		r := newFakeSessions(f)
 		token, _ := r.login("alice", nil)
 		c := fakeclient.Dial(f, 0)
 
@@ -411,8 +413,8 @@ func TestEventStreamsAreOnlyOpenWhileMaxStaleIsUsed(t *testing.T) {
 			time.Sleep(10 * time.Second)
 		}
 
-		if open() != 1 || r.followed != 1 {
-			t.Errorf("%d of %d streams are open, want one of one", open(), r.followed)
+		if open() != 1 || r.streamsOpened != 1 {
+			t.Errorf("%d of %d streams are open, want one of one", open(), r.streamsOpened)
 		}
 
 		time.Sleep(2 * time.Minute)
@@ -432,9 +434,9 @@ func TestEventStreamsAreOnlyOpenWhileMaxStaleIsUsed(t *testing.T) {
 	})
 }
 
-func TestInvalidTokensAreRejectedWithoutTheCluster(t *testing.T) {
+func TestMalformedTokensAreRejectedLocally(t *testing.T) {
 	f := fake.New(t, "n1")
-	r := newRegister(f)
+	r := newFakeSessions(f)
 
 	token, _ := r.login("alice", nil)
 	c := fakeclient.Dial(f, 0)
@@ -457,7 +459,7 @@ func TestInvalidTokensAreRejectedWithoutTheCluster(t *testing.T) {
 
 func TestCachedValidationsDoNotAllocate(t *testing.T) {
 	f := fake.New(t, "n1")
-	token, _ := newRegister(f).login("alice", nil)
+	token, _ := newFakeSessions(f).login("alice", nil)
 	c := fakeclient.Dial(f, 0)
 	ctx := context.Background()
 	validate(t, c, token, sessions.MaxStale(time.Hour))
@@ -469,7 +471,7 @@ func TestCachedValidationsDoNotAllocate(t *testing.T) {
 		}
 	})
 	if n != 0 {
-		t.Errorf("%v allocations", n)
+		t.Errorf("cached Validate made %v allocations, want 0", n)
 	}
 }
 
@@ -477,7 +479,7 @@ func TestCachedValidationsDoNotAllocate(t *testing.T) {
 func BenchmarkValidateFromMemory(b *testing.B) {
 	const users = 10_000
 	f := fake.New(b, "n1")
-	r := newRegister(f)
+	r := newFakeSessions(f)
 
 	tokens := make([]string, users)
 	c := fakeclient.Dial(f, 0)

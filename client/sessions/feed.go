@@ -55,22 +55,22 @@ type eventStream struct {
 const (
 	// pingsPerMaxStale is the number of pings to send per MaxStale interval, using the smallest MaxStale.
 	pingsPerMaxStale = 4
-	minPing          = 10 * time.Millisecond
-	maxPing          = time.Second
+	minPingInterval  = 10 * time.Millisecond
+	maxPingInterval  = time.Second
 	// pongTimeout is how long the feed waits for a pong before it reconnects.
 	pongTimeout = time.Second
-	// feedIdle is how long a shard is followed after the last use of MaxStale.
-	feedIdle = time.Minute
+	// feedIdleTimeout is how long a shard is followed after the last use of MaxStale.
+	feedIdleTimeout = time.Minute
 )
 
 // noteMaxStale records a caller's MaxStale. It is on the hot path, so it only writes if the value changes.
-func (f *feed) noteMaxStale(bound time.Duration) {
-	if w := f.minMaxStale.Load(); w == 0 || int64(bound) < w {
-		f.minMaxStale.Store(int64(bound))
+func (f *feed) noteMaxStale(maxStale time.Duration) {
+	if smallest := f.minMaxStale.Load(); smallest == 0 || int64(maxStale) < smallest {
+		f.minMaxStale.Store(int64(maxStale))
 	}
 }
 
-// add adds an entry to the index. Its validation begins now.
+// add adds an entry to byUser and records the start time of its validation and the current stream.
 func (f *feed) add(e *cacheEntry) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -80,16 +80,16 @@ func (f *feed) add(e *cacheEntry) {
 	f.byUser[user] = append(f.byUser[user], e)
 }
 
-// remove removes an entry from the index.
+// remove removes an entry from byUser.
 func (f *feed) remove(e *cacheEntry) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.keep(userOf(e.id), func(other *cacheEntry) bool { return other != e })
 }
 
-// keep removes the entries of a user for which stays returns false. Called with mu held.
-func (f *feed) keep(user UserKey, stays func(*cacheEntry) bool) {
-	list := slices.DeleteFunc(f.byUser[user], func(e *cacheEntry) bool { return !stays(e) })
+// keep retains only those entries of a user for which shouldKeep returns true. Called with mu held.
+func (f *feed) keep(user UserKey, shouldKeep func(*cacheEntry) bool) {
+	list := slices.DeleteFunc(f.byUser[user], func(e *cacheEntry) bool { return !shouldKeep(e) })
 	if len(list) == 0 {
 		delete(f.byUser, user)
 	} else {
@@ -130,7 +130,7 @@ var (
 // run follows the shard until MaxStale is no longer used or the client is closed.
 func (f *feed) run(ctx context.Context) {
 	defer f.running.Store(false)
-	f.pingInterval, f.lastUsed = maxPing, f.cache.now()
+	f.pingInterval, f.lastUsed = maxPingInterval, f.cache.now()
 
 	f.cache.c.Follow(ctx, f.shard, func(ctx context.Context, leader grpc.ClientConnInterface) bool {
 		err := f.listen(ctx, leader)
@@ -141,20 +141,20 @@ func (f *feed) run(ctx context.Context) {
 	})
 }
 
-// updatePingInterval adapts the ping interval to the recently requested MaxStale. It returns false if MaxStale has not been used for feedIdle.
+// updatePingInterval adapts the ping interval to the recently requested MaxStale. It returns false if MaxStale has not been used for feedIdleTimeout.
 func (f *feed) updatePingInterval() bool {
 	now := f.cache.now()
-	if bound := time.Duration(f.minMaxStale.Swap(0)); bound > 0 {
+	if maxStale := time.Duration(f.minMaxStale.Swap(0)); maxStale > 0 {
 		f.lastUsed = now
-		f.pingInterval = max(minPing, min(bound/pingsPerMaxStale, maxPing))
+		f.pingInterval = max(minPingInterval, min(maxStale/pingsPerMaxStale, maxPingInterval))
 	}
-	return now-f.lastUsed < int64(feedIdle)
+	return now-f.lastUsed < int64(feedIdleTimeout)
 }
 
 // events is a stream of events from a shard's leader.
 type events = grpc.BidiStreamingClient[pb.FollowRequest, pb.FollowResponse]
 
-// listen follows one stream until it ends.
+// listen opens an event stream to leader and processes its events and pongs until the stream closes.
 func (f *feed) listen(ctx context.Context, leader grpc.ClientConnInterface) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -170,17 +170,17 @@ func (f *feed) listen(ctx context.Context, leader grpc.ClientConnInterface) erro
 	defer pings.Wait()
 
 	for {
-		r, err := st.Recv()
+		resp, err := st.Recv()
 		if err != nil {
 			cancel(err)
 			return context.Cause(ctx)
 		}
 
-		for _, e := range r.Events {
+		for _, e := range resp.Events {
 			f.handleEvent(e)
 		}
 
-		if s.recordPong(r.Pong) {
+		if s.recordPong(resp.Pong) {
 			f.mu.Lock()
 			f.stream = s
 			f.mu.Unlock()

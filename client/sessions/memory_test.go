@@ -8,16 +8,16 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
-// offline returns a cache without a connection. The feed of its only shard counts as running.
-func offline(bytes int) *cache {
+// newOfflineCache returns a cache without a connection. The feed of its only shard counts as running.
+func newOfflineCache(bytes int) *cache {
 	k := newCache(nil, bytes)
 	k.feeds[1] = &feed{cache: k, shard: 1, byUser: make(map[UserKey][]*cacheEntry)}
 	k.feeds[1].running.Store(true)
 	return k
 }
 
-// remember adds a valid token to the cache. It returns false if the cache did not store it.
-func remember(k *cache, token string, size int) bool {
+// addToken adds a valid token to the cache. It returns false if the cache did not store it.
+func addToken(k *cache, token string, size int) bool {
 	o := &ValidateOption{stale: time.Hour}
 	e := k.begin(cacheKey(KeyOf(token)), sessiontoken.ID{1}, 1, o)
 	now := time.Now()
@@ -32,7 +32,7 @@ func remember(k *cache, token string, size int) bool {
 	return kept
 }
 
-func (k *cache) holds(token string) bool {
+func (k *cache) contains(token string) bool {
 	key := cacheKey(KeyOf(token))
 	_, found := k.find(&key, &ValidateOption{stale: time.Hour})
 	return found
@@ -63,10 +63,10 @@ func (k *cache) count() (entries, bytes, indexed int) {
 
 func TestCacheStaysWithinItsSize(t *testing.T) {
 	const capacity = 1 << 20
-	k := offline(capacity)
+	k := newOfflineCache(capacity)
 	for n := range 20_000 {
-		remember(k, fmt.Sprint(n), 100)
-		remember(k, fmt.Sprint(n/2), 100) // replace an entry
+		addToken(k, fmt.Sprint(n), 100)
+		addToken(k, fmt.Sprint(n/2), 100) // replace an entry
 	}
 
 	entries, bytes, indexed := k.count()
@@ -77,26 +77,26 @@ func TestCacheStaysWithinItsSize(t *testing.T) {
 		t.Errorf("%d entries, but %d in the index: evicted entries are still referenced", entries, indexed)
 	}
 
-	k.forgetAll(1)
+	k.removeAll(1)
 	if entries, bytes, indexed := k.count(); entries+bytes+indexed != 0 {
 		t.Errorf("after all sessions have ended: %d entries, %d bytes, %d in the index", entries, bytes, indexed)
 	}
 }
 
-// forgetAll removes all entries that remember has added.
-func (k *cache) forgetAll(shard uint32) { k.feeds[shard].invalidate(userOf(sessiontoken.ID{1}), nil) }
+// removeAll removes all entries that addToken has added.
+func (k *cache) removeAll(shard uint32) { k.feeds[shard].invalidate(userOf(sessiontoken.ID{1}), nil) }
 
 func TestEvictionPrefersUnusedEntries(t *testing.T) {
-	k := offline(1 << 20)
-	remember(k, "used", 100)
+	k := newOfflineCache(1 << 20)
+	addToken(k, "used", 100)
 
 	lost := 0
 	for n := range 20_000 {
-		if !k.holds("used") {
+		if !k.contains("used") {
 			lost++
-			remember(k, "used", 100)
+			addToken(k, "used", 100)
 		}
-		remember(k, fmt.Sprint(n), 100)
+		addToken(k, fmt.Sprint(n), 100)
 	}
 
 	if lost > 20 {
@@ -105,12 +105,12 @@ func TestEvictionPrefersUnusedEntries(t *testing.T) {
 }
 
 func TestLargeSessionsAreNotCached(t *testing.T) {
-	k := offline(1 << 20)
-	remember(k, "small", 100)
-	if remember(k, "large", 1<<16) {
+	k := newOfflineCache(1 << 20)
+	addToken(k, "small", 100)
+	if addToken(k, "large", 1<<16) {
 		t.Error("the large session was stored")
 	}
-	if !k.holds("small") || k.holds("large") {
+	if !k.contains("small") || k.contains("large") {
 		t.Error("want only the small session in the cache")
 	}
 }

@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/exact"
 )
 
-// object converts JSON values to a message. It returns an error for integers that would lose precision.
+// object converts JSON values to a Struct. It returns an error for integers that would lose precision.
 func object(what string, m map[string]any) (*structpb.Struct, error) {
 	if m == nil {
 		return nil, nil
@@ -31,7 +31,7 @@ func object(what string, m map[string]any) (*structpb.Struct, error) {
 	return o, nil
 }
 
-// values converts a message to JSON values.
+// values converts a Struct to JSON values.
 func values(o *structpb.Struct) map[string]any {
 	if o == nil {
 		return nil
@@ -56,15 +56,15 @@ func decodeObject(b []byte) (map[string]any, error) {
 		return nil, nil
 	}
 
-	m, err := decodeFields(b, maxNested)
+	m, err := decodeFields(b, maxDecodeDepth)
 	if err != nil {
 		return nil, fmt.Errorf("holdfast: invalid response: %w", err)
 	}
 	return m, nil
 }
 
-// maxNested is the maximum depth of nested values. Nodes allow less.
-const maxNested = 64
+// maxDecodeDepth is the maximum depth of nested values. Nodes enforce a lower limit.
+const maxDecodeDepth = 64
 
 var errDepth = errors.New("values are nested too deeply")
 
@@ -97,7 +97,8 @@ type field struct {
 	n      uint64
 }
 
-// next removes the first field from a message. Fields of other wire types get the number 0, so that callers skip them.
+// next decodes the first field of the encoded message b and returns the remaining bytes. A field whose wire type is not bytes,
+// varint or fixed64 gets the number 0, so that callers skip it.
 func next(b []byte) (f field, rest []byte, err error) {
 	number, typ, n := protowire.ConsumeTag(b)
 	if n < 0 {
@@ -125,8 +126,9 @@ func next(b []byte) (f field, rest []byte, err error) {
 	return f, b[n:], nil
 }
 
-// nextBytes is like next, for messages whose known fields all have the wire type bytes.
-func nextBytes(b []byte) (f field, rest []byte, err error) {
+// nextBytesField decodes the first field of b, and sets its number to 0 unless its wire type is bytes. Use it for messages whose
+// known fields are all length-delimited.
+func nextBytesField(b []byte) (f field, rest []byte, err error) {
 	if f, rest, err = next(b); f.typ != protowire.BytesType {
 		f.number = 0
 	}
@@ -139,7 +141,7 @@ func text(b []byte) string { return unsafe.String(unsafe.SliceData(b), len(b)) }
 func decodeFields(b []byte, depth int) (map[string]any, error) {
 	m := make(map[string]any)
 	for len(b) > 0 {
-		f, rest, err := nextBytes(b)
+		f, rest, err := nextBytesField(b)
 		if err != nil {
 			return nil, err
 		}
@@ -160,7 +162,7 @@ func decodeFields(b []byte, depth int) (map[string]any, error) {
 
 func decodeEntry(b []byte, depth int) (name string, value any, err error) {
 	for len(b) > 0 {
-		f, rest, err := nextBytes(b)
+		f, rest, err := nextBytesField(b)
 		if err != nil {
 			return "", nil, err
 		}
@@ -219,7 +221,7 @@ func decodeValue(b []byte, depth int) (value any, err error) {
 func decodeList(b []byte, depth int) ([]any, error) {
 	list := []any{}
 	for len(b) > 0 {
-		f, rest, err := nextBytes(b)
+		f, rest, err := nextBytesField(b)
 		if err != nil {
 			return nil, err
 		}

@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/types/known/structpb"
 )
 
-func TestDecodeObjectReturnsTheEncodedValues(t *testing.T) {
+func TestDecodeObjectReturnsEncodedValues(t *testing.T) {
 	for name, m := range map[string]map[string]any{
 		"nothing": nil,
 		"one":     {"name": "phone"},
@@ -47,17 +47,17 @@ func FuzzValues(f *testing.F) {
 			return
 		}
 
-		made, err := proto.Marshal(&want)
-		if err != nil || len(made) == 0 {
+		encoded, err := proto.Marshal(&want)
+		if err != nil || len(encoded) == 0 {
 			return
 		}
 
-		got, err := decodeObject(made)
+		got, err := decodeObject(encoded)
 		if errors.Is(err, errDepth) {
 			return
 		}
 		if err != nil || !sameValues(got, want.AsMap()) {
-			t.Errorf("%x: got %v, want %v as from the library (%v)", made, got, want.AsMap(), err)
+			t.Errorf("%x: got %v, want %v as from the library (%v)", encoded, got, want.AsMap(), err)
 		}
 	})
 }

@@ -20,14 +20,14 @@ type (
 // from now on. If the cluster generates a webhook secret, PutReceiver returns it. The secret cannot be read again, so save it even
 // if an error is also returned, and then retry the call.
 func (s *Sessions) PutReceiver(ctx context.Context, req *PutReceiverRequest) (secret string, err error) {
-	effect := conn.Idempotent
+	idempotency := conn.Idempotent
 	if req.Protocol != "oidc" && req.Secret == "" {
-		effect = conn.NotIdempotent // a retry would succeed without returning the secret
+		idempotency = conn.NotIdempotent // a retry would succeed without returning the secret
 	}
 
-	r, err := conn.Call(ctx, s.c, effect, pb.NewLogoutNoticesClient(s.c).PutReceiver, req)
-	secret = r.GetSecret()
-	if missing := r.GetMissingShards(); missing > 0 {
+	resp, err := conn.Call(ctx, s.c, idempotency, pb.NewLogoutNoticesClient(s.c).PutReceiver, req)
+	secret = resp.GetSecret()
+	if missing := resp.GetMissingShards(); missing > 0 {
 		err = fmt.Errorf("%w: the receiver is stored, but %d shards have not confirmed it", conn.ErrOutcomeUnknown, missing)
 	}
 	return secret, err
@@ -35,8 +35,8 @@ func (s *Sessions) PutReceiver(ctx context.Context, req *PutReceiverRequest) (se
 
 // Receivers returns all receivers with the status of their deliveries, sorted by name.
 func (s *Sessions) Receivers(ctx context.Context) (list []*Receiver, err error) {
-	r, err := conn.Call(ctx, s.c, conn.ReadOnly, pb.NewLogoutNoticesClient(s.c).ListReceivers, &pb.ListReceiversRequest{})
-	return r.GetReceivers(), err
+	resp, err := conn.Call(ctx, s.c, conn.ReadOnly, pb.NewLogoutNoticesClient(s.c).ListReceivers, &pb.ListReceiversRequest{})
+	return resp.GetReceivers(), err
 }
 
 // DeleteReceiver deletes a receiver and its backlog. If there is none, the error is an ErrNotFound.

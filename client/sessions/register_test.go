@@ -22,36 +22,36 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
-// register serves the sessions of a fake cluster. Tests create and revoke sessions here, as if another client did it.
+// fakeSessions serves the sessions of a fake cluster. Tests create and revoke sessions here, as if another client did it.
 // They can also delay or lose the events.
-type register struct {
+type fakeSessions struct {
 	f *fake.Cluster
 
-	mu        sync.Mutex
-	responses map[string]*pb.HeldValidation // results of validations by token
-	asked     int                           // number of validations
-	followed  int                           // number of streams that were opened
-	index     uint64                        // index of the newest event
-	streams   map[chan carried]struct{}
-	latency   time.Duration // delay of all messages in streams
-	hangs     bool          // streams stay open, but deliver no messages
-	rejects   bool          // new streams are rejected
-	cut       chan struct{} // closed to end all streams
-	hold      chan struct{} // if not nil, results of validations are sent when it is closed
+	mu             sync.Mutex
+	responses      map[string]*pb.HeldValidation // results of validations by token
+	numValidations int                           // number of validations
+	streamsOpened  int                           // number of streams that were opened
+	index          uint64                        // index of the newest event
+	streams        map[chan streamMessage]struct{}
+	latency        time.Duration // delay of all messages in streams
+	streamsHang    bool          // streams stay open, but deliver no messages
+	rejectStreams  bool          // new streams are rejected
+	cut            chan struct{} // closed to end all streams
+	hold           chan struct{} // if not nil, results of validations are sent when it is closed
 }
 
-// carried is a message in a stream, with the time when it was sent.
-type carried struct {
+// streamMessage is a message in a stream, with the time when it was sent.
+type streamMessage struct {
 	*pb.FollowResponse
-	left time.Time
+	sentAt time.Time
 }
 
-func leaves(m *pb.FollowResponse) carried { return carried{m, time.Now()} }
+func sentNow(m *pb.FollowResponse) streamMessage { return streamMessage{m, time.Now()} }
 
-// newRegister returns a register that serves the sessions of all nodes.
-func newRegister(f *fake.Cluster) *register {
-	r := &register{
-		f: f, responses: make(map[string]*pb.HeldValidation), streams: make(map[chan carried]struct{}),
+// newFakeSessions returns a fake that serves the sessions of all nodes.
+func newFakeSessions(f *fake.Cluster) *fakeSessions {
+	r := &fakeSessions{
+		f: f, responses: make(map[string]*pb.HeldValidation), streams: make(map[chan streamMessage]struct{}),
 		cut: make(chan struct{}),
 	}
 
@@ -65,24 +65,24 @@ func newRegister(f *fake.Cluster) *register {
 }
 
 // login creates a session and returns its token and its id.
-func (r *register) login(user string, change func(*pb.HeldSession)) (token, id string) {
-	var name sessiontoken.ID
+func (r *fakeSessions) login(user string, change func(*pb.HeldSession)) (token, id string) {
+	var sessionID sessiontoken.ID
 	slot, sum := xxh3.HashString(user)>>48, sha256.Sum256([]byte(user))
-	name[0], name[1] = byte(slot>>8), byte(slot)
-	copy(name[2:16], sum[:])
+	sessionID[0], sessionID[1] = byte(slot>>8), byte(slot)
+	copy(sessionID[2:16], sum[:])
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	binary.BigEndian.PutUint64(name[16:], uint64(len(r.responses)+1))
-	t := sessiontoken.Token{Kind: sessiontoken.Access, Cluster: sessiontoken.ClusterOf("fake"), Session: name}
+	binary.BigEndian.PutUint64(sessionID[16:], uint64(len(r.responses)+1))
+	t := sessiontoken.Token{Kind: sessiontoken.Access, Cluster: sessiontoken.ClusterOf("fake"), Session: sessionID}
 	profile, err := proto.Marshal(&pb.SessionProfile{UserId: user})
 	if err != nil {
 		r.f.T.Fatal(err)
 	}
 
 	s := &pb.HeldSession{
-		SessionId: name[:], Type: "web", Profile: profile, ExpiresAtMs: time.Now().Add(1000 * time.Hour).UnixMilli(),
+		SessionId: sessionID[:], Type: "web", Profile: profile, ExpiresAtMs: time.Now().Add(1000 * time.Hour).UnixMilli(),
 		LastSeenAtMs: time.Now().UnixMilli(),
 	}
 
@@ -91,57 +91,57 @@ func (r *register) login(user string, change func(*pb.HeldSession)) (token, id s
 	}
 
 	r.responses[t.String()] = &pb.HeldValidation{Valid: true, Session: s}
-	return t.String(), name.String()
+	return t.String(), sessionID.String()
 }
 
 // revoke ends a session. When it returns, the revocation is acknowledged.
-func (r *register) revoke(token string) {
+func (r *fakeSessions) revoke(token string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	id := r.responses[token].Session.SessionId
 	r.responses[token] = &pb.HeldValidation{Reason: "ended", Session: &pb.HeldSession{SessionId: id, Ended: "revoked"}}
 	r.index++
-	r.tell(sessiontoken.ID(id).String())
+	r.sendEndEvent(sessiontoken.ID(id).String())
 }
 
-// tell sends the event that a session has ended. Called with mu held.
-func (r *register) tell(id string) {
+// sendEndEvent sends the event that a session has ended. Called with mu held.
+func (r *fakeSessions) sendEndEvent(id string) {
 	for out := range r.streams {
-		out <- leaves(&pb.FollowResponse{Events: []*pb.SessionEvent{{SessionId: id, Event: "ended", Reason: "revoked", Index: r.index}}})
+		out <- sentNow(&pb.FollowResponse{Events: []*pb.SessionEvent{{SessionId: id, Event: "ended", Reason: "revoked", Index: r.index}}})
 	}
 }
 
-// repeat sends the last event again, as a new leader may do.
-func (r *register) repeat(id string) { r.set(func() { r.tell(id) }) }
+// repeatEvent sends the last event again, as a new leader may do.
+func (r *fakeSessions) repeatEvent(id string) { r.set(func() { r.sendEndEvent(id) }) }
 
 // set calls change with mu held.
-func (r *register) set(change func()) {
+func (r *fakeSessions) set(change func()) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	change()
 }
 
 // cutStreams ends all open streams.
-func (r *register) cutStreams() {
+func (r *fakeSessions) cutStreams() {
 	r.set(func() {
 		close(r.cut)
 		r.cut = make(chan struct{})
 	})
 }
 
-func (r *register) validations() int {
+func (r *fakeSessions) validations() int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.asked
+	return r.numValidations
 }
 
 // serve handles frames. It only executes validations. All other operations succeed without an effect.
-func (r *register) serve(q *corepb.FrameRequest) fake.Reaction {
-	a := &corepb.FrameResponse{ShardTimeMs: time.Now().UnixMilli(), Index: 1}
+func (r *fakeSessions) serve(req *corepb.FrameRequest) fake.Reaction {
+	resp := &corepb.FrameResponse{ShardTimeMs: time.Now().UnixMilli(), Index: 1}
 	var hold chan struct{}
-	for _, op := range q.Ops {
+	for _, op := range req.Ops {
 		var m proto.Message = &pb.RevokedSessions{} // empty, so it is a valid response for any operation
-		if op.Method == 64 {
+		if op.Method == 64 {                        // methodValidate
 			var v pb.PresentedToken
 			if err := proto.Unmarshal(op.Request, &v); err != nil {
 				r.f.T.Error(err)
@@ -153,20 +153,20 @@ func (r *register) serve(q *corepb.FrameRequest) fake.Reaction {
 		if err != nil {
 			r.f.T.Error(err)
 		}
-		a.Results = append(a.Results, &corepb.OpResult{Response: b})
+		resp.Results = append(resp.Results, &corepb.OpResult{Response: b})
 	}
 
 	if hold != nil {
 		<-hold
 	}
-	return fake.Reaction{Responses: []*corepb.FrameResponse{a}}
+	return fake.Reaction{Responses: []*corepb.FrameResponse{resp}}
 }
 
-func (r *register) validate(token string) (*pb.HeldValidation, chan struct{}) {
+func (r *fakeSessions) validate(token string) (*pb.HeldValidation, chan struct{}) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	r.asked++
+	r.numValidations++
 	if v := r.responses[token]; v != nil {
 		return v, r.hold
 	}
@@ -174,26 +174,26 @@ func (r *register) validate(token string) (*pb.HeldValidation, chan struct{}) {
 }
 
 // follow serves one stream. Messages keep their order.
-func (r *register) follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse]) error {
+func (r *fakeSessions) follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse]) error {
 	r.mu.Lock()
-	if r.rejects {
+	if r.rejectStreams {
 		r.mu.Unlock()
 		return status.Error(codes.Unavailable, "not the leader")
 	}
-	out := make(chan carried, 1<<16)
+	out := make(chan streamMessage, 1<<16)
 	r.streams[out] = struct{}{}
-	r.followed++
+	r.streamsOpened++
 	cut := r.cut
 	r.mu.Unlock()
 	defer r.set(func() { delete(r.streams, out) })
 
 	go func() {
 		for {
-			q, err := st.Recv()
+			req, err := st.Recv()
 			if err != nil {
 				return
 			}
-			out <- leaves(&pb.FollowResponse{Pong: q.Ping}) // events that were acknowledged earlier are already in out
+			out <- sentNow(&pb.FollowResponse{Pong: req.Ping}) // events that were acknowledged earlier are already in out
 		}
 	}()
 	for {
@@ -205,11 +205,11 @@ func (r *register) follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.Follo
 		case m := <-out:
 			r.mu.Lock()
 			latency := r.latency
-			hangs := r.hangs
+			streamsHang := r.streamsHang
 			r.mu.Unlock()
 
-			arrives := time.After(time.Until(m.left.Add(latency)))
-			if hangs {
+			arrives := time.After(time.Until(m.sentAt.Add(latency)))
+			if streamsHang {
 				arrives = nil
 			}
 

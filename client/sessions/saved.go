@@ -53,16 +53,17 @@ type SavedSession struct {
 	ExpiresAt time.Time
 }
 
+// call executes an operation on the shard that owns k. The first two bytes of a key are its slot.
 func (s *Saved) call(ctx context.Context, k SavedKey, method uint32, req *pb.SavedSession) (*pb.SavedSession, error) {
 	req.TokenHash = k[:]
-	r := &pb.SavedSession{}
-	return r, s.c.ExecuteInto(ctx, s.c.ShardAt(binary.BigEndian.Uint16(k[:])), conn.Op{Type: typeID, Number: method}, req, r)
+	resp := &pb.SavedSession{}
+	return resp, s.c.ExecuteInto(ctx, s.c.ShardAt(binary.BigEndian.Uint16(k[:])), conn.Op{Type: typeID, Number: method}, req, resp)
 }
 
 // Save stores the data of a session until it expires. It replaces earlier data.
 func (s *Saved) Save(ctx context.Context, key SavedKey, data []byte, expires time.Time) error {
-	if len(data) > maxSaved {
-		return tooLarge("the session", len(data), maxSaved)
+	if len(data) > maxSavedBytes {
+		return tooLarge("the session", len(data), maxSavedBytes)
 	}
 	_, err := s.call(ctx, key, methodSave, &pb.SavedSession{Data: data, ExpiresAtMs: expires.UnixMilli()})
 	return err
@@ -70,17 +71,17 @@ func (s *Saved) Save(ctx context.Context, key SavedKey, data []byte, expires tim
 
 // Find returns the data of a session by its token. It returns false if there is no such session.
 func (s *Saved) Find(ctx context.Context, token string) (data []byte, found bool, err error) {
-	r, err := s.call(ctx, KeyOf(token), methodFindSaved, &pb.SavedSession{})
-	if err != nil || !r.Found {
+	resp, err := s.call(ctx, KeyOf(token), methodFindSaved, &pb.SavedSession{})
+	if err != nil || !resp.Found {
 		return nil, false, err
 	}
-	return slices.Clone(r.Data), true, nil // a copy, so that the frame's memory can be freed
+	return slices.Clone(resp.Data), true, nil // a copy, so that the frame's memory can be freed
 }
 
 // Drop deletes a session. It returns false if there was none.
 func (s *Saved) Drop(ctx context.Context, key SavedKey) (bool, error) {
-	r, err := s.call(ctx, key, methodDrop, &pb.SavedSession{})
-	return err == nil && r.Found, err
+	resp, err := s.call(ctx, key, methodDrop, &pb.SavedSession{})
+	return err == nil && resp.Found, err
 }
 
 // Scan yields all sessions in the order of their keys. It may miss sessions that are saved during the scan. It ends
@@ -90,18 +91,18 @@ func (s *Saved) Scan(ctx context.Context) iter.Seq2[SavedSession, error] {
 		for _, part := range allSpans(s.c) {
 			req := &pb.ScanSavedRequest{Shard: part.shard, EndSlot: part.end}
 			for more := true; more; more = len(req.After) > 0 {
-				var r pb.ScanSavedResponse
-				if err := s.c.ExecuteInto(ctx, part.shard, conn.Op{Type: typeID, Number: methodScanSaved}, req, &r); err != nil {
+				var resp pb.ScanSavedResponse
+				if err := s.c.ExecuteInto(ctx, part.shard, conn.Op{Type: typeID, Number: methodScanSaved}, req, &resp); err != nil {
 					yield(SavedSession{}, fmt.Errorf("scan saved sessions: %w", err))
 					return
 				}
 
-				for _, m := range r.Sessions {
+				for _, m := range resp.Sessions {
 					if !yield(savedSession(m), nil) {
 						return
 					}
 				}
-				req.After = r.Next
+				req.After = resp.Next
 			}
 		}
 	}

@@ -19,16 +19,16 @@ type Query struct {
 	CreatedBefore, CreatedAfter      time.Time
 	// Suspicious selects sessions that are flagged or require a step-up, Impersonated those with an impersonator.
 	Suspicious, Impersonated bool
-	// PageSize is 100 by default and at most 1000. A page has no more than 500 sessions.
+	// PageSize is 100 by default. Values up to 1000 are accepted, but a page never has more than 500 sessions.
 	PageSize uint32
 	// From is Page.Next of the previous page.
 	From string
 }
 
-// Page is a part of the results of Search.
+// Page is one page of the results of Search.
 type Page struct {
 	Sessions []Session
-	// Next is empty on the last page. Earlier pages can be short or empty.
+	// Next is the cursor to pass as Query.From. It is empty on the last page. Earlier pages can be short or empty.
 	Next string
 	// Unreadable is the number of sessions that could not be checked because their encryption key is missing.
 	Unreadable int
@@ -51,27 +51,27 @@ func (s *Sessions) Search(ctx context.Context, query Query) (Page, error) {
 		req.CreatedAfter = timestamppb.New(query.CreatedAfter)
 	}
 
-	err := checkTexts(
+	err := checkFieldLengths(
 		namedField{"type", req.Type}, namedField{"ip_range", req.IpRange}, namedField{"user_id", req.UserId}, namedField{"service", req.Service}, namedField{"page_token", req.PageToken},
 	)
-	if len(req.Device) > maxDevice {
-		err = tooLarge("device", len(req.Device), maxDevice)
+	if len(req.Device) > maxDeviceBytes {
+		err = tooLarge("device", len(req.Device), maxDeviceBytes)
 	}
 	if err != nil {
 		return Page{}, err
 	}
 
-	r, err := conn.Call(ctx, s.c, conn.ReadOnly, s.admin().Search, req)
+	resp, err := conn.Call(ctx, s.c, conn.ReadOnly, s.admin().Search, req)
 	if err != nil {
 		return Page{}, fmt.Errorf("search sessions: %w", err)
 	}
 
-	page := Page{Next: r.NextPageToken, Unreadable: int(r.Unreadable), Total: -1}
-	if r.Total != nil {
-		page.Total = int(*r.Total)
+	page := Page{Next: resp.NextPageToken, Unreadable: int(resp.Unreadable), Total: -1}
+	if resp.Total != nil {
+		page.Total = int(*resp.Total)
 	}
 
-	for _, m := range r.Sessions {
+	for _, m := range resp.Sessions {
 		found := Session{
 			ID: m.SessionId, UserID: m.UserId, Type: Type(m.Type), CreatedAt: timeOf(m.CreatedAt), LastSeenAt: timeOf(m.LastSeenAt),
 			ExpiresAt: timeOf(m.ExpiresAt), RefreshExpiresAt: timeOf(m.RefreshExpiresAt), IdleTimeout: duration(m.IdleTimeout),

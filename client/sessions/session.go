@@ -80,8 +80,8 @@ const NoIdleTimeout time.Duration = -1
 // NoLimit disables a limit on sessions or devices. The built-in maximum of the cluster still applies.
 const NoLimit = -1
 
-// limitOf returns nil for the type's default and 0 for unlimited.
-func limitOf(n int) *uint32 {
+// limitToProto converts a session or device limit to its wire form: 0 (the default) becomes nil, and NoLimit becomes 0.
+func limitToProto(n int) *uint32 {
 	if n == 0 {
 		return nil
 	}
@@ -121,8 +121,9 @@ type Login struct {
 	OnLimit                 OnLimit
 }
 
+// message validates the login and converts it to a request.
 func (l *Login) message() (*pb.CreateSessionRequest, error) {
-	err := checkTexts(
+	err := checkFieldLengths(
 		namedField{"user_id", l.UserID}, namedField{"type", string(l.Type)}, namedField{"ip", l.IP}, namedField{"ip_binding", string(l.IPBinding)},
 		namedField{"login", l.Login}, namedField{"service", l.Service}, namedField{"impersonator", l.Impersonator}, namedField{"on_limit", string(l.OnLimit)},
 	)
@@ -145,7 +146,7 @@ func (l *Login) message() (*pb.CreateSessionRequest, error) {
 		IdleTimeout: seconds(l.IdleTimeout), AbsoluteTimeout: seconds(l.AbsoluteTimeout),
 		RefreshTimeout: seconds(l.RefreshTimeout), Attributes: attributes, IpBinding: string(l.IPBinding),
 		DeviceBinding: l.DeviceBinding, Login: l.Login, Service: l.Service, Impersonator: l.Impersonator,
-		MaxSessions: limitOf(l.MaxSessions), MaxDevices: limitOf(l.MaxDevices), OnLimit: string(l.OnLimit),
+		MaxSessions: limitToProto(l.MaxSessions), MaxDevices: limitToProto(l.MaxDevices), OnLimit: string(l.OnLimit),
 	}, nil
 }
 
@@ -224,7 +225,7 @@ func session(m *pb.HeldSession) (*Session, error) {
 	}
 
 	s := &Session{
-		ID: id.String(), UserID: p.UserId, Type: typeNamed(m.Type), CreatedAt: shardTime(m.CreatedAtMs),
+		ID: id.String(), UserID: p.UserId, Type: internType(m.Type), CreatedAt: shardTime(m.CreatedAtMs),
 		LastSeenAt: shardTime(m.LastSeenAtMs), ExpiresAt: shardTime(m.ExpiresAtMs), RefreshExpiresAt: shardTime(m.RefreshExpiresAtMs),
 		IdleTimeout: time.Duration(m.IdleTimeoutMs) * time.Millisecond, IP: p.Ip, OtherIP: p.OtherIp, IPBinding: IPBinding(p.IpBinding),
 		DeviceBinding: p.DeviceBinding, Login: p.Login, Service: p.Service, Impersonator: p.Impersonator, Flagged: m.Flagged,
@@ -245,8 +246,8 @@ func session(m *pb.HeldSession) (*Session, error) {
 	return s, err
 }
 
-// typeNamed converts a name to a Type. It does not allocate for known types.
-func typeNamed(name string) Type {
+// internType converts a name to a Type. It does not allocate for known types.
+func internType(name string) Type {
 	for _, t := range [...]Type{Web, Mobile, API} {
 		if name == string(t) {
 			return t

@@ -57,7 +57,7 @@ type UserKey [16]byte // common prefix of all session ids of the user
 
 // UserKeyOf returns the key of a user. It is the same in all clusters.
 func UserKeyOf(userID string) (k UserKey) {
-	// the slot of the user's id, followed by the beginning of the id's SHA-256
+	// The key is the 2-byte slot of the user id, followed by the first 14 bytes of the id's SHA-256.
 	sum := sha256.Sum256([]byte(userID))
 	binary.BigEndian.PutUint16(k[:], routing.Slot(userID))
 	copy(k[2:], sum[:])
@@ -67,19 +67,19 @@ func UserKeyOf(userID string) (k UserKey) {
 func userOf(id sessiontoken.ID) UserKey { return UserKey(id[:len(UserKey{})]) }
 
 // call executes an operation on the shard of a slot.
-func (s *Sessions) call(ctx context.Context, slot uint16, method uint32, req, r proto.Message) error {
-	return s.c.ExecuteInto(ctx, s.c.ShardAt(slot), conn.Op{Type: typeID, Number: method}, req, r)
+func (s *Sessions) call(ctx context.Context, slot uint16, method uint32, req, resp proto.Message) error {
+	return s.c.ExecuteInto(ctx, s.c.ShardAt(slot), conn.Op{Type: typeID, Number: method}, req, resp)
 }
 
 // end executes an operation that ends sessions of a user. It removes the user's sessions from the cache even if the
 // operation fails, because the outcome may be unknown.
 func (s *Sessions) end(ctx context.Context, user UserKey, method uint32, req proto.Message) (int, error) {
 	defer s.cache.invalidateUser(user)
-	var r pb.RevokedSessions
-	if err := s.call(ctx, binary.BigEndian.Uint16(user[:]), method, req, &r); err != nil {
+	var resp pb.RevokedSessions
+	if err := s.call(ctx, binary.BigEndian.Uint16(user[:]), method, req, &resp); err != nil {
 		return 0, err
 	}
-	return int(r.Revoked), nil
+	return int(resp.Revoked), nil
 }
 
 var errMalformed = fmt.Errorf("%w: %s", conn.ErrToken, ReasonMalformed)
@@ -109,24 +109,24 @@ func (s *Sessions) Create(ctx context.Context, login Login) (Tokens, error) {
 		return Tokens{}, err
 	}
 
-	var r pb.SessionTokens
-	if err := s.c.ExecuteInto(ctx, s.c.ShardOf(login.UserID), conn.Op{Type: typeID, Number: methodCreate}, req, &r); err != nil {
+	var resp pb.SessionTokens
+	if err := s.c.ExecuteInto(ctx, s.c.ShardOf(login.UserID), conn.Op{Type: typeID, Number: methodCreate}, req, &resp); err != nil {
 		return Tokens{}, err
 	}
-	return tokens(&r), nil
+	return tokens(&resp), nil
 }
 
 // Refresh exchanges a refresh token for a new pair of tokens. Several callers may exchange the same refresh token
-// within Policy.RefreshGrace; each gets a pair of its own. If the token is used again later, it was probably stolen.
+// within Policy.RefreshGrace; each gets a different pair. If the token is used again later, it was probably stolen.
 // The session then ends, and the error is an ErrToken. With FromIP and OnDevice, a binding can reject the exchange.
-func (s *Sessions) Refresh(ctx context.Context, refreshToken string, where ...ValidateOption) (Tokens, error) {
+func (s *Sessions) Refresh(ctx context.Context, refreshToken string, options ...ValidateOption) (Tokens, error) {
 	t, err := parse(refreshToken, sessiontoken.Refresh)
 	if err != nil {
 		return Tokens{}, err
 	}
 
 	req := &pb.RefreshSessionRequest{RefreshToken: refreshToken}
-	if req.Ip, req.Device, err = origin(where); err != nil {
+	if req.Ip, req.Device, err = origin(options); err != nil {
 		return Tokens{}, err
 	}
 	return s.exchange(ctx, t.Session, methodRefresh, req)
@@ -134,24 +134,24 @@ func (s *Sessions) Refresh(ctx context.Context, refreshToken string, where ...Va
 
 // Rotate replaces all tokens of a session, including its refresh tokens, and invalidates the old ones at once. Call it when
 // a user gains privileges, so that a token that leaked earlier does not give access to them.
-func (s *Sessions) Rotate(ctx context.Context, token string, where ...ValidateOption) (Tokens, error) {
-	return s.rotate(ctx, &pb.RotateSessionRequest{Token: token}, where)
+func (s *Sessions) Rotate(ctx context.Context, token string, options ...ValidateOption) (Tokens, error) {
+	return s.rotate(ctx, &pb.RotateSessionRequest{Token: token}, options)
 }
 
-// StepUp is like Rotate, for a user who has just reauthenticated. It satisfies a required step-up (ReasonStepUp) and clears the
-// session's flag. Pass FromIP and OnDevice so that the session adopts the new address and device; otherwise they would trigger
-// another step-up.
-func (s *Sessions) StepUp(ctx context.Context, token string, where ...ValidateOption) (Tokens, error) {
-	return s.rotate(ctx, &pb.RotateSessionRequest{Token: token, StepUpDone: true}, where)
+// StepUp replaces all tokens of a session, as Rotate does, and records that the user has just reauthenticated. It satisfies a
+// required step-up (ReasonStepUp) and clears the session's flag. Pass FromIP and OnDevice so that the session adopts the new
+// address and device; otherwise they would trigger another step-up.
+func (s *Sessions) StepUp(ctx context.Context, token string, options ...ValidateOption) (Tokens, error) {
+	return s.rotate(ctx, &pb.RotateSessionRequest{Token: token, StepUpDone: true}, options)
 }
 
-func (s *Sessions) rotate(ctx context.Context, req *pb.RotateSessionRequest, where []ValidateOption) (Tokens, error) {
+func (s *Sessions) rotate(ctx context.Context, req *pb.RotateSessionRequest, options []ValidateOption) (Tokens, error) {
 	t, err := parse(req.Token, sessiontoken.Access)
 	if err != nil {
 		return Tokens{}, err
 	}
 
-	if req.Ip, req.Device, err = origin(where); err != nil {
+	if req.Ip, req.Device, err = origin(options); err != nil {
 		return Tokens{}, err
 	}
 	return s.exchange(ctx, t.Session, methodRotate, req)
@@ -160,11 +160,11 @@ func (s *Sessions) rotate(ctx context.Context, req *pb.RotateSessionRequest, whe
 // exchange sends a request that replaces tokens of a session.
 func (s *Sessions) exchange(ctx context.Context, id sessiontoken.ID, method uint32, req proto.Message) (Tokens, error) {
 	defer s.cache.invalidateUser(userOf(id))
-	var r pb.SessionTokens
-	if err := s.call(ctx, id.Slot(), method, req, &r); err != nil {
+	var resp pb.SessionTokens
+	if err := s.call(ctx, id.Slot(), method, req, &resp); err != nil {
 		return Tokens{}, err
 	}
-	return tokens(&r), nil
+	return tokens(&resp), nil
 }
 
 // LogoutScope says which other sessions a logout ends.
@@ -182,37 +182,37 @@ const (
 //
 // A scope also works once after the session has timed out or was evicted. If the session ended for any other reason, its token
 // cannot revoke other sessions: the error is an ErrConflict if any session in the scope is active.
-func (s *Sessions) Logout(ctx context.Context, token string, also ...LogoutScope) (int, error) {
+func (s *Sessions) Logout(ctx context.Context, token string, scopes ...LogoutScope) (int, error) {
 	t, err := sessiontoken.ParseAny(token, sessiontoken.Cluster{})
 	if err != nil {
 		return 0, errMalformed
 	}
 
 	req := &pb.LogoutRequest{Token: token}
-	for _, a := range also {
-		req.WholeLogin = req.WholeLogin || a == WholeLogin
-		req.Everywhere = req.Everywhere || a == Everywhere
+	for _, scope := range scopes {
+		req.WholeLogin = req.WholeLogin || scope == WholeLogin
+		req.Everywhere = req.Everywhere || scope == Everywhere
 	}
 	return s.end(ctx, userOf(t.Session), methodLogout, req)
 }
 
 // Revoke ends a session by its id. It returns false if the session had already ended.
 func (s *Sessions) Revoke(ctx context.Context, id string) (bool, error) {
-	name, err := sessionID(id)
+	parsedID, err := sessionID(id)
 	if err != nil {
 		return false, err
 	}
-	n, err := s.end(ctx, userOf(name), methodRevoke, &pb.RevokeSessionRequest{SessionId: id})
+	n, err := s.end(ctx, userOf(parsedID), methodRevoke, &pb.RevokeSessionRequest{SessionId: id})
 	return n > 0, err
 }
 
 // ClearFlag resets Session.Flagged. Call it after someone has reviewed the session. The next risk signal sets the flag again.
 func (s *Sessions) ClearFlag(ctx context.Context, id string) error {
-	name, err := sessionID(id)
+	parsedID, err := sessionID(id)
 	if err != nil {
 		return err
 	}
-	defer s.cache.invalidateUser(userOf(name))
+	defer s.cache.invalidateUser(userOf(parsedID))
 	_, err = conn.Call(ctx, s.c, conn.Keyed, s.admin().ClearFlag, &pb.ClearSessionFlagRequest{SessionId: id})
 	return err
 }
@@ -238,7 +238,7 @@ func (s *Sessions) RevokeUser(ctx context.Context, userID string, options ...Rev
 		}
 	}
 
-	if err := checkTexts(namedField{"user_id", userID}, namedField{"except", req.Except}, namedField{"login", req.Login}); err != nil {
+	if err := checkFieldLengths(namedField{"user_id", userID}, namedField{"except", req.Except}, namedField{"login", req.Login}); err != nil {
 		return 0, err
 	}
 	return s.end(ctx, UserKeyOf(userID), methodRevokeUser, req)
@@ -247,7 +247,7 @@ func (s *Sessions) RevokeUser(ctx context.Context, userID string, options ...Rev
 // EraseUser performs user erasure (the GDPR's right to erasure). It revokes all of a user's sessions and deletes their data,
 // including the history. It returns the number of revoked sessions.
 func (s *Sessions) EraseUser(ctx context.Context, userID string) (int, error) {
-	if err := checkTexts(namedField{"user_id", userID}); err != nil {
+	if err := checkFieldLengths(namedField{"user_id", userID}); err != nil {
 		return 0, err
 	}
 	return s.end(ctx, UserKeyOf(userID), methodEraseUser, &pb.EraseUserRequest{UserId: userID})
@@ -255,16 +255,16 @@ func (s *Sessions) EraseUser(ctx context.Context, userID string) (int, error) {
 
 // Get returns a session by its id. Ended sessions remain available for up to 30 days.
 func (s *Sessions) Get(ctx context.Context, id string) (*Session, error) {
-	name, err := sessionID(id)
+	parsedID, err := sessionID(id)
 	if err != nil {
 		return nil, err
 	}
 
-	var r pb.HeldSession
-	if err := s.call(ctx, name.Slot(), methodGet, &pb.GetSessionRequest{SessionId: id}, &r); err != nil {
+	var resp pb.HeldSession
+	if err := s.call(ctx, parsedID.Slot(), methodGet, &pb.GetSessionRequest{SessionId: id}, &resp); err != nil {
 		return nil, err
 	}
-	return session(&r)
+	return session(&resp)
 }
 
 // List returns the active sessions of a user, oldest first.
@@ -278,17 +278,17 @@ func (s *Sessions) History(ctx context.Context, userID string) ([]*Session, erro
 }
 
 func (s *Sessions) list(ctx context.Context, userID string, method uint32) ([]*Session, error) {
-	if err := checkTexts(namedField{"user_id", userID}); err != nil {
+	if err := checkFieldLengths(namedField{"user_id", userID}); err != nil {
 		return nil, err
 	}
 
-	var r pb.HeldSessions
-	if err := s.c.ExecuteInto(ctx, s.c.ShardOf(userID), conn.Op{Type: typeID, Number: method}, &pb.ListSessionsRequest{UserId: userID}, &r); err != nil {
+	var resp pb.HeldSessions
+	if err := s.c.ExecuteInto(ctx, s.c.ShardOf(userID), conn.Op{Type: typeID, Number: method}, &pb.ListSessionsRequest{UserId: userID}, &resp); err != nil {
 		return nil, err
 	}
 
-	list := make([]*Session, len(r.Sessions))
-	for i, m := range r.Sessions {
+	list := make([]*Session, len(resp.Sessions))
+	for i, m := range resp.Sessions {
 		var err error
 		if list[i], err = session(m); err != nil {
 			return nil, err
@@ -315,7 +315,7 @@ type Attributes struct {
 
 // SetAttributes atomically updates a session's attributes and returns the full set.
 func (s *Sessions) SetAttributes(ctx context.Context, id string, change AttributeChange) (Attributes, error) {
-	name, err := sessionID(id)
+	parsedID, err := sessionID(id)
 	if err != nil {
 		return Attributes{}, err
 	}
@@ -324,19 +324,20 @@ func (s *Sessions) SetAttributes(ctx context.Context, id string, change Attribut
 	if err != nil {
 		return Attributes{}, err
 	}
-	defer s.cache.invalidateUser(userOf(name))
+	defer s.cache.invalidateUser(userOf(parsedID))
 
 	req := &pb.SetAttributesRequest{SessionId: id, Set: set, Remove: change.Remove, Version: change.IfVersion}
-	var r pb.SetAttributesResponse
-	if err := s.call(ctx, name.Slot(), methodSetAttributes, req, &r); err != nil {
+	var resp pb.SetAttributesResponse
+	if err := s.call(ctx, parsedID.Slot(), methodSetAttributes, req, &resp); err != nil {
 		return Attributes{}, err
 	}
-	return Attributes{Values: values(r.Attributes), Version: r.Version}, nil
+	return Attributes{Values: values(resp.Attributes), Version: resp.Version}, nil
 }
 
 // Saved returns the store for session frameworks that create their own tokens. Packages scsstore and gorillastore use it.
 func (s *Sessions) Saved() *Saved { return s.saved }
 
+// seconds converts a timeout to its wire form: 0 (the default) becomes nil, and NoIdleTimeout becomes 0.
 func seconds(d time.Duration) *float64 {
 	if d == 0 {
 		return nil

@@ -39,8 +39,8 @@ func respondWith(t *testing.T, m proto.Message) func(*corepb.FrameRequest) fake.
 	return fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: b}}}}})
 }
 
-// sent decodes the only operation that reached the cluster into m, and returns its frame.
-func sent(t *testing.T, f *fake.Cluster, m proto.Message) *corepb.FrameRequest {
+// decodeOnlyOp decodes the only operation that reached the cluster into m, and returns its frame.
+func decodeOnlyOp(t *testing.T, f *fake.Cluster, m proto.Message) *corepb.FrameRequest {
 	t.Helper()
 	log := f.Log()
 	if len(log) != 1 || len(log[0].Ops) != 1 || log[0].Ops[0].Type != 3 {
@@ -53,10 +53,10 @@ func sent(t *testing.T, f *fake.Cluster, m proto.Message) *corepb.FrameRequest {
 	return log[0].FrameRequest
 }
 
-func TestAllOperationsOfAUserGoToOneShard(t *testing.T) {
-	pair := func(t *testing.T, user string) (f *fake.Cluster, c *client.Client, token, id string) {
+func TestAllOperationsOfUserGoToOneShard(t *testing.T) {
+	setup := func(t *testing.T, user string) (f *fake.Cluster, c *client.Client, token, id string) {
 		f = fake.New(t, "n1")
-		r := newRegister(f)
+		r := newFakeSessions(f)
 		token, id = r.login(user, nil)
 		return f, fakeclient.Dial(f, 0), token, id
 	}
@@ -88,7 +88,7 @@ func TestAllOperationsOfAUserGoToOneShard(t *testing.T) {
 
 		var shard uint32
 		for name, call := range calls {
-			f, c, token, id := pair(t, user)
+			f, c, token, id := setup(t, user)
 			f.On("n1", respondWith(t, &pb.RevokedSessions{})) // empty, so it is a valid response for any operation
 			if name == "get" {
 				f.On("n1", respondWith(t, &pb.HeldSession{SessionId: make([]byte, 24)}))
@@ -98,26 +98,26 @@ func TestAllOperationsOfAUserGoToOneShard(t *testing.T) {
 				t.Fatalf("%s: %v", name, err)
 			}
 
-			q := f.Log()[0]
+			req := f.Log()[0]
 			if shard == 0 {
-				shard = q.Shard
+				shard = req.Shard
 			}
-			if q.Shard != shard {
-				t.Errorf("%s of %s went to shard %d, other operations to %d", name, user, q.Shard, shard)
+			if req.Shard != shard {
+				t.Errorf("%s of %s went to shard %d, other operations to %d", name, user, req.Shard, shard)
 			}
-			if q.Query != (q.Ops[0].Method >= 64) {
-				t.Errorf("%s: method %d in a frame with query %v", name, q.Ops[0].Method, q.Query)
+			if req.Query != (req.Ops[0].Method >= 64) {
+				t.Errorf("%s: method %d in a frame with query %v", name, req.Ops[0].Method, req.Query)
 			}
 		}
 		shards[shard] = true
 	}
 
 	if len(shards) != 2 {
-		t.Errorf("the test is useless: all users are on one shard")
+		t.Errorf("the test is vacuous: all users are on one shard")
 	}
 }
 
-func TestCreateSendsAllFieldsOfTheLogin(t *testing.T) {
+func TestCreateSendsAllFieldsOfLogin(t *testing.T) {
 	f := fake.New(t, "n1")
 	expires := time.Date(2030, 1, 2, 3, 4, 5, 0, time.UTC)
 	refresh := "refresh"
@@ -139,24 +139,24 @@ func TestCreateSendsAllFieldsOfTheLogin(t *testing.T) {
 		t.Errorf("%+v, want %+v", got, want)
 	}
 
-	var q pb.CreateSessionRequest
-	sent(t, f, &q)
-	if q.GetIdleTimeout() != 0 || q.IdleTimeout == nil {
+	var req pb.CreateSessionRequest
+	decodeOnlyOp(t, f, &req)
+	if req.GetIdleTimeout() != 0 || req.IdleTimeout == nil {
 		t.Error("NoIdleTimeout must be sent as 0, not omitted")
 	}
-	if q.AbsoluteTimeout != nil {
+	if req.AbsoluteTimeout != nil {
 		t.Error("AbsoluteTimeout was sent although it is not set")
 	}
 
-	if q.Type != "mobile" || q.Device.AsMap()["id"] != "phone" || q.GetRefreshTimeout() != 3600 || q.GetMaxSessions() != 3 || q.MaxDevices == nil || q.GetMaxDevices() != 0 ||
-		q.OnLimit != "evict_oldest" || q.IpBinding != "subnet" {
-		t.Errorf("%v", &q)
+	if req.Type != "mobile" || req.Device.AsMap()["id"] != "phone" || req.GetRefreshTimeout() != 3600 || req.GetMaxSessions() != 3 || req.MaxDevices == nil || req.GetMaxDevices() != 0 ||
+		req.OnLimit != "evict_oldest" || req.IpBinding != "subnet" {
+		t.Errorf("request does not match the arguments: %v", &req)
 	}
 }
 
-func TestSetAttributesWithAnotherVersionIsAConflict(t *testing.T) {
+func TestSetAttributesReturnsConflictOnVersionMismatch(t *testing.T) {
 	f := fake.New(t, "n1")
-	_, id := newRegister(f).login("alice", nil)
+	_, id := newFakeSessions(f).login("alice", nil)
 	f.On("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{
 		{Code: uint32(codes.Aborted), Message: "the attributes are at version 8, not 7"},
 	}}}}))
@@ -168,16 +168,16 @@ func TestSetAttributesWithAnotherVersionIsAConflict(t *testing.T) {
 		t.Errorf("got %v, want a conflict", err)
 	}
 
-	var q pb.SetAttributesRequest
-	sent(t, f, &q)
-	if q.GetVersion() != 7 || q.Set.AsMap()["theme"] != "dark" || len(q.Remove) != 1 {
-		t.Errorf("%v", &q)
+	var req pb.SetAttributesRequest
+	decodeOnlyOp(t, f, &req)
+	if req.GetVersion() != 7 || req.Set.AsMap()["theme"] != "dark" || len(req.Remove) != 1 {
+		t.Errorf("request does not match the arguments: %v", &req)
 	}
 }
 
 func TestInvalidTokensAndIDsAreRejectedByTheSDK(t *testing.T) {
 	f := fake.New(t, "n1")
-	token, _ := newRegister(f).login("alice", nil)
+	token, _ := newFakeSessions(f).login("alice", nil)
 	s := fakeclient.Dial(f, 0).Sessions()
 	for name, call := range map[string]struct {
 		do   func() error
@@ -205,9 +205,9 @@ func TestInvalidTokensAndIDsAreRejectedByTheSDK(t *testing.T) {
 	}
 }
 
-func TestTheClusterDecidesWhetherATokenIsForeign(t *testing.T) {
+func TestClusterDecidesWhetherTokenIsForeign(t *testing.T) {
 	f := fake.New(t, "n1")
-	token, _ := newRegister(f).login("alice", nil)
+	token, _ := newFakeSessions(f).login("alice", nil)
 	c := fakeclient.Dial(f, 0)
 	for _, want := range []*pb.HeldValidation{{Reason: "foreign"}, {Valid: true}} { // before and after a restore
 		f.On("n1", respondWith(t, want))
@@ -217,15 +217,15 @@ func TestTheClusterDecidesWhetherATokenIsForeign(t *testing.T) {
 	}
 }
 
-func TestRejectedTokenIsAnErrToken(t *testing.T) {
+func TestRejectedTokenIsErrToken(t *testing.T) {
 	f := fake.New(t, "n1")
-	token, _ := newRegister(f).login("alice", nil)
+	token, _ := newFakeSessions(f).login("alice", nil)
 	f.On("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{
 		{Code: uint32(codes.Unauthenticated), Message: "token not accepted: rotated"},
 	}}}}))
 
 	_, err := fakeclient.Dial(f, 0).Sessions().Rotate(t.Context(), token)
 	if !errors.Is(err, client.ErrToken) {
-		t.Errorf("got %v", err)
+		t.Errorf("Rotate = %v, want ErrToken", err)
 	}
 }

@@ -18,11 +18,11 @@ func (s *Sessions) RiskSignals(ctx context.Context) (list *RiskSignalList, err e
 // RequireStepUp makes a session invalid until its user has authenticated again. If it has ended, the error is an
 // ErrNotFound.
 func (s *Sessions) RequireStepUp(ctx context.Context, id string) error {
-	name, err := sessionID(id)
+	parsedID, err := sessionID(id)
 	if err != nil {
 		return err
 	}
-	defer s.cache.invalidateUser(userOf(name))
+	defer s.cache.invalidateUser(userOf(parsedID))
 	_, err = conn.Call(ctx, s.c, conn.Idempotent, pb.NewSuspiciousSessionsClient(s.c).RequireStepUp, &pb.RequireStepUpRequest{SessionId: id})
 	return err
 }

@@ -12,8 +12,8 @@ type span struct{ shard, first, end uint32 }
 // allSpans returns the spans of all shards in the order of their slots.
 func allSpans(c *conn.Conn) []span { return span{shard: c.ShardAt(0), end: 1 << 16}.divide(c) }
 
-// divide returns the part of s that its shard still owns, followed by the spans of the shards that have split off. Together they
-// cover each slot of s exactly once, even if the cluster map is older than s or changes during the call.
+// divide returns the part of s that its shard still owns, followed by the spans of the shards that have split off. Together
+// they cover each slot of s exactly once, even if the cluster map is older than s or changes during the call.
 func (s span) divide(c *conn.Conn) (parts []span) {
 	for {
 		shard := c.ShardAt(uint16(s.end - 1))

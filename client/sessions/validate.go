@@ -53,6 +53,7 @@ func OnDevice(device map[string]any) ValidateOption { return ValidateOption{devi
 // WithoutAttributes allows Validate to omit the session's attributes from the result, which is faster.
 func WithoutAttributes() ValidateOption { return ValidateOption{withoutAttributes: true} }
 
+// add merges the option p into o.
 func (o *ValidateOption) add(p *ValidateOption) {
 	o.stale = max(o.stale, p.stale)
 	o.withoutAttributes = o.withoutAttributes || p.withoutAttributes
@@ -71,7 +72,7 @@ func origin(options []ValidateOption) (ip string, device *structpb.Struct, err e
 		o.add(&options[i])
 	}
 
-	if err := checkTexts(namedField{"ip", o.ip}); err != nil {
+	if err := checkFieldLengths(namedField{"ip", o.ip}); err != nil {
 		return "", nil, err
 	}
 
@@ -105,7 +106,7 @@ func (s *Sessions) Validate(ctx context.Context, token string, options ...Valida
 		return Validation{Reason: ReasonMalformed}, nil
 	}
 
-	var text [sessiontoken.MaxText]byte // on the stack
+	var text [sessiontoken.MaxText]byte // avoids a heap allocation for []byte(token)
 	key := cacheKey(sha256.Sum256(text[:copy(text[:], token)]))
 	if v, ok := s.cache.find(&key, &o); ok {
 		return v, nil
@@ -143,7 +144,7 @@ type validated struct {
 
 // validateRemote validates a token on the shard of its session.
 func (s *Sessions) validateRemote(ctx context.Context, shard uint32, token string, o *ValidateOption) (v validated, err error) {
-	if err = checkTexts(namedField{"ip", o.ip}); err != nil {
+	if err = checkFieldLengths(namedField{"ip", o.ip}); err != nil {
 		return validated{}, err
 	}
 	if v.device, err = encodedDevice(o.device); err != nil {
@@ -151,23 +152,23 @@ func (s *Sessions) validateRemote(ctx context.Context, shard uint32, token strin
 	}
 
 	req := &pb.PresentedToken{Token: token, Ip: o.ip, Device: v.device, WithoutAttributes: o.withoutAttributes}
-	a, err := s.c.Execute(ctx, shard, conn.Op{Type: typeID, Number: methodValidate}, req)
+	result, err := s.c.Execute(ctx, shard, conn.Op{Type: typeID, Number: methodValidate}, req)
 	if err != nil {
 		return validated{}, err
 	}
 
-	r := pb.HeldValidationFromVTPool()
-	defer r.ReturnToVTPool()
+	resp := pb.HeldValidationFromVTPool()
+	defer resp.ReturnToVTPool()
 
-	if err := a.Decode(r); err != nil {
+	if err := result.Decode(resp); err != nil {
 		return validated{}, err
 	}
 
-	v.Validation = Validation{Valid: r.Valid, Reason: Reason(strings.Clone(r.Reason))}
-	if v.Session, err = session(r.Session); err != nil {
+	v.Validation = Validation{Valid: resp.Valid, Reason: Reason(strings.Clone(resp.Reason))}
+	if v.Session, err = session(resp.Session); err != nil {
 		return validated{}, err
 	}
 
-	v.size, v.at = len(a.Response), a.Time()
+	v.size, v.at = len(result.Response), result.Time()
 	return v, nil
 }

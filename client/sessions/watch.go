@@ -24,7 +24,7 @@ const (
 	EventEnded      EventKind = "ended"
 	EventChanged    EventKind = "changed"
 	EventSuspicious EventKind = "suspicious"
-	// EventFollowed means that the stream of a shard is complete from now on, until the next EventLost.
+	// EventFollowed means that no event of the shard is missed from now on, until the next EventLost.
 	EventFollowed EventKind = "followed"
 	// EventLost means that events of a shard may be missing from now on, until the next EventFollowed.
 	EventLost EventKind = "lost"
@@ -51,10 +51,10 @@ type Event struct {
 }
 
 const (
-	// watchPing is the interval at which the leader must confirm its leadership.
-	watchPing = 5 * time.Second
+	// watchPingInterval is the interval at which the leader must confirm its leadership.
+	watchPingInterval = 5 * time.Second
 	// watchIdleTimeout is how long the leader may be silent before the watcher opens a new stream.
-	watchIdleTimeout = 2 * watchPing
+	watchIdleTimeout = 2 * watchPingInterval
 )
 
 // Watch yields the events of all sessions in the cluster from now on, until ctx ends or the client is closed. The
@@ -87,14 +87,14 @@ func (s *Sessions) Watch(ctx context.Context) iter.Seq[Event] {
 			start(part)
 		}
 
-		ended := make(chan struct{})
+		done := make(chan struct{})
 		go func() {
 			watchers.Wait()
-			close(ended)
+			close(done)
 		}()
 		defer func() {
 			stop()
-			<-ended
+			<-done
 		}()
 
 		for {
@@ -103,7 +103,7 @@ func (s *Sessions) Watch(ctx context.Context) iter.Seq[Event] {
 				if !yield(e) {
 					return
 				}
-			case <-ended: // ctx has ended or the client is closed
+			case <-done: // ctx has ended or the client is closed
 				return
 			}
 		}
@@ -133,7 +133,7 @@ func (w *watcher) emit(ctx context.Context, e Event) {
 
 // listen follows one leader until the stream ends. First it starts watchers for shards that have split off. Doing that
 // between two streams keeps the events of a user in order.
-func (w *watcher) listen(ctx context.Context, leader grpc.ClientConnInterface) (again bool) {
+func (w *watcher) listen(ctx context.Context, leader grpc.ClientConnInterface) (reconnect bool) {
 	parts := w.divide(w.c)
 	w.span = parts[0]
 
@@ -168,32 +168,32 @@ func (w *watcher) follow(ctx context.Context, leader grpc.ClientConnInterface) (
 	defer cancel(nil)
 
 	pings.Go(func() { w.ping(stream, st) })
-	silent := time.AfterFunc(watchIdleTimeout, func() { cancel(errNoResponse) })
-	defer silent.Stop()
+	idleTimer := time.AfterFunc(watchIdleTimeout, func() { cancel(errNoResponse) })
+	defer idleTimer.Stop()
 
 	for {
-		r, err := st.Recv()
+		resp, err := st.Recv()
 		if err != nil {
 			cancel(err)
 			return followed, context.Cause(stream)
 		}
 
-		silent.Stop() // time in the caller's loop does not count
+		idleTimer.Stop() // time spent in the caller's loop body is not leader inactivity
 
 		// A new leader may repeat events of the previous one. All events of an entry are in the same response.
-		known := w.last
-		for _, e := range r.Events {
-			if e.Index > known {
-				w.emit(ctx, eventOf(e))
+		lastYielded := w.last
+		for _, e := range resp.Events {
+			if e.Index > lastYielded {
+				w.emit(ctx, eventFromProto(e))
 				w.last = max(w.last, e.Index)
 			}
 		}
 
-		if r.Pong != 0 && !followed {
+		if resp.Pong != 0 && !followed {
 			followed = true
 			w.emit(ctx, Event{Kind: EventFollowed})
 		}
-		silent.Reset(watchIdleTimeout)
+		idleTimer.Reset(watchIdleTimeout)
 	}
 }
 
@@ -205,14 +205,14 @@ func (w *watcher) ping(ctx context.Context, st events) {
 		}
 
 		select {
-		case <-time.After(watchPing):
+		case <-time.After(watchPingInterval):
 		case <-ctx.Done():
 			return
 		}
 	}
 }
 
-func eventOf(m *pb.SessionEvent) Event {
+func eventFromProto(m *pb.SessionEvent) Event {
 	id, _ := sessiontoken.ParseID(m.SessionId) // an event of this cluster has a valid id
 	return Event{
 		Kind: EventKind(m.Event), SessionID: m.SessionId, UserID: m.UserId, User: userOf(id),

@@ -14,8 +14,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
-// watched runs Watch until the test ends. next returns the next event, or false if there is none within a minute.
-func watched(t *testing.T, c *client.Client) (next func() (sessions.Event, bool)) {
+// startWatch runs Watch until the test ends. next returns the next event, or false if there is none within a minute.
+func startWatch(t *testing.T, c *client.Client) (next func() (sessions.Event, bool)) {
 	t.Helper()
 	ctx, stop := context.WithCancel(t.Context())
 
@@ -58,7 +58,7 @@ func expect(t *testing.T, next func() (sessions.Event, bool), want ...string) {
 			t.Errorf("the event has the user %x, want %x", e.User, want)
 		}
 		if (e.Kind == sessions.EventLost) != (e.Err != nil) {
-			t.Errorf("%+v", e)
+			t.Errorf("unexpected event %+v", e)
 		}
 	}
 
@@ -72,9 +72,9 @@ func expect(t *testing.T, next func() (sessions.Event, bool), want ...string) {
 func TestWatchYieldsEventsAndReportsGaps(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		r := newRegister(f)
+		r := newFakeSessions(f)
 		token, id := r.login("alice", nil)
-		next := watched(t, fakeclient.Dial(f, 0))
+		next := startWatch(t, fakeclient.Dial(f, 0))
 		expect(t, next, "1 followed ", "2 followed ")
 		r.revoke(token) // the fake sends the event on the streams of both shards
 
@@ -85,34 +85,34 @@ func TestWatchYieldsEventsAndReportsGaps(t *testing.T) {
 
 		r.cutStreams()
 		expect(t, next, "1 lost ", "2 lost ", "1 followed ", "2 followed ")
-		r.repeat(id) // as a new leader may do
+		r.repeatEvent(id) // as a new leader may do
 		if e, ok := next(); ok {
 			t.Fatalf("got the event twice: %+v", e)
 		}
 
-		r.set(func() { r.hangs = true })
-		begun := time.Now()
+		r.set(func() { r.streamsHang = true })
+		start := time.Now()
 		expect(t, next, "1 lost ", "2 lost ")
-		if silent := time.Since(begun); silent > 10*time.Second {
+		if silent := time.Since(start); silent > 10*time.Second {
 			t.Errorf("a silent leader was noticed after %v, want at most 10s", silent)
 		}
 
-		r.set(func() { r.hangs = false })
+		r.set(func() { r.streamsHang = false })
 		expect(t, next, "1 followed ", "2 followed ")
 	})
 }
 
-func TestSlowLoopsDoNotLoseTheStream(t *testing.T) {
+func TestWatchKeepsStreamWithSlowConsumer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		newRegister(f)
+		newFakeSessions(f)
 		c := fakeclient.Dial(f, 0)
 		ctx, stop := context.WithTimeout(t.Context(), 3*time.Minute)
 		defer stop()
 
 		for e := range c.Sessions().Watch(ctx) {
 			if e.Kind != sessions.EventFollowed {
-				t.Errorf("%+v", e)
+				t.Errorf("unexpected event %+v", e)
 			}
 			time.Sleep(time.Minute)
 		}
@@ -123,10 +123,10 @@ func TestSlowLoopsDoNotLoseTheStream(t *testing.T) {
 	})
 }
 
-func TestWatchEndsWithTheLoopOrTheClient(t *testing.T) {
+func TestWatchStopsOnBreakOrClientClose(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // fails if goroutines are left
 		f := fake.New(t, "n1")
-		newRegister(f)
+		newFakeSessions(f)
 
 		c := fakeclient.Dial(f, 0)
 		for range c.Sessions().Watch(t.Context()) {
@@ -136,7 +136,7 @@ func TestWatchEndsWithTheLoopOrTheClient(t *testing.T) {
 		time.AfterFunc(time.Second, func() { _ = c.Close() })
 		for e := range c.Sessions().Watch(t.Context()) {
 			if e.Kind != sessions.EventFollowed && e.Kind != sessions.EventLost {
-				t.Errorf("%+v", e)
+				t.Errorf("unexpected event %+v", e)
 			}
 		}
 

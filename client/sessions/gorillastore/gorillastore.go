@@ -77,6 +77,7 @@ type Store struct {
 var _ sessions.Store = (*Store)(nil)
 
 const (
+	// Defaults for Options.MaxAge and DefaultMaxAge, in seconds.
 	maxAge        = 30 * 24 * 3600
 	defaultMaxAge = 24 * 3600
 )
@@ -139,7 +140,7 @@ func (s *Store) cookieID(r *http.Request, name string) (id string, err error) {
 		return "", nil //nolint:nilerr // the only error is a missing cookie
 	}
 
-	if err := securecookie.DecodeMulti(name, cookie.Value, &id, s.Codecs...); wrongKeys(err) {
+	if err := securecookie.DecodeMulti(name, cookie.Value, &id, s.Codecs...); isKeyConfigError(err) {
 		return "", fmt.Errorf("gorillastore: decode the cookie of session %q: %w", name, err)
 	} else if err != nil {
 		return "", nil //nolint:nilerr // an invalid cookie
@@ -147,12 +148,13 @@ func (s *Store) cookieID(r *http.Request, name string) (id string, err error) {
 	return id, nil
 }
 
-// wrongKeys reports whether err is caused by the store's keys and not by the cookie.
-func wrongKeys(err error) bool {
+// isKeyConfigError reports whether err is caused by the store's keys and not by the cookie.
+func isKeyConfigError(err error) bool {
 	var e securecookie.Error
 	return errors.As(err, &e) && (e.IsUsage() || e.IsInternal())
 }
 
+// store returns a webstore.Store with the current settings, which the application may change after New.
 func (s *Store) store() *webstore.Store {
 	w := &webstore.Store{
 		Saved: s.sessions, Space: space.New("gorilla", s.Namespace),

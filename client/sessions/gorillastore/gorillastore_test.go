@@ -17,27 +17,27 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/gorillastore"
 )
 
-// memory is an in-memory implementation of gorillastore.Sessions.
-type memory struct {
+// memoryStore is an in-memory implementation of gorillastore.Sessions.
+type memoryStore struct {
 	mu      sync.Mutex
 	rows    map[holdfast.SavedKey][]byte
 	expires map[holdfast.SavedKey]time.Time
-	dead    map[holdfast.SavedKey]bool
+	dropped map[holdfast.SavedKey]bool
 	down    bool // Find fails
 }
 
-func newMemory() *memory {
-	return &memory{
+func newMemoryStore() *memoryStore {
+	return &memoryStore{
 		rows: make(map[holdfast.SavedKey][]byte), expires: make(map[holdfast.SavedKey]time.Time),
-		dead: make(map[holdfast.SavedKey]bool),
+		dropped: make(map[holdfast.SavedKey]bool),
 	}
 }
 
-func (m *memory) Save(_ context.Context, key holdfast.SavedKey, data []byte, expires time.Time) error {
+func (m *memoryStore) Save(_ context.Context, key holdfast.SavedKey, data []byte, expires time.Time) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	if until, found := m.expires[key]; m.dead[key] || (found && !time.Now().Before(until)) {
+	if until, found := m.expires[key]; m.dropped[key] || (found && !time.Now().Before(until)) {
 		return client.ErrConflict
 	}
 
@@ -45,7 +45,7 @@ func (m *memory) Save(_ context.Context, key holdfast.SavedKey, data []byte, exp
 	return nil
 }
 
-func (m *memory) Find(_ context.Context, token string) ([]byte, bool, error) {
+func (m *memoryStore) Find(_ context.Context, token string) ([]byte, bool, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
@@ -58,12 +58,12 @@ func (m *memory) Find(_ context.Context, token string) ([]byte, bool, error) {
 	return data, found && time.Now().Before(m.expires[k]), nil
 }
 
-func (m *memory) Drop(_ context.Context, key holdfast.SavedKey) (bool, error) {
+func (m *memoryStore) Drop(_ context.Context, key holdfast.SavedKey) (bool, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	_, found := m.rows[key]
 	delete(m.rows, key)
-	m.dead[key] = m.dead[key] || found
+	m.dropped[key] = m.dropped[key] || found
 	return found, nil
 }
 
@@ -110,7 +110,7 @@ func login(t *testing.T, s sessions.Store, user string) *httptest.ResponseRecord
 }
 
 func TestSavedSessionsCanBeLoaded(t *testing.T) {
-	s := gorillastore.New(newMemory(), key)
+	s := gorillastore.New(newMemoryStore(), key)
 	resp := login(t, s, "alice")
 
 	session := open(t, s, request(resp))
@@ -130,18 +130,18 @@ func TestSavedSessionsCanBeLoaded(t *testing.T) {
 	}
 }
 
-func TestSessionIsNewWithoutACookie(t *testing.T) {
-	s := gorillastore.New(newMemory(), key)
+func TestSessionIsNewWithoutCookie(t *testing.T) {
+	s := gorillastore.New(newMemoryStore(), key)
 	if session := open(t, s, request(nil)); !session.IsNew || session.ID != "" {
-		t.Errorf("%+v", session)
+		t.Errorf("Get = %+v, want a new session without an id", session)
 	}
 }
 
 // Applications treat an error of the store as an outage. A browser sends its cookie with every request, so an invalid
 // cookie must not cause an error.
 func TestInvalidCookiesResultInNewSessions(t *testing.T) {
-	s := gorillastore.New(newMemory(), key)
-	foreign := login(t, gorillastore.New(newMemory(), []byte("another key, which is not the right one")), "alice")
+	s := gorillastore.New(newMemoryStore(), key)
+	foreign := login(t, gorillastore.New(newMemoryStore(), []byte("another key, which is not the right one")), "alice")
 	for name, value := range map[string]string{
 		"signed with another key": foreign.Result().Cookies()[0].Value, "nothing": "", "a text": "hello",
 		"a long text": strings.Repeat("x", 10_000), "bytes that are no text": "\xef\x00",
@@ -155,16 +155,16 @@ func TestInvalidCookiesResultInNewSessions(t *testing.T) {
 	}
 }
 
-func TestStoreWithoutKeysReturnsAnError(t *testing.T) {
-	r := request(login(t, gorillastore.New(newMemory(), key), "alice"))
-	if _, err := gorillastore.New(newMemory()).Get(r, "session"); err == nil {
+func TestStoreWithoutKeysReturnsError(t *testing.T) {
+	r := request(login(t, gorillastore.New(newMemoryStore(), key), "alice"))
+	if _, err := gorillastore.New(newMemoryStore()).Get(r, "session"); err == nil {
 		t.Error("got no error")
 	}
 }
 
 // Otherwise an attacker could plant the cookie of an ended session and then know the id of the next one.
-func TestNewSessionAfterLogoutHasANewID(t *testing.T) {
-	s := gorillastore.New(newMemory(), key)
+func TestNewSessionAfterLogoutHasNewID(t *testing.T) {
+	s := gorillastore.New(newMemoryStore(), key)
 	resp := login(t, s, "alice")
 	before := open(t, s, request(resp)).ID
 	logout(t, s, resp)
@@ -193,8 +193,8 @@ func logout(t *testing.T, s sessions.Store, resp *httptest.ResponseRecorder) {
 }
 
 // Applications often ignore the error of Get.
-func TestLogoutEndsASessionThatCouldNotBeLoaded(t *testing.T) {
-	m := newMemory()
+func TestLogoutEndsSessionThatCouldNotBeLoaded(t *testing.T) {
+	m := newMemoryStore()
 	s := gorillastore.New(m, key)
 	resp := login(t, s, "alice")
 	r := request(resp)
@@ -213,8 +213,8 @@ func TestLogoutEndsASessionThatCouldNotBeLoaded(t *testing.T) {
 }
 
 // An attacker may have planted the cookie of a session before the user logged in.
-func TestRenewKeepsTheValuesUnderANewID(t *testing.T) {
-	s := gorillastore.New(newMemory(), key)
+func TestRenewKeepsValuesUnderNewID(t *testing.T) {
+	s := gorillastore.New(newMemoryStore(), key)
 	visitor := login(t, s, "visitor")
 	r := request(visitor)
 	w := httptest.NewRecorder()
@@ -235,7 +235,7 @@ func TestRenewKeepsTheValuesUnderANewID(t *testing.T) {
 }
 
 func TestSessionsExpireAfterMaxAge(t *testing.T) {
-	m := newMemory()
+	m := newMemoryStore()
 	s := gorillastore.New(m, key)
 	s.Options.MaxAge = 60
 	login(t, s, "alice")
@@ -248,7 +248,7 @@ func TestSessionsExpireAfterMaxAge(t *testing.T) {
 }
 
 func TestSessionsWithDifferentNamesAreSeparate(t *testing.T) {
-	s := gorillastore.New(newMemory(), key)
+	s := gorillastore.New(newMemoryStore(), key)
 	resp := login(t, s, "alice")
 	c := resp.Result().Cookies()[0]
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
@@ -260,10 +260,10 @@ func TestSessionsWithDifferentNamesAreSeparate(t *testing.T) {
 }
 
 // Request 1 loads the session, request 2 logs out, and request 1 saves the session. Many stores restore the session then.
-func TestALateSaveDoesNotUndoALogout(t *testing.T) {
+func TestLateSaveDoesNotUndoLogout(t *testing.T) {
 	for name, report := range map[string]bool{"by default": false, "as an error": true} {
 		t.Run(name, func(t *testing.T) {
-			s := gorillastore.New(newMemory(), key)
+			s := gorillastore.New(newMemoryStore(), key)
 			if report {
 				s.IgnoreLateSaves = false
 			}
@@ -293,8 +293,8 @@ func TestALateSaveDoesNotUndoALogout(t *testing.T) {
 	}
 }
 
-func TestCookieWithoutMaxAgeLastsUntilTheBrowserCloses(t *testing.T) {
-	m := newMemory()
+func TestCookieWithoutMaxAgeLastsUntilBrowserCloses(t *testing.T) {
+	m := newMemoryStore()
 	s := gorillastore.New(m, key)
 
 	s.Options.MaxAge = 0
@@ -315,8 +315,8 @@ func TestCookieWithoutMaxAgeLastsUntilTheBrowserCloses(t *testing.T) {
 }
 
 // This is how applications change the id of a session at a login.
-func TestSessionEndedAndSavedInOneRequestGetsANewID(t *testing.T) {
-	s := gorillastore.New(newMemory(), key)
+func TestSessionEndedAndSavedInOneRequestGetsNewID(t *testing.T) {
+	s := gorillastore.New(newMemoryStore(), key)
 	resp := login(t, s, "nobody")
 	r := request(resp)
 	session := open(t, s, r)
@@ -332,15 +332,15 @@ func TestSessionEndedAndSavedInOneRequestGetsANewID(t *testing.T) {
 	}
 }
 
-func TestResponsesWithACookieAreNotCached(t *testing.T) {
-	resp := login(t, gorillastore.New(newMemory(), key), "alice")
+func TestResponsesWithCookieAreNotCached(t *testing.T) {
+	resp := login(t, gorillastore.New(newMemoryStore(), key), "alice")
 	if got := resp.Header().Get("Cache-Control"); got != "no-store" {
 		t.Errorf("Cache-Control is %q, want no-store", got)
 	}
 }
 
-func TestNamespacesSeparateApplicationsWithTheSameKey(t *testing.T) {
-	m := newMemory()
+func TestNamespacesSeparateApplicationsWithSameKey(t *testing.T) {
+	m := newMemoryStore()
 	shop := gorillastore.New(m, key)
 	blog := gorillastore.New(m, key)
 	plain := gorillastore.New(m, key)
@@ -356,9 +356,9 @@ func TestNamespacesSeparateApplicationsWithTheSameKey(t *testing.T) {
 	}
 }
 
-// Older versions save sessions without a mark.
-func TestSessionsWithoutAMarkAreValid(t *testing.T) {
-	m := newMemory()
+// Older versions save sessions without a namespace tag.
+func TestUntaggedSessionsAreValid(t *testing.T) {
+	m := newMemoryStore()
 	s := gorillastore.New(m, key)
 	resp := login(t, s, "alice")
 	data, err := s.Serializer.Serialize(map[any]any{"user": "bob"})

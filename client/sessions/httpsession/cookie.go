@@ -16,7 +16,7 @@ import (
 func (g *Guard) SetCookie(w http.ResponseWriter, t sessions.Tokens) {
 	if t.RefreshExpiresAt.IsZero() {
 		g.setCookie(w, g.Cookie, t.Token, 0)
-		g.setCookie(w, g.RefreshCookie, "", -1) // it may be from an earlier login, perhaps of another user
+		g.setCookie(w, g.RefreshCookie, "", -1) // delete any refresh cookie from an earlier login, perhaps of another user
 		return
 	}
 
@@ -30,9 +30,9 @@ func secondsUntil(t time.Time) int { return max(int(time.Until(t)/time.Second), 
 
 // Logout ends the session of a request and clears the cookies. It returns no error if the session had already ended.
 // After an error, the user may still be logged in.
-func (g *Guard) Logout(w http.ResponseWriter, r *http.Request, also ...sessions.LogoutScope) error {
+func (g *Guard) Logout(w http.ResponseWriter, r *http.Request, scopes ...sessions.LogoutScope) error {
 	for _, token := range append(g.tokens(r), g.refreshTokens(r)...) {
-		if _, err := g.Sessions.Logout(r.Context(), token, also...); err != nil && !errors.Is(err, client.ErrToken) {
+		if _, err := g.Sessions.Logout(r.Context(), token, scopes...); err != nil && !errors.Is(err, client.ErrToken) {
 			return err
 		}
 	}

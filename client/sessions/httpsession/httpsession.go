@@ -39,7 +39,7 @@ import (
 type Sessions interface {
 	Validate(ctx context.Context, token string, options ...sessions.ValidateOption) (sessions.Validation, error)
 	Refresh(ctx context.Context, refreshToken string, where ...sessions.ValidateOption) (sessions.Tokens, error)
-	Logout(ctx context.Context, token string, also ...sessions.LogoutScope) (int, error)
+	Logout(ctx context.Context, token string, scopes ...sessions.LogoutScope) (int, error)
 }
 
 // Guard is a middleware. Create it with New, and change its fields before the first request.
@@ -90,18 +90,18 @@ func New(sessions Sessions) *Guard {
 	}
 }
 
-// admitted is the session of a request, and the token that was validated.
-type admitted struct {
+// authResult is the session of a request, and the token that was validated.
+type authResult struct {
 	session *sessions.Session
 	token   string
 }
 
-type admittedKey struct{}
+type authResultKey struct{}
 
 // FromContext returns the session of a request. It returns false if there is none. Do not modify the session, because
 // several requests may share it.
 func FromContext(ctx context.Context) (*sessions.Session, bool) {
-	a, ok := ctx.Value(admittedKey{}).(admitted)
+	a, ok := ctx.Value(authResultKey{}).(authResult)
 	return a.session, ok
 }
 
@@ -111,41 +111,41 @@ func FromContext(ctx context.Context) (*sessions.Session, bool) {
 func (g *Guard) Wrap(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Add("Vary", "Cookie, Authorization")
-		a, reason, err := g.admit(w, r)
+		a, reason, err := g.authenticate(w, r)
 		switch {
 		case err != nil: // fail closed: the session may have ended
 			g.Logger.Warn("cannot validate a session, request rejected", "error", err)
 			w.Header().Set("Retry-After", "1")
-			problem(w, http.StatusServiceUnavailable, "the session cannot be validated at the moment, try again later", "")
+			writeProblem(w, http.StatusServiceUnavailable, "the session cannot be validated at the moment, try again later", "")
 		case a.session != nil:
-			next.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), admittedKey{}, a)))
+			next.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), authResultKey{}, a)))
 		default:
 			g.reject(w, r, reason, next)
 		}
 	})
 }
 
-// admit returns the session of a request. If there is none, reason says why, or is empty if the request has no access
+// authenticate returns the session of a request. If there is none, reason says why, or is empty if the request has no access
 // token.
-func (g *Guard) admit(w http.ResponseWriter, r *http.Request) (a admitted, reason sessions.Reason, err error) {
+func (g *Guard) authenticate(w http.ResponseWriter, r *http.Request) (a authResult, reason sessions.Reason, err error) {
 	for _, token := range g.tokens(r) {
 		v, err := g.validate(r, token)
 		if err != nil {
-			return admitted{}, "", err
+			return authResult{}, "", err
 		}
 		if v.Valid {
-			return admitted{v.Session, token}, "", nil
+			return authResult{v.Session, token}, "", nil
 		}
 		reason = v.Reason
 	}
 
-	if !refreshHelps(r, reason) {
-		return admitted{}, reason, nil
+	if !shouldRefresh(r, reason) {
+		return authResult{}, reason, nil
 	}
-	return g.renew(w, r, reason)
+	return g.refreshSession(w, r, reason)
 }
 
-// validate validates a token.
+// validate validates a token with the request's IP address and device, and enforces Guard.Service.
 func (g *Guard) validate(r *http.Request, token string) (sessions.Validation, error) {
 	ip, device := g.Origin(r)
 	options := []sessions.ValidateOption{sessions.MaxStale(g.MaxStale), sessions.FromIP(ip)}
@@ -170,14 +170,15 @@ func (g *Guard) reject(w http.ResponseWriter, r *http.Request, reason sessions.R
 		next.ServeHTTP(w, r)
 	case reason == "":
 		w.Header().Set("WWW-Authenticate", "Bearer")
-		problem(w, http.StatusUnauthorized, "log in first", "")
+		writeProblem(w, http.StatusUnauthorized, "log in first", "")
 	default:
 		w.Header().Set("WWW-Authenticate", `Bearer error="invalid_token"`)
-		problem(w, http.StatusUnauthorized, "the session is not valid", reason)
+		writeProblem(w, http.StatusUnauthorized, "the session is not valid", reason)
 	}
 }
 
-func problem(w http.ResponseWriter, code int, detail string, reason sessions.Reason) {
+// writeProblem writes an RFC 9457 problem document.
+func writeProblem(w http.ResponseWriter, code int, detail string, reason sessions.Reason) {
 	body := map[string]any{"title": http.StatusText(code), "status": code, "detail": detail}
 	if reason != "" {
 		body["reason"] = reason

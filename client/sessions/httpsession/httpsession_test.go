@@ -17,10 +17,10 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
 )
 
-// responses is a fake of httpsession.Sessions with a result for each token. Other tokens cause an ErrUnavailable.
-type responses map[string]sessions.Validation
+// fakeSessions is a fake of httpsession.Sessions with a result for each token. Other tokens cause an ErrUnavailable.
+type fakeSessions map[string]sessions.Validation
 
-func (a responses) Validate(_ context.Context, token string, _ ...sessions.ValidateOption) (sessions.Validation, error) {
+func (a fakeSessions) Validate(_ context.Context, token string, _ ...sessions.ValidateOption) (sessions.Validation, error) {
 	v, known := a[token]
 	if !known {
 		return sessions.Validation{}, client.ErrUnavailable
@@ -28,11 +28,11 @@ func (a responses) Validate(_ context.Context, token string, _ ...sessions.Valid
 	return v, nil
 }
 
-func (a responses) Refresh(context.Context, string, ...sessions.ValidateOption) (sessions.Tokens, error) {
+func (a fakeSessions) Refresh(context.Context, string, ...sessions.ValidateOption) (sessions.Tokens, error) {
 	return sessions.Tokens{}, client.ErrUnavailable
 }
 
-func (a responses) Logout(_ context.Context, token string, _ ...sessions.LogoutScope) (int, error) {
+func (a fakeSessions) Logout(_ context.Context, token string, _ ...sessions.LogoutScope) (int, error) {
 	v, known := a[token]
 	switch {
 	case !known:
@@ -45,7 +45,7 @@ func (a responses) Logout(_ context.Context, token string, _ ...sessions.LogoutS
 	return 1, nil
 }
 
-var known = responses{
+var known = fakeSessions{
 	"good":  {Valid: true, Session: &sessions.Session{UserID: "alice"}},
 	"ended": {Reason: sessions.ReasonEnded},
 }
@@ -59,18 +59,18 @@ var whoami = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 	}
 })
 
-func TestRequestsNeedAValidSession(t *testing.T) {
+func TestRequestsNeedValidSession(t *testing.T) {
 	for name, tc := range map[string]struct {
-		bearer, cookie string
-		optional       bool
-		code           int
-		body, reason   string
+		bearerToken, cookie string
+		optional            bool
+		code                int
+		body, reason        string
 	}{
 		"cookie":                           {cookie: "good", code: 200, body: "alice"},
-		"bearer token":                     {bearer: "Bearer good", code: 200, body: "alice"},
-		"lower-case scheme":                {bearer: "bearer good", code: 200, body: "alice"},
-		"header takes precedence":          {bearer: "Bearer ended", cookie: "good", code: 401, reason: "ended"},
-		"other scheme and cookie":          {bearer: "Basic good", cookie: "good", code: 200, body: "alice"},
+		"bearer token":                     {bearerToken: "Bearer good", code: 200, body: "alice"},
+		"lower-case scheme":                {bearerToken: "bearer good", code: 200, body: "alice"},
+		"header takes precedence":          {bearerToken: "Bearer ended", cookie: "good", code: 401, reason: "ended"},
+		"other scheme and cookie":          {bearerToken: "Basic good", cookie: "good", code: 200, body: "alice"},
 		"no token":                         {code: 401},
 		"ended session":                    {cookie: "ended", code: 401, reason: "ended"},
 		"no token, optional":               {optional: true, code: 200, body: "nobody"},
@@ -82,8 +82,8 @@ func TestRequestsNeedAValidSession(t *testing.T) {
 			guard := httpsession.New(known)
 			guard.Optional = tc.optional
 			r := httptest.NewRequest(http.MethodGet, "/", nil)
-			if tc.bearer != "" {
-				r.Header.Set("Authorization", tc.bearer)
+			if tc.bearerToken != "" {
+				r.Header.Set("Authorization", tc.bearerToken)
 			}
 			if tc.cookie != "" {
 				r.AddCookie(&http.Cookie{Name: "session", Value: tc.cookie})
@@ -119,19 +119,19 @@ func TestRequestsNeedAValidSession(t *testing.T) {
 	}
 }
 
-// asked records the options of the last validation.
-type asked struct {
-	responses
+// optionRecorder records the options of the last validation.
+type optionRecorder struct {
+	fakeSessions
 	options []sessions.ValidateOption
 }
 
-func (a *asked) Validate(_ context.Context, _ string, options ...sessions.ValidateOption) (sessions.Validation, error) {
+func (a *optionRecorder) Validate(_ context.Context, _ string, options ...sessions.ValidateOption) (sessions.Validation, error) {
 	a.options = options
 	return known["good"], nil
 }
 
-func TestWrapPassesTheAddressToValidate(t *testing.T) {
-	var a asked
+func TestWrapPassesAddressToValidate(t *testing.T) {
+	var a optionRecorder
 	guard := httpsession.New(&a)
 	guard.MaxStale = time.Second
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
@@ -148,7 +148,7 @@ func equal(a, b sessions.ValidateOption) bool {
 	return fmt.Sprint(a) == fmt.Sprint(b)
 }
 
-func TestCookiesHaveAMaxAgeOnlyWithRememberMe(t *testing.T) {
+func TestCookiesHaveMaxAgeOnlyWithRememberMe(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		access := time.Now().Add(time.Hour)
 		refresh := time.Now().Add(time.Hour * 24)
@@ -216,7 +216,7 @@ func TestCookieAttributes(t *testing.T) {
 }
 
 // After a change of the cookie's domain, browsers send both the old and the new cookie.
-func TestAllCookiesWithTheSameNameAreTried(t *testing.T) {
+func TestAllCookiesWithSameNameAreTried(t *testing.T) {
 	guard := httpsession.New(known)
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
 	r.Header.Set("Cookie", "session=; session=ended; session=good")
@@ -232,7 +232,7 @@ func TestAllCookiesWithTheSameNameAreTried(t *testing.T) {
 }
 
 // A request can have several cookies. The logout must end the session that the browser really uses.
-func TestLogoutEndsAllSessionsOfTheRequest(t *testing.T) {
+func TestLogoutEndsAllSessionsOfRequest(t *testing.T) {
 	for name, tc := range map[string]struct {
 		cookies string
 		left    int // sessions
@@ -242,7 +242,7 @@ func TestLogoutEndsAllSessionsOfTheRequest(t *testing.T) {
 		"no cookie":                      {"", 3, true},
 		"the cluster cannot be reached":  {"session=?", 3, false},
 	} {
-		sessions := responses{"ended": known["ended"], "one": known["good"], "two": known["good"]}
+		sessions := fakeSessions{"ended": known["ended"], "one": known["good"], "two": known["good"]}
 		r := httptest.NewRequest(http.MethodPost, "/logout", nil)
 		w := httptest.NewRecorder()
 		r.Header.Set("Cookie", tc.cookies)
@@ -255,7 +255,7 @@ func TestLogoutEndsAllSessionsOfTheRequest(t *testing.T) {
 }
 
 func TestSessionsOfOtherServicesAreRejected(t *testing.T) {
-	guard := httpsession.New(responses{
+	guard := httpsession.New(fakeSessions{
 		"shop": {Valid: true, Session: &sessions.Session{Service: "shop"}}, "blog": {Valid: true, Session: &sessions.Session{Service: "blog"}},
 	})
 	guard.Service = "shop"

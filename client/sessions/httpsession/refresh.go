@@ -11,8 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
-// refreshHelps reports whether a new access token can help a request whose access token was rejected for this reason.
-func refreshHelps(r *http.Request, reason sessions.Reason) bool {
+// shouldRefresh reports whether to try the refresh token after the access token was rejected for this reason.
+func shouldRefresh(r *http.Request, reason sessions.Reason) bool {
 	switch reason {
 	case sessions.ReasonStepUp, sessions.ReasonIP, sessions.ReasonDevice, sessions.ReasonForeign:
 		return false
@@ -23,9 +23,9 @@ func refreshHelps(r *http.Request, reason sessions.Reason) bool {
 	return !strings.EqualFold(r.Header.Get("Upgrade"), "websocket")
 }
 
-// renew exchanges the refresh token of a request, sets the new cookies and returns the session. If that is not possible,
+// refreshSession exchanges the refresh token of a request, sets the new cookies and returns the session. If that is not possible,
 // it returns reason.
-func (g *Guard) renew(w http.ResponseWriter, r *http.Request, reason sessions.Reason) (admitted, sessions.Reason, error) {
+func (g *Guard) refreshSession(w http.ResponseWriter, r *http.Request, reason sessions.Reason) (authResult, sessions.Reason, error) {
 	rejected := false
 	for _, token := range g.refreshTokens(r) {
 		tokens, err := g.refresh(r, token)
@@ -34,15 +34,15 @@ func (g *Guard) renew(w http.ResponseWriter, r *http.Request, reason sessions.Re
 			rejected = rejected || !strings.HasSuffix(err.Error(), "_mismatch")
 			continue
 		} else if err != nil {
-			return admitted{}, "", err
+			return authResult{}, "", err
 		}
 
-		g.SetCookie(w, tokens) // also if the validation fails: the old tokens are valid only for a short time
+		g.SetCookie(w, tokens) // even if the validation below fails, because the old tokens expire soon
 		v, err := g.validate(r, tokens.Token)
 		if err != nil || !v.Valid {
-			return admitted{}, v.Reason, err
+			return authResult{}, v.Reason, err
 		}
-		return admitted{v.Session, tokens.Token}, "", nil
+		return authResult{v.Session, tokens.Token}, "", nil
 	}
 
 	if rejected && reason != sessions.ReasonRotated { // a request that lost a race with a rotation must not delete the new cookie
@@ -50,7 +50,7 @@ func (g *Guard) renew(w http.ResponseWriter, r *http.Request, reason sessions.Re
 		// login.
 		g.setCookie(w, g.RefreshCookie, "", -1)
 	}
-	return admitted{}, reason, nil
+	return authResult{}, reason, nil
 }
 
 // refresh exchanges a refresh token. Concurrent requests with the same token and origin share the result. The exchange

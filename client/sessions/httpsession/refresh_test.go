@@ -16,22 +16,22 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
 )
 
-// remembered is a fake of httpsession.Sessions in which the refresh token "refresh" can be exchanged for "good" and "next".
-type remembered struct {
-	responses
-	takes time.Duration // duration of a refresh
-	err   error
+// refreshableSessions is a fake of httpsession.Sessions in which the refresh token "refresh" can be exchanged for "good" and "next".
+type refreshableSessions struct {
+	fakeSessions
+	latency time.Duration // duration of a refresh
+	err     error
 
 	mu        sync.Mutex
 	refreshes int
 }
 
-func (f *remembered) Refresh(ctx context.Context, token string, _ ...sessions.ValidateOption) (sessions.Tokens, error) {
+func (f *refreshableSessions) Refresh(ctx context.Context, token string, _ ...sessions.ValidateOption) (sessions.Tokens, error) {
 	f.mu.Lock()
 	f.refreshes++
 	f.mu.Unlock()
 
-	time.Sleep(f.takes)
+	time.Sleep(f.latency)
 	switch {
 	case ctx.Err() != nil:
 		return sessions.Tokens{}, ctx.Err()
@@ -83,7 +83,7 @@ func TestExpiredAccessTokensAreRefreshed(t *testing.T) {
 		"an older refresh token as well": "session=expired; session_refresh=old; session_refresh=refresh",
 	} {
 		t.Run(name, func(t *testing.T) {
-			f := &remembered{responses: responses{
+			f := &refreshableSessions{fakeSessions: fakeSessions{
 				"good": known["good"], "expired": rejected(sessions.ReasonExpired), "idle": rejected(sessions.ReasonIdle),
 				"rotated": rejected(sessions.ReasonRotated),
 			}}
@@ -106,9 +106,9 @@ func TestExpiredAccessTokensAreRefreshed(t *testing.T) {
 	}
 }
 
-func TestTokensAreNotRefreshedIfThatCannotHelp(t *testing.T) {
+func TestRefreshIsSkippedUnlessItCanSucceed(t *testing.T) {
 	websocket := func(r *http.Request) { r.Header.Set("Upgrade", "websocket") }
-	bearer := func(r *http.Request) { r.Header.Set("Authorization", "Bearer expired") }
+	bearerToken := func(r *http.Request) { r.Header.Set("Authorization", "Bearer expired") }
 	for name, tc := range map[string]struct {
 		cookies string
 		change  func(*http.Request)
@@ -119,11 +119,11 @@ func TestTokensAreNotRefreshedIfThatCannotHelp(t *testing.T) {
 		"other address":    {"session=address", nil, 401},
 		"other device":     {"session=device", nil, 401},
 		"other service":    {"session=foreign", nil, 401},
-		// Its response cannot set cookies.
+		// A WebSocket handshake response cannot set cookies.
 		"WebSocket handshake": {"session=expired", websocket, 401},
-		"bearer token":        {"", bearer, 401},
+		"bearer token":        {"", bearerToken, 401},
 	} {
-		f := &remembered{responses: responses{
+		f := &refreshableSessions{fakeSessions: fakeSessions{
 			"good": known["good"], "step-up": rejected(sessions.ReasonStepUp), "address": rejected(sessions.ReasonIP),
 			"device": rejected(sessions.ReasonDevice), "foreign": rejected(sessions.ReasonForeign), "expired": rejected(sessions.ReasonExpired),
 		}}
@@ -140,9 +140,9 @@ func TestTokensAreNotRefreshedIfThatCannotHelp(t *testing.T) {
 }
 
 // The cookie with the access token stays. The user may have logged in again while this request was in flight.
-func TestARejectedRefreshTokenIsDeleted(t *testing.T) {
+func TestRejectedRefreshTokenIsDeleted(t *testing.T) {
 	for optional, want := range map[bool]int{false: http.StatusUnauthorized, true: http.StatusOK} {
-		guard := httpsession.New(&remembered{responses: responses{"expired": rejected(sessions.ReasonExpired)}})
+		guard := httpsession.New(&refreshableSessions{fakeSessions: fakeSessions{"expired": rejected(sessions.ReasonExpired)}})
 		guard.Optional = optional
 		w := serve(guard, "session=expired; session_refresh=old")
 		if got := cookiesOf(w); w.Code != want || !slices.Equal(got, []string{"session_refresh="}) {
@@ -151,14 +151,14 @@ func TestARejectedRefreshTokenIsDeleted(t *testing.T) {
 	}
 }
 
-func TestCookiesSurviveAnOutage(t *testing.T) {
+func TestCookiesSurviveOutage(t *testing.T) {
 	for name, tc := range map[string]struct {
-		sessions *remembered
+		sessions *refreshableSessions
 		want     []string
 	}{
-		"of the refresh": {&remembered{responses: responses{"good": known["good"]}, err: client.ErrUnavailable}, nil},
+		"of the refresh": {&refreshableSessions{fakeSessions: fakeSessions{"good": known["good"]}, err: client.ErrUnavailable}, nil},
 		// The old tokens have been exchanged, so the browser needs the new ones.
-		"of the validation after a refresh": {&remembered{}, []string{"session=good", "session_refresh=next"}},
+		"of the validation after a refresh": {&refreshableSessions{}, []string{"session=good", "session_refresh=next"}},
 	} {
 		w := serve(httpsession.New(tc.sessions), "session_refresh=refresh")
 		if got := cookiesOf(w); w.Code != http.StatusServiceUnavailable || !slices.Equal(got, tc.want) {
@@ -170,7 +170,7 @@ func TestCookiesSurviveAnOutage(t *testing.T) {
 // A page sends many requests at once. If the browser cancels the first one, the others still get a response.
 func TestConcurrentRequestsShareOneRefresh(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := &remembered{responses: responses{"good": known["good"]}, takes: time.Second}
+		f := &refreshableSessions{fakeSessions: fakeSessions{"good": known["good"]}, latency: time.Second}
 		guard := httpsession.New(f)
 		first, cancel := context.WithCancel(t.Context())
 		go serve(guard, "session_refresh=refresh", func(r *http.Request) { *r = *r.WithContext(first) })
@@ -194,8 +194,8 @@ func TestConcurrentRequestsShareOneRefresh(t *testing.T) {
 	})
 }
 
-func TestLogoutWorksWithTheRefreshTokenAlone(t *testing.T) {
-	left := responses{"refresh": known["good"]}
+func TestLogoutWorksWithRefreshTokenAlone(t *testing.T) {
+	left := fakeSessions{"refresh": known["good"]}
 	r := httptest.NewRequest(http.MethodPost, "/logout", nil)
 	w := httptest.NewRecorder()
 

@@ -12,8 +12,8 @@ import (
 // maxCookies is how many cookies with the same name are tried.
 const maxCookies = 3
 
-// bearer returns the token in the Authorization header. It returns false if the header has none.
-func bearer(r *http.Request) (token string, ok bool) {
+// bearerToken returns the token in the Authorization header. It returns false if the header has none.
+func bearerToken(r *http.Request) (token string, ok bool) {
 	scheme, token, ok := strings.Cut(r.Header.Get("Authorization"), " ")
 	return strings.TrimSpace(token), ok && strings.EqualFold(scheme, "Bearer")
 }
@@ -21,7 +21,7 @@ func bearer(r *http.Request) (token string, ok bool) {
 // tokens returns the access tokens of a request. There can be several: a browser sends all cookies with the same name
 // if they have different domains or paths, for example after Guard.Domain was changed. An old one may come first.
 func (g *Guard) tokens(r *http.Request) []string {
-	if token, ok := bearer(r); ok {
+	if token, ok := bearerToken(r); ok {
 		if token == "" {
 			return nil
 		}
@@ -33,7 +33,7 @@ func (g *Guard) tokens(r *http.Request) []string {
 // refreshTokens returns the refresh tokens of a request, newest first. Browsers send the newest cookie last. The order
 // matters, because using an old refresh token ends its session.
 func (g *Guard) refreshTokens(r *http.Request) []string {
-	if _, ok := bearer(r); ok {
+	if _, ok := bearerToken(r); ok {
 		return nil
 	}
 	tokens := cookies(r, g.RefreshCookie)
@@ -53,7 +53,7 @@ func cookies(r *http.Request, name string) (values []string) {
 
 // Token returns the access token of a request, or "" if there is none. In a handler behind Wrap, it is the valid one.
 func (g *Guard) Token(r *http.Request) string {
-	if a, ok := r.Context().Value(admittedKey{}).(admitted); ok {
+	if a, ok := r.Context().Value(authResultKey{}).(authResult); ok {
 		return a.token
 	}
 	if tokens := g.tokens(r); len(tokens) > 0 {

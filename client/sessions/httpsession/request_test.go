@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
 )
 
-func fromHeaders(sessions httpsession.Sessions) *httpsession.Guard {
+func newHeaderGuard(sessions httpsession.Sessions) *httpsession.Guard {
 	guard := httpsession.New(sessions)
 	guard.IP = func(r *http.Request) string { return r.Header.Get("X-Real-Ip") }
 	guard.Device = func(r *http.Request) map[string]any { return map[string]any{"user_agent": r.UserAgent()} }
@@ -19,7 +19,7 @@ func fromHeaders(sessions httpsession.Sessions) *httpsession.Guard {
 }
 
 func TestOriginExtractsTheIPAddress(t *testing.T) {
-	guard := fromHeaders(known)
+	guard := newHeaderGuard(known)
 	for value, want := range map[string]string{
 		"192.0.2.7": "192.0.2.7", " 192.0.2.7 ": "192.0.2.7", "192.0.2.7:5123": "192.0.2.7", "192.0.2.7:": "192.0.2.7",
 		"::1": "::1", "[::1]": "::1", "[::1]:80": "::1", "fe80::1%eth0": "fe80::1", "[fe80::1%eth0]:80": "fe80::1",
@@ -34,10 +34,10 @@ func TestOriginExtractsTheIPAddress(t *testing.T) {
 	}
 }
 
-// strict is a fake of httpsession.Sessions that rejects every device.
-type strict struct{ responses }
+// deviceRejector is a fake of httpsession.Sessions that rejects every device.
+type deviceRejector struct{ fakeSessions }
 
-func (strict) Validate(_ context.Context, token string, options ...sessions.ValidateOption) (sessions.Validation, error) {
+func (deviceRejector) Validate(_ context.Context, token string, options ...sessions.ValidateOption) (sessions.Validation, error) {
 	if len(options) > 2 {
 		return sessions.Validation{}, client.ErrInvalid
 	}
@@ -45,8 +45,8 @@ func (strict) Validate(_ context.Context, token string, options ...sessions.Vali
 }
 
 // A newer node may reject a device that this version of CheckDevice accepts.
-func TestValidationIsRetriedWithoutARejectedDevice(t *testing.T) {
-	guard := fromHeaders(strict{})
+func TestValidationIsRetriedWithoutRejectedDevice(t *testing.T) {
+	guard := newHeaderGuard(deviceRejector{})
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
 	w := httptest.NewRecorder()
 

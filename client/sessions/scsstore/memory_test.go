@@ -10,18 +10,18 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
-// memory is an in-memory implementation of scsstore.Sessions.
-type memory struct {
-	mu   sync.Mutex
-	rows map[sessions.SavedKey]sessions.SavedSession
-	dead map[sessions.SavedKey]bool
+// memoryStore is an in-memory implementation of scsstore.Sessions.
+type memoryStore struct {
+	mu      sync.Mutex
+	rows    map[sessions.SavedKey]sessions.SavedSession
+	dropped map[sessions.SavedKey]bool
 }
 
-func newMemory() *memory {
-	return &memory{rows: make(map[sessions.SavedKey]sessions.SavedSession), dead: make(map[sessions.SavedKey]bool)}
+func newMemoryStore() *memoryStore {
+	return &memoryStore{rows: make(map[sessions.SavedKey]sessions.SavedSession), dropped: make(map[sessions.SavedKey]bool)}
 }
 
-func (m *memory) Save(ctx context.Context, key sessions.SavedKey, data []byte, expires time.Time) error {
+func (m *memoryStore) Save(ctx context.Context, key sessions.SavedKey, data []byte, expires time.Time) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
@@ -29,7 +29,7 @@ func (m *memory) Save(ctx context.Context, key sessions.SavedKey, data []byte, e
 	switch {
 	case ctx.Err() != nil:
 		return ctx.Err()
-	case m.dead[key], found && !time.Now().Before(before.ExpiresAt):
+	case m.dropped[key], found && !time.Now().Before(before.ExpiresAt):
 		return client.ErrConflict
 	}
 
@@ -37,23 +37,23 @@ func (m *memory) Save(ctx context.Context, key sessions.SavedKey, data []byte, e
 	return nil
 }
 
-func (m *memory) Find(ctx context.Context, token string) ([]byte, bool, error) {
+func (m *memoryStore) Find(ctx context.Context, token string) ([]byte, bool, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	row, found := m.rows[sessions.KeyOf(token)]
 	return row.Data, found && time.Now().Before(row.ExpiresAt), ctx.Err()
 }
 
-func (m *memory) Drop(ctx context.Context, key sessions.SavedKey) (bool, error) {
+func (m *memoryStore) Drop(ctx context.Context, key sessions.SavedKey) (bool, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	_, found := m.rows[key]
 	delete(m.rows, key)
-	m.dead[key] = m.dead[key] || found
+	m.dropped[key] = m.dropped[key] || found
 	return found, ctx.Err()
 }
 
-func (m *memory) Scan(ctx context.Context) iter.Seq2[sessions.SavedSession, error] {
+func (m *memoryStore) Scan(ctx context.Context) iter.Seq2[sessions.SavedSession, error] {
 	return func(yield func(sessions.SavedSession, error) bool) {
 		m.mu.Lock()
 		defer m.mu.Unlock()

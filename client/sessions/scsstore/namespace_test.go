@@ -17,7 +17,7 @@ import (
 )
 
 func TestNamespacesSeparateApplications(t *testing.T) {
-	m := newMemory()
+	m := newMemoryStore()
 	apps := map[string]*scsstore.Store{
 		"shop": scsstore.New(m, scsstore.Namespace("shop")), "blog": scsstore.New(m, scsstore.Namespace("blog")), "": scsstore.New(m),
 	}
@@ -65,9 +65,9 @@ func TestNamespacesSeparateApplications(t *testing.T) {
 	}
 }
 
-// Older versions save sessions without a mark.
-func TestSessionsWithoutAMarkBelongToApplicationsWithoutANamespace(t *testing.T) {
-	m := newMemory()
+// Older versions save sessions without a namespace tag.
+func TestUntaggedSessionsBelongToDefaultNamespace(t *testing.T) {
+	m := newMemoryStore()
 	if err := m.Save(t.Context(), sessions.KeyOf("token"), []byte("data"), time.Now().Add(time.Minute)); err != nil {
 		t.Fatal(err)
 	}
@@ -81,7 +81,7 @@ func TestSessionsWithoutAMarkBelongToApplicationsWithoutANamespace(t *testing.T)
 }
 
 func TestIterateSkipsSessionsOfGorillastore(t *testing.T) {
-	m := newMemory()
+	m := newMemoryStore()
 	gorilla := gorillastore.New(m, []byte("a key of 32 bytes to sign cookies"))
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
 	session, err := gorilla.Get(r, "session")

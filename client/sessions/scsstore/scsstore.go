@@ -104,7 +104,7 @@ func IgnoreLateCommits(next ErrorFunc) ErrorFunc {
 	}
 }
 
-// FindCtx implements scs.CtxStore. It accepts only tokens, not the names that AllCtx returns.
+// FindCtx implements scs.CtxStore. It accepts only tokens, not the references that AllCtx returns.
 func (s *Store) FindCtx(ctx context.Context, token string) ([]byte, bool, error) {
 	if _, isRef := webstore.ParseRef(token); isRef {
 		return nil, false, nil
@@ -114,7 +114,7 @@ func (s *Store) FindCtx(ctx context.Context, token string) ([]byte, bool, error)
 
 // CommitCtx implements scs.CtxStore. If the session has ended, the error is a client.ErrConflict; see IgnoreLateCommits.
 func (s *Store) CommitCtx(ctx context.Context, token string, b []byte, expiry time.Time) error {
-	// scs uses the names that AllCtx returns as tokens. A browser gains nothing from presenting such a name: scs first
+	// scs uses the references that AllCtx returns as tokens. A browser gains nothing from presenting a reference: scs first
 	// calls FindCtx, which does not accept it.
 	if ref, ok := webstore.ParseRef(token); ok {
 		return s.store.SaveRef(ctx, ref, b, expiry)
@@ -135,17 +135,16 @@ func (s *Store) DeleteCtx(ctx context.Context, token string) error {
 	return s.store.Drop(ctx, token)
 }
 
-// AllCtx implements scs.IterableCtxStore. The cluster does not know the tokens, so the result contains other names of
-// the sessions, which begin with "sha256:". scs can change and end sessions with these names, but they are useless for
-// logging in.
+// AllCtx implements scs.IterableCtxStore. The cluster does not know the tokens, so the result is keyed by references that begin
+// with "sha256:". scs can change and end a session by its reference, but a reference cannot be used to log in.
 func (s *Store) AllCtx(ctx context.Context) (map[string][]byte, error) {
 	all := make(map[string][]byte)
-	for one, err := range s.sessions.Scan(ctx) {
+	for saved, err := range s.sessions.Scan(ctx) {
 		if err != nil {
 			return nil, err
 		}
 
-		ref, data, found, err := s.store.Open(ctx, one)
+		ref, data, found, err := s.store.Open(ctx, saved)
 		if err != nil {
 			return nil, err
 		}

@@ -13,9 +13,9 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/scsstore"
 )
 
-func commit(t *testing.T, s *scsstore.Store, token, data string, life time.Duration) {
+func commit(t *testing.T, s *scsstore.Store, token, data string, ttl time.Duration) {
 	t.Helper()
-	if err := s.Commit(token, []byte(data), time.Now().Add(life)); err != nil {
+	if err := s.Commit(token, []byte(data), time.Now().Add(ttl)); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -34,15 +34,15 @@ func find(t *testing.T, s *scsstore.Store, token string) string {
 }
 
 func TestCommittedSessionsCanBeFound(t *testing.T) {
-	s := scsstore.New(newMemory())
+	s := scsstore.New(newMemoryStore())
 	commit(t, s, "token", "data", time.Minute)
 	if got := find(t, s, "token"); got != "data" {
-		t.Errorf("got %q", got)
+		t.Errorf("Find returned unexpected data %q", got)
 	}
 }
 
-func TestFindOfAMissingSessionReturnsNoError(t *testing.T) {
-	s := scsstore.New(newMemory())
+func TestFindOfMissingSessionReturnsNoError(t *testing.T) {
+	s := scsstore.New(newMemoryStore())
 	for _, token := range []string{"missing", "", "sha256:", "sha256:zz", strings.Repeat("x", 10_000)} {
 		if got := find(t, s, token); got != "-" {
 			t.Errorf("%.20q: got %q", token, got)
@@ -52,20 +52,20 @@ func TestFindOfAMissingSessionReturnsNoError(t *testing.T) {
 
 func TestCommitReplacesDataAndExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := scsstore.New(newMemory())
+		s := scsstore.New(newMemoryStore())
 		commit(t, s, "token", "first", time.Minute)
 		commit(t, s, "token", "second", time.Hour)
 
 		time.Sleep(2 * time.Minute)
 		if got := find(t, s, "token"); got != "second" {
-			t.Errorf("got %q", got)
+			t.Errorf("Find returned unexpected data %q", got)
 		}
 	})
 }
 
 func TestSessionsExpire(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := scsstore.New(newMemory())
+		s := scsstore.New(newMemoryStore())
 		commit(t, s, "token", "data", 100*time.Millisecond)
 		time.Sleep(99 * time.Millisecond)
 		if got := find(t, s, "token"); got != "data" {
@@ -79,8 +79,8 @@ func TestSessionsExpire(t *testing.T) {
 	})
 }
 
-func TestDeleteEndsASession(t *testing.T) {
-	s := scsstore.New(newMemory())
+func TestDeleteEndsSession(t *testing.T) {
+	s := scsstore.New(newMemoryStore())
 	commit(t, s, "token", "data", time.Minute)
 
 	for range 2 { // deleting a missing session is no error
@@ -88,13 +88,13 @@ func TestDeleteEndsASession(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := find(t, s, "token"); got != "-" {
-			t.Errorf("got %q", got)
+			t.Errorf("Find returned unexpected data %q", got)
 		}
 	}
 }
 
-func TestCommitAfterADeleteIsAConflict(t *testing.T) {
-	s := scsstore.New(newMemory())
+func TestCommitAfterDeleteIsConflict(t *testing.T) {
+	s := scsstore.New(newMemoryStore())
 	commit(t, s, "token", "data", time.Minute)
 	if err := s.Delete("token"); err != nil {
 		t.Fatal(err)
@@ -108,8 +108,8 @@ func TestCommitAfterADeleteIsAConflict(t *testing.T) {
 	}
 }
 
-func TestKeysOfAllCanChangeButNotReadSessions(t *testing.T) {
-	s := scsstore.New(newMemory())
+func TestKeysFromAllWorkForCommitAndDeleteButNotFind(t *testing.T) {
+	s := scsstore.New(newMemoryStore())
 	all, err := s.All()
 	if err != nil || all == nil || len(all) != 0 {
 		t.Fatalf("without sessions: %v, %v; want an empty map", all, err)
@@ -119,7 +119,7 @@ func TestKeysOfAllCanChangeButNotReadSessions(t *testing.T) {
 	commit(t, s, "two", "2", time.Minute)
 	commit(t, s, "past", "3", -time.Minute)
 	if all, err = s.All(); err != nil || len(all) != 2 {
-		t.Fatalf("%v, %v", all, err)
+		t.Fatalf("All = %v, %v; want the 2 unexpired sessions", all, err)
 	}
 
 	for key, data := range all {
@@ -143,8 +143,8 @@ func TestKeysOfAllCanChangeButNotReadSessions(t *testing.T) {
 	}
 }
 
-func TestCanceledContextIsAnError(t *testing.T) {
-	s := scsstore.New(newMemory())
+func TestCanceledContextIsError(t *testing.T) {
+	s := scsstore.New(newMemoryStore())
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 
@@ -154,7 +154,7 @@ func TestCanceledContextIsAnError(t *testing.T) {
 		err, errAll, s.CommitCtx(ctx, "token", nil, time.Now()), s.DeleteCtx(ctx, "token"),
 	} {
 		if !errors.Is(err, context.Canceled) {
-			t.Errorf("got %v", err)
+			t.Errorf("got %v, want context.Canceled", err)
 		}
 	}
 }

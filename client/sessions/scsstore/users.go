@@ -13,7 +13,7 @@ import (
 
 // users has the settings for sessions that belong to users.
 type users struct {
-	key      string // of the user's id in the session data
+	key      string // key under which the session data holds the user id
 	service  string // for sessions.Login.Service
 	describe func(values map[string]any, login *sessions.Login)
 }
@@ -27,8 +27,8 @@ type users struct {
 //
 // Such a session appears in Sessions.List, and ends with Sessions.RevokeUser and Sessions.EraseUser. Sessions without
 // that key belong to no user. Nor do sessions from before the application used this option, until they are saved again.
-func Users(all *sessions.Sessions, key string) Option {
-	return func(s *Store) { s.store.Users, s.users.key = all, key }
+func Users(userSessions *sessions.Sessions, key string) Option {
+	return func(s *Store) { s.store.Users, s.users.key = userSessions, key }
 }
 
 // Describe adds details to the session of a user, such as the device, or limits for the user. f gets the session data, in

@@ -13,20 +13,20 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-func idle(d time.Duration) func(*pb.CreateSessionRequest) {
-	return func(q *pb.CreateSessionRequest) { q.IdleTimeout = proto.Float64(d.Seconds()) }
+func withIdleTimeout(d time.Duration) func(*pb.CreateSessionRequest) {
+	return func(req *pb.CreateSessionRequest) { req.IdleTimeout = proto.Float64(d.Seconds()) }
 }
 
 // Sessions in constant use must cause few writes, but must not become idle.
-func TestUsesAreStoredRarely(t *testing.T) {
+func TestActivityWritesAreThrottled(t *testing.T) {
 	for _, timeout := range []time.Duration{time.Minute, 30 * time.Minute} {
 		synctest.Test(t, func(t *testing.T) {
-			c := newSmall(t, nil)
+			c := newTestCluster(t, nil)
 			defer c.Close()
 
 			var tokens []string
 			for _, user := range users(50) {
-				tokens = append(tokens, c.login(user, idle(timeout)).Token)
+				tokens = append(tokens, c.login(user, withIdleTimeout(timeout)).Token)
 			}
 
 			before := 0
@@ -38,7 +38,7 @@ func TestUsesAreStoredRarely(t *testing.T) {
 
 			for range 300 { // five minutes
 				for _, token := range tokens {
-					if reason := c.reason(token); reason != "" {
+					if reason := c.invalidReason(token); reason != "" {
 						t.Fatalf("timeout %v, constant use: got reason %s, want none", timeout, reason)
 					}
 					validations++
@@ -58,28 +58,28 @@ func TestUsesAreStoredRarely(t *testing.T) {
 	}
 }
 
-// A session can end early by the time for which a use may not be stored.
+// Activity is recorded with a lag of up to allowedLag, so a session may time out early by that much, but never late.
 func TestIdleSessionNeverEndsLate(t *testing.T) {
 	for _, timeout := range []time.Duration{time.Second, 3 * time.Second, time.Minute, 10 * time.Minute, 2 * time.Hour} {
-		due := time.Duration(allowedLag(millis(timeout))) * time.Millisecond
-		for _, last := range []time.Duration{0, due / 2, due, due * 3 / 2, due * 5 / 2} { // time of the last use, after constant use
+		maxLag := time.Duration(allowedLag(millis(timeout))) * time.Millisecond
+		for _, lastUse := range []time.Duration{0, maxLag / 2, maxLag, maxLag * 3 / 2, maxLag * 5 / 2} { // time of the last use, after constant use
 			synctest.Test(t, func(t *testing.T) {
-				c := newSmall(t, nil)
+				c := newTestCluster(t, nil)
 				defer c.Close()
 
-				m := c.login("alice", idle(timeout))
+				m := c.login("alice", withIdleTimeout(timeout))
 				begin := time.Now()
-				for time.Since(begin) < last {
-					time.Sleep(min(due/4, last-time.Since(begin)))
-					if reason := c.reason(m.Token); reason != "" {
+				for time.Since(begin) < lastUse {
+					time.Sleep(min(maxLag/4, lastUse-time.Since(begin)))
+					if reason := c.invalidReason(m.Token); reason != "" {
 						t.Fatalf("timeout %v, constant use: got reason %s after %v, want none", timeout, reason, time.Since(begin))
 					}
 				}
 
 				time.Sleep(min(2*flushInterval, timeout/2))
 				end := c.get(m.SessionId).ExpiresAt.AsTime().Sub(begin)
-				if end > last+timeout || end < last+timeout-due {
-					t.Errorf("timeout %v, last use after %v: the session ends after %v, want %v to %v", timeout, last, end, last+timeout-due, last+timeout)
+				if end > lastUse+timeout || end < lastUse+timeout-maxLag {
+					t.Errorf("timeout %v, last use after %v: the session ends after %v, want %v to %v", timeout, lastUse, end, lastUse+timeout-maxLag, lastUse+timeout)
 				}
 
 				time.Sleep(end - time.Since(begin) - time.Millisecond)
@@ -98,25 +98,25 @@ func TestIdleSessionNeverEndsLate(t *testing.T) {
 
 func TestShardWithoutLeaderDoesNotDelayOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 
 		var tokens []string
 		for _, user := range users(30) {
-			tokens = append(tokens, c.login(user, idle(time.Minute)).Token)
+			tokens = append(tokens, c.login(user, withIdleTimeout(time.Minute)).Token)
 		}
 
 		c.Shards[1].Silent.Store(true)
 		time.Sleep(10 * time.Second)
 
 		for _, token := range tokens {
-			c.reason(token)
+			c.invalidReason(token)
 		}
 
 		time.Sleep(time.Second)
 		for id, s := range c.Shards {
 			if n := s.Done(sessions.OpTouch); (n == 0) != (id == 1) {
-				t.Errorf("shard %d: got %d commands with uses while shard 1 has no leader", id, n)
+				t.Errorf("shard %d: got %d OpTouch commands while shard 1 has no leader", id, n)
 			}
 		}
 
@@ -124,7 +124,7 @@ func TestShardWithoutLeaderDoesNotDelayOthers(t *testing.T) {
 		time.Sleep(serve.RequestTimeout)
 
 		for _, token := range tokens { // records the lost uses again
-			c.reason(token)
+			c.invalidReason(token)
 		}
 
 		time.Sleep(time.Second)
@@ -135,10 +135,10 @@ func TestShardWithoutLeaderDoesNotDelayOthers(t *testing.T) {
 }
 
 // The order of the signals does not matter.
-func TestStrongestReactionWins(t *testing.T) {
+func TestStrongestRiskActionWins(t *testing.T) {
 	for _, order := range [][]sessions.RiskAction{{sessions.Flag, sessions.EndSession}, {sessions.EndSession, sessions.Flag}, {sessions.EndSession, sessions.RequireStepUp, sessions.Flag}} {
 		synctest.Test(t, func(t *testing.T) {
-			c := newSmall(t, nil)
+			c := newTestCluster(t, nil)
 			defer c.Close()
 
 			m := c.login("alice")
@@ -147,9 +147,9 @@ func TestStrongestReactionWins(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			k := keyOfText(t, m.SessionId)
-			for _, act := range order {
-				c.sessions.activity.mark(sessions.MarkRequest{Session: k, Signal: sessions.NetworkChanged, Action: act})
+			k := keyOfSessionID(t, m.SessionId)
+			for _, action := range order {
+				c.sessions.activity.mark(sessions.MarkRequest{Session: k, Signal: sessions.NetworkChanged, Action: action})
 			}
 
 			time.Sleep(time.Second)
@@ -162,56 +162,56 @@ func TestStrongestReactionWins(t *testing.T) {
 
 func TestBurstIsReportedOncePerWindow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 
-		c.policy(&pb.PutSessionPolicyRequest{Type: "web", Burst: proto.Uint32(100), OnBurst: "step_up"})
-		calm := c.login("bob")
+		c.mustPutPolicy(&pb.PutSessionPolicyRequest{Type: "web", Burst: proto.Uint32(100), OnBurst: "step_up"})
+		otherSession := c.login("bob")
 		m := c.login("alice")
 		for range 100 {
-			if c.reason(calm.Token) != "" || c.reason(m.Token) != "" {
-				t.Fatal("the session is refused before the limit is exceeded")
+			if c.invalidReason(otherSession.Token) != "" || c.invalidReason(m.Token) != "" {
+				t.Fatal("the session is rejected before the limit is exceeded")
 			}
 		}
 
 		for range 300 {
-			c.reason(m.Token)
+			c.invalidReason(m.Token)
 		}
 
 		time.Sleep(time.Second)
-		if got := c.reason(m.Token); got != "step_up_required" || (c.reason(calm.Token) != "step_up_required" && c.Of("alice").Done(sessions.OpMark) != 1) {
+		if got := c.invalidReason(m.Token); got != "step_up_required" || (c.invalidReason(otherSession.Token) != "step_up_required" && c.Of("alice").Done(sessions.OpMark) != 1) {
 			t.Errorf("got reason %q after %d marks, want step_up_required after 1", got, c.Of("alice").Done(sessions.OpMark))
 		}
 	})
 }
 
-func TestBatchesFitIntoFrames(t *testing.T) {
-	q := sessions.TouchRequest{Uses: make([]sessions.Use, sessions.MaxTouch)}
-	for i := range q.Uses {
-		q.Uses[i].At = 4_000_000_000_000
+func TestMaxTouchBatchFitsInFrame(t *testing.T) {
+	req := sessions.TouchRequest{Uses: make([]sessions.Use, sessions.MaxTouch)}
+	for i := range req.Uses {
+		req.Uses[i].At = 4_000_000_000_000
 	}
 
-	f := fsm.Frame{Calls: []fsm.Call{call(sessions.OpTouch, &q)}}
+	f := fsm.Frame{Calls: []fsm.Call{call(sessions.OpTouch, &req)}}
 	if size := len(f.Append(nil)); size > fsm.MaxFrameBytes {
 		t.Errorf("got a frame of %d bytes, want at most %d", size, fsm.MaxFrameBytes)
 	}
 }
 
-// A use waits for a shard that does not respond. If Close left a goroutine, synctest would fail.
+// An activity update is blocked on an unresponsive shard. If Close leaked its goroutine, synctest would fail.
 func TestCloseStopsSenders(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
-		token := c.login("alice", idle(time.Minute)).Token
+		c := newTestCluster(t, nil)
+		token := c.login("alice", withIdleTimeout(time.Minute)).Token
 		c.Of("alice").Silent.Store(true)
 		time.Sleep(10 * time.Second)
-		c.reason(token)
+		c.invalidReason(token)
 		time.Sleep(time.Second) // the sender waits for the shard
 		c.Close()
-		c.reason(token)
+		c.invalidReason(token)
 		synctest.Wait()
 
 		if n := c.Of("alice").Done(sessions.OpTouch); n != 0 {
-			t.Errorf("got %d commands with uses, want 0", n)
+			t.Errorf("got %d OpTouch commands, want 0", n)
 		}
 	})
 }

@@ -16,11 +16,11 @@ import (
 )
 
 func TestRetriedFrameChangesAttributesOnce(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
 	shard := c.Of("ada")
-	made, err := c.Create(t.Context(), &pb.CreateSessionRequest{UserId: "ada"})
+	created, err := c.Create(t.Context(), &pb.CreateSessionRequest{UserId: "ada"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -31,7 +31,7 @@ func TestRetriedFrameChangesAttributesOnce(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		return c.sessions.SetAttributes(serve.WithWho(servetest.Context(t), serve.Who{Frame: frame}), &pb.SetAttributesRequest{SessionId: made.SessionId, Set: set, Version: version})
+		return c.sessions.SetAttributes(serve.WithWho(servetest.Context(t), serve.Who{Frame: frame}), &pb.SetAttributesRequest{SessionId: created.SessionId, Set: set, Version: version})
 	}
 
 	expect := func(what string, m *pb.SetAttributesResponse, err error, version uint32, value any) {
@@ -62,7 +62,7 @@ func TestRetriedFrameChangesAttributesOnce(t *testing.T) {
 		t.Errorf("retry after another request: got %v, error %v; want version 2 without attributes", m, err)
 	}
 
-	if _, err := c.Revoke(t.Context(), &pb.RevokeSessionRequest{SessionId: made.SessionId}); err != nil {
+	if _, err := c.Revoke(t.Context(), &pb.RevokeSessionRequest{SessionId: created.SessionId}); err != nil {
 		t.Fatal(err)
 	}
 
@@ -78,16 +78,16 @@ func TestRetriedFrameChangesAttributesOnce(t *testing.T) {
 
 // The token is no longer valid when the request is repeated.
 func TestRetriedLogoutReturnsFirstResult(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
 	shard := c.Of("ada")
-	made, err := c.Create(t.Context(), &pb.CreateSessionRequest{UserId: "ada"})
+	created, err := c.Create(t.Context(), &pb.CreateSessionRequest{UserId: "ada"})
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	rotated, err := c.Rotate(t.Context(), &pb.RotateSessionRequest{Token: made.Token})
+	rotated, err := c.Rotate(t.Context(), &pb.RotateSessionRequest{Token: created.Token})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -112,7 +112,7 @@ func TestRetriedLogoutReturnsFirstResult(t *testing.T) {
 	if m, err := c.Logout(t.Context(), &pb.LogoutRequest{Token: rotated.Token}); err != nil || m.Revoked != 0 {
 		t.Errorf("new logout of the ended session: got %v, error %v; want 0 ended sessions", m, err)
 	}
-	if m, err := c.Logout(t.Context(), &pb.LogoutRequest{Token: made.Token}); err != nil || m.Revoked != 0 {
+	if m, err := c.Logout(t.Context(), &pb.LogoutRequest{Token: created.Token}); err != nil || m.Revoked != 0 {
 		t.Errorf("the same with a replaced token: got %v, error %v; want 0 ended sessions", m, err)
 	}
 }
@@ -120,7 +120,7 @@ func TestRetriedLogoutReturnsFirstResult(t *testing.T) {
 // The login was executed and only its response was lost. If new tokens cannot be issued, the error must not say that the
 // login had no effect.
 func TestFailedReissueHasUnknownOutcome(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
 	shard := c.Of("ada")
@@ -139,12 +139,12 @@ func TestFailedReissueHasUnknownOutcome(t *testing.T) {
 		t.Errorf("overloaded shard: got error %v, want ErrOutcomeUnknown", err)
 	}
 
-	var made sessions.CreateResult
-	if err := made.Decode(out.Results[0].Body); err != nil {
+	var created sessions.CreateResult
+	if err := created.Decode(out.Results[0].Body); err != nil {
 		t.Fatal(err)
 	}
 
-	if _, err := c.Revoke(t.Context(), &pb.RevokeSessionRequest{SessionId: idOf(made.Session).String()}); err != nil {
+	if _, err := c.Revoke(t.Context(), &pb.RevokeSessionRequest{SessionId: idOf(created.Session).String()}); err != nil {
 		t.Fatal(err)
 	}
 
@@ -159,9 +159,9 @@ func TestFailedReissueHasUnknownOutcome(t *testing.T) {
 	}
 }
 
-// The operations share memory while they are decoded, and are executed later.
-func TestOperationsOfFrameKeepTheirRequests(t *testing.T) {
-	c := newSmall(t, nil)
+// The operations of a frame are decoded into shared memory and executed later, so each must keep a copy of its request.
+func TestFrameOperationsDoNotAliasRequests(t *testing.T) {
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
 	themes := []string{"dark", "light", "blue"}

@@ -14,13 +14,13 @@ import (
 
 // from sets the address and the device of a validation.
 func from(ip string, device *structpb.Struct) func(*pb.ValidateSessionRequest) {
-	return func(q *pb.ValidateSessionRequest) { q.Ip, q.Device = ip, device }
+	return func(req *pb.ValidateSessionRequest) { req.Ip, req.Device = ip, device }
 }
 
-// policy changes a session policy.
-func (c *small) policy(q *pb.PutSessionPolicyRequest) *pb.SessionPolicy {
+// mustPutPolicy changes a session policy.
+func (c *testCluster) mustPutPolicy(req *pb.PutSessionPolicyRequest) *pb.SessionPolicy {
 	c.t.Helper()
-	m, err := c.PutPolicy(c.t.Context(), q)
+	m, err := c.PutPolicy(c.t.Context(), req)
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -28,22 +28,22 @@ func (c *small) policy(q *pb.PutSessionPolicyRequest) *pb.SessionPolicy {
 }
 
 func TestIPBinding(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
-	c.policy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "ignore", OnDeviceChange: "ignore"})
-	const no = "ip_mismatch"
+	c.mustPutPolicy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "ignore", OnDeviceChange: "ignore"})
+	const mismatch = "ip_mismatch"
 	for _, tt := range []struct{ binding, login, now, want string }{
 		{"off", "192.0.2.7", "203.0.113.9", ""}, {"off", "192.0.2.7", "", ""}, {"off", "", "192.0.2.7", ""},
-		{"exact", "192.0.2.7", "192.0.2.7", ""}, {"exact", "192.0.2.7", "192.0.2.8", no}, {"exact", "192.0.2.7", "", no},
+		{"exact", "192.0.2.7", "192.0.2.7", ""}, {"exact", "192.0.2.7", "192.0.2.8", mismatch}, {"exact", "192.0.2.7", "", mismatch},
 		{"exact", "192.0.2.7", "::ffff:192.0.2.7", ""}, {"exact", "::ffff:192.0.2.7", "192.0.2.7", ""},
-		{"exact", "2001:db8::1", "2001:DB8:0::1", ""}, {"exact", "2001:db8::1", "2001:db8::2", no}, {"exact", "2001:db8::1", "192.0.2.7", no},
-		{"subnet", "192.0.2.7", "192.0.2.200", ""}, {"subnet", "192.0.2.7", "192.0.3.7", no}, {"subnet", "192.0.2.7", "", no},
-		{"subnet", "192.0.2.7", "::ffff:192.0.2.9", ""}, {"subnet", "::ffff:192.0.2.7", "192.0.3.7", no},
-		{"subnet", "2001:db8:1:2::1", "2001:db8:1:ffff::9", ""}, {"subnet", "2001:db8:1::1", "2001:db8:2::1", no}, {"subnet", "2001:db8::1", "192.0.2.7", no},
+		{"exact", "2001:db8::1", "2001:DB8:0::1", ""}, {"exact", "2001:db8::1", "2001:db8::2", mismatch}, {"exact", "2001:db8::1", "192.0.2.7", mismatch},
+		{"subnet", "192.0.2.7", "192.0.2.200", ""}, {"subnet", "192.0.2.7", "192.0.3.7", mismatch}, {"subnet", "192.0.2.7", "", mismatch},
+		{"subnet", "192.0.2.7", "::ffff:192.0.2.9", ""}, {"subnet", "::ffff:192.0.2.7", "192.0.3.7", mismatch},
+		{"subnet", "2001:db8:1:2::1", "2001:db8:1:ffff::9", ""}, {"subnet", "2001:db8:1::1", "2001:db8:2::1", mismatch}, {"subnet", "2001:db8::1", "192.0.2.7", mismatch},
 	} {
-		m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Ip, q.IpBinding = tt.login, tt.binding })
-		if got := c.reason(m.Token, from(tt.now, nil)); got != tt.want {
+		m := c.login("alice", func(req *pb.CreateSessionRequest) { req.Ip, req.IpBinding = tt.login, tt.binding })
+		if got := c.invalidReason(m.Token, from(tt.now, nil)); got != tt.want {
 			t.Errorf("binding %s to %s, request from %s: got reason %q, want %q", tt.binding, tt.login, tt.now, got, tt.want)
 		}
 	}
@@ -51,61 +51,61 @@ func TestIPBinding(t *testing.T) {
 
 // A device is identified by its fingerprint, or else its id, or else all fields.
 func TestDeviceBinding(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
-	c.policy(&pb.PutSessionPolicyRequest{Type: "web", OnDeviceChange: "ignore"})
-	const no = "device_mismatch"
+	c.mustPutPolicy(&pb.PutSessionPolicyRequest{Type: "web", OnDeviceChange: "ignore"})
+	const mismatch = "device_mismatch"
 	for name, tt := range map[string]struct {
 		login, now *structpb.Struct
 		want       string
 	}{
 		"same fields":                {fields("os", "x", "name", "y"), fields("name", "y", "os", "x"), ""},
-		"other fields":               {fields("os", "x"), fields("os", "y"), no},
-		"no device":                  {fields("os", "x"), nil, no},
+		"other fields":               {fields("os", "x"), fields("os", "y"), mismatch},
+		"no device":                  {fields("os", "x"), nil, mismatch},
 		"same id, other fields":      {fields("id", "1", "os", "x"), fields("id", "1", "os", "y"), ""},
-		"other id":                   {fields("id", "1"), fields("id", "2"), no},
+		"other id":                   {fields("id", "1"), fields("id", "2"), mismatch},
 		"same fingerprint, other id": {fields("fingerprint", "f", "id", "1"), fields("fingerprint", "f", "id", "2"), ""},
-		"other fingerprint, same id": {fields("fingerprint", "f", "id", "1"), fields("fingerprint", "g", "id", "1"), no},
+		"other fingerprint, same id": {fields("fingerprint", "f", "id", "1"), fields("fingerprint", "g", "id", "1"), mismatch},
 	} {
-		m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Device, q.DeviceBinding = tt.login, true })
-		if got := c.reason(m.Token, from("", tt.now)); got != tt.want {
+		m := c.login("alice", func(req *pb.CreateSessionRequest) { req.Device, req.DeviceBinding = tt.login, true })
+		if got := c.invalidReason(m.Token, from("", tt.now)); got != tt.want {
 			t.Errorf("%s: got reason %q, want %q", name, got, tt.want)
 		}
 	}
 }
 
-func TestPolicyDecidesOnSuspiciousSigns(t *testing.T) {
+func TestRiskSignalTriggersPolicyAction(t *testing.T) {
 	home := from("192.0.2.7", fields("id", "a"))
 	away := from("203.0.113.9", fields("id", "a"))
 	other := from("192.0.2.7", fields("id", "b"))
-	for _, there := range []func(*pb.ValidateSessionRequest){away, other} {
-		for act, want := range map[string]struct {
+	for _, changedOrigin := range []func(*pb.ValidateSessionRequest){away, other} {
+		for action, want := range map[string]struct {
 			first, then string
 			flagged     bool
 		}{"ignore": {"", "", false}, "flag": {"", "", true}, "step_up": {"step_up_required", "step_up_required", true}, "revoke": {"ended", "ended", false}} {
 			synctest.Test(t, func(t *testing.T) {
-				c := newSmall(t, nil)
+				c := newTestCluster(t, nil)
 				defer c.Close()
 
-				c.policy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: act, OnDeviceChange: act})
-				m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Ip, q.Device = "192.0.2.7", fields("id", "a") })
-				if got := c.reason(m.Token, home); got != "" {
-					t.Errorf("%s, from home: got reason %q, want none", act, got)
+				c.mustPutPolicy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: action, OnDeviceChange: action})
+				m := c.login("alice", func(req *pb.CreateSessionRequest) { req.Ip, req.Device = "192.0.2.7", fields("id", "a") })
+				if got := c.invalidReason(m.Token, home); got != "" {
+					t.Errorf("%s, from home: got reason %q, want none", action, got)
 				}
 
-				if got := c.reason(m.Token, there); got != want.first {
-					t.Errorf("%s, from elsewhere: got reason %q, want %q", act, got, want.first)
+				if got := c.invalidReason(m.Token, changedOrigin); got != want.first {
+					t.Errorf("%s, from elsewhere: got reason %q, want %q", action, got, want.first)
 				}
 
 				time.Sleep(time.Second)
-				if got := c.reason(m.Token, home); got != want.then {
-					t.Errorf("%s, from home later: got reason %q, want %q", act, got, want.then)
+				if got := c.invalidReason(m.Token, home); got != want.then {
+					t.Errorf("%s, from home later: got reason %q, want %q", action, got, want.then)
 				}
 
-				about := c.get(m.SessionId)
-				if about.Flagged != want.flagged || about.StepUpRequired != (act == "step_up") || (act == "revoke" && about.Ended != "suspicious") {
-					t.Errorf("%s: got session %v, want %+v", act, about, want)
+				session := c.get(m.SessionId)
+				if session.Flagged != want.flagged || session.StepUpRequired != (action == "step_up") || (action == "revoke" && session.Ended != "suspicious") {
+					t.Errorf("%s: got session %v, want %+v", action, session, want)
 				}
 			})
 		}
@@ -114,53 +114,53 @@ func TestPolicyDecidesOnSuspiciousSigns(t *testing.T) {
 
 // After the user has authenticated again, the session is valid on the new device and has no flag. A rotation alone is
 // not enough.
-func TestStepUpNeedsProof(t *testing.T) {
+func TestRotateClearsStepUpOnlyWithStepUpDone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 
-		there := from("", fields("id", "b"))
-		m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Device = fields("id", "a") })
-		if got := c.reason(m.Token, there); got != "step_up_required" {
+		changedOrigin := from("", fields("id", "b"))
+		m := c.login("alice", func(req *pb.CreateSessionRequest) { req.Device = fields("id", "a") })
+		if got := c.invalidReason(m.Token, changedOrigin); got != "step_up_required" {
 			t.Fatalf("on another device: got reason %q, want step_up_required", got)
 		}
 
 		time.Sleep(time.Second)
 		token := m.Token
-		for _, proved := range []bool{false, true} {
-			next, err := c.Rotate(t.Context(), &pb.RotateSessionRequest{Token: token, StepUpDone: proved, Device: fields("id", "b")})
+		for _, stepUpDone := range []bool{false, true} {
+			next, err := c.Rotate(t.Context(), &pb.RotateSessionRequest{Token: token, StepUpDone: stepUpDone, Device: fields("id", "b")})
 			if err != nil {
 				t.Fatal(err)
 			}
 
-			if got := c.reason(token); got != "rotated" {
+			if got := c.invalidReason(token); got != "rotated" {
 				t.Errorf("old token: got reason %q, want rotated", got)
 			}
 
 			token = next.Token
 			for range 3 {
-				if got := c.reason(token, there); got != map[bool]string{false: "step_up_required"}[proved] {
-					t.Errorf("after a rotation with step_up_done %v: got reason %q", proved, got)
+				if got := c.invalidReason(token, changedOrigin); got != map[bool]string{false: "step_up_required"}[stepUpDone] {
+					t.Errorf("after a rotation with step_up_done %v: got reason %q", stepUpDone, got)
 				}
 				time.Sleep(time.Second)
 			}
 		}
 
-		if about := c.get(m.SessionId); about.StepUpRequired || about.Flagged || !proto.Equal(about.Device, fields("id", "b")) {
-			t.Errorf("got session %v, want the new device without a flag", about)
+		if session := c.get(m.SessionId); session.StepUpRequired || session.Flagged || !proto.Equal(session.Device, fields("id", "b")) {
+			t.Errorf("got session %v, want the new device without a flag", session)
 		}
 	})
 }
 
-// Otherwise, a session that is used in two places would cause a write for each use.
-func TestFlaggedSessionIsRarelyFlaggedAgain(t *testing.T) {
+// Without throttling, a session that is used from two networks would cause a write for each use.
+func TestRepeatedRiskSignalWritesAreThrottled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 
-		m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Ip = "192.0.2.7" })
+		m := c.login("alice", func(req *pb.CreateSessionRequest) { req.Ip = "192.0.2.7" })
 		for i := range 1000 {
-			if got := c.reason(m.Token, from([]string{"192.0.2.7", "203.0.113.9"}[i%2], nil)); got != "" {
+			if got := c.invalidReason(m.Token, from([]string{"192.0.2.7", "203.0.113.9"}[i%2], nil)); got != "" {
 				t.Fatal(got)
 			}
 			time.Sleep(100 * time.Millisecond)

@@ -16,18 +16,18 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// small is an in-memory cluster, with access to the service for sessions.
-type small struct {
+// testCluster is an in-memory cluster, with access to the service for sessions.
+type testCluster struct {
 	*servetest.Cluster
 	pb.SessionsClient
 	sessions *service
 	t        testing.TB
 }
 
-// newSmall starts a cluster.
-func newSmall(t testing.TB, keys fieldcrypt.AEAD) *small {
+// newTestCluster starts a cluster.
+func newTestCluster(t testing.TB, keys fieldcrypt.AEAD) *testCluster {
 	t.Helper()
-	c := &small{t: t}
+	c := &testCluster{t: t}
 	own := Type
 	own.Open = func(env serve.Env) (_ *serve.Service, err error) {
 		if c.sessions, err = open(env); err != nil {
@@ -50,29 +50,29 @@ func users(n int) (list []string) {
 }
 
 // login creates a session. edit can change the request.
-func (c *small) login(user string, edit ...func(*pb.CreateSessionRequest)) *pb.SessionTokens {
+func (c *testCluster) login(user string, edit ...func(*pb.CreateSessionRequest)) *pb.SessionTokens {
 	c.t.Helper()
-	q := &pb.CreateSessionRequest{UserId: user}
+	req := &pb.CreateSessionRequest{UserId: user}
 	for _, f := range edit {
-		f(q)
+		f(req)
 	}
 
-	m, err := c.Create(context.Background(), q)
+	m, err := c.Create(context.Background(), req)
 	if err != nil {
 		c.t.Fatalf("login of %s: %v", user, err)
 	}
 	return m
 }
 
-// reason validates a token and returns the reason why it is not valid, or "".
-func (c *small) reason(token string, edit ...func(*pb.ValidateSessionRequest)) string {
+// invalidReason validates a token and returns the reason why it is not valid, or "".
+func (c *testCluster) invalidReason(token string, edit ...func(*pb.ValidateSessionRequest)) string {
 	c.t.Helper()
-	q := &pb.ValidateSessionRequest{Token: token}
+	req := &pb.ValidateSessionRequest{Token: token}
 	for _, f := range edit {
-		f(q)
+		f(req)
 	}
 
-	m, err := c.Validate(context.Background(), q)
+	m, err := c.Validate(context.Background(), req)
 	if err != nil {
 		c.t.Fatalf("validate: %v", err)
 	}
@@ -82,7 +82,7 @@ func (c *small) reason(token string, edit ...func(*pb.ValidateSessionRequest)) s
 	return m.Reason
 }
 
-func (c *small) get(id string) *pb.Session {
+func (c *testCluster) get(id string) *pb.Session {
 	c.t.Helper()
 	m, err := c.Get(context.Background(), &pb.GetSessionRequest{SessionId: id})
 	if err != nil {
@@ -109,9 +109,9 @@ const (
 )
 
 // frame sends a frame with one operation and waits for its result. It acknowledges all but the last 8 frames.
-func (c *small) frame(shard uint32, seq uint64, method uint32, q proto.Message, resp proto.Message) *corepb.OpResult {
+func (c *testCluster) frame(shard uint32, seq uint64, method uint32, req proto.Message, resp proto.Message) *corepb.OpResult {
 	c.t.Helper()
-	body, err := proto.Marshal(q)
+	body, err := proto.Marshal(req)
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -135,7 +135,7 @@ func (c *small) frame(shard uint32, seq uint64, method uint32, q proto.Message, 
 	return r
 }
 
-func keyOfText(t testing.TB, id string) sessions.Key {
+func keyOfSessionID(t testing.TB, id string) sessions.Key {
 	t.Helper()
 	parsed, err := sessiontoken.ParseID(id)
 	if err != nil {

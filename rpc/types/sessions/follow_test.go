@@ -21,15 +21,15 @@ import (
 // watcher is the client's end of a Follow stream.
 type watcher struct {
 	grpc.ServerStream
-	ctx   context.Context
-	pings chan *pb.FollowRequest
-	told  chan *pb.FollowResponse // unbuffered, so that Send blocks until it is read
-	done  chan error              // result of Follow
+	ctx       context.Context
+	pings     chan *pb.FollowRequest
+	responses chan *pb.FollowResponse // unbuffered, so that Send blocks until it is read
+	done      chan error              // result of Follow
 }
 
 // follow starts to follow a shard.
-func (c *small) follow(ctx context.Context, shard uint32) *watcher {
-	w := &watcher{ctx: ctx, pings: make(chan *pb.FollowRequest), told: make(chan *pb.FollowResponse), done: make(chan error, 1)}
+func (c *testCluster) follow(ctx context.Context, shard uint32) *watcher {
+	w := &watcher{ctx: ctx, pings: make(chan *pb.FollowRequest), responses: make(chan *pb.FollowResponse), done: make(chan error, 1)}
 	ctx, cancel := context.WithCancel(ctx)
 	w.ctx = ctx
 
@@ -47,11 +47,11 @@ func (w *watcher) Context() context.Context { return w.ctx }
 
 func (w *watcher) Recv() (*pb.FollowRequest, error) {
 	select {
-	case q, open := <-w.pings:
+	case req, open := <-w.pings:
 		if !open {
 			return nil, io.EOF
 		}
-		return q, nil
+		return req, nil
 	case <-w.ctx.Done():
 		return nil, w.ctx.Err()
 	}
@@ -59,16 +59,16 @@ func (w *watcher) Recv() (*pb.FollowRequest, error) {
 
 func (w *watcher) Send(r *pb.FollowResponse) error {
 	select {
-	case w.told <- proto.Clone(r).(*pb.FollowResponse):
+	case w.responses <- proto.Clone(r).(*pb.FollowResponse):
 		return nil
 	case <-w.ctx.Done():
 		return w.ctx.Err()
 	}
 }
 
-// until reads events until the given ping is acknowledged. last is the highest index of an event.
-func (w *watcher) until(pong uint64) (events []string, last uint64) {
-	for r := range w.told {
+// readUntilPong reads events until the given ping is acknowledged. last is the highest index of an event.
+func (w *watcher) readUntilPong(pong uint64) (events []string, last uint64) {
+	for r := range w.responses {
 		for _, e := range r.Events {
 			events = append(events, e.Event+" "+e.Reason)
 			last = max(last, e.Index)
@@ -80,7 +80,7 @@ func (w *watcher) until(pong uint64) (events []string, last uint64) {
 	return events, last
 }
 
-func (w *watcher) end(t *testing.T) codes.Code {
+func (w *watcher) waitCode(t *testing.T) codes.Code {
 	t.Helper()
 	select {
 	case err := <-w.done:
@@ -94,14 +94,14 @@ func (w *watcher) end(t *testing.T) codes.Code {
 // The response to a ping must come after the events of all changes that were acknowledged before.
 func TestFollowerGetsAllEventsInOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 
 		s := c.Of("alice")
 		c.login("alice") // before the follower starts, so it does not get this event
 
 		w := c.follow(servetest.Context(t), s.ID)
-		if events, _ := w.until(1); len(events) != 0 {
+		if events, _ := w.readUntilPong(1); len(events) != 0 {
 			t.Errorf("got events %q from before the start, want none", events)
 		}
 
@@ -119,14 +119,14 @@ func TestFollowerGetsAllEventsInOrder(t *testing.T) {
 			at := s.Machine.Applied().Index
 			go func() { w.pings <- &pb.FollowRequest{Ping: 2 + round} }()
 
-			events, last := w.until(2 + round)
+			events, last := w.readUntilPong(2 + round)
 			if len(events) != 3 || events[0] != "created " || events[1] != "changed " || events[2] != "ended logged_out" || last > at {
 				t.Fatalf("got events %q up to entry %d of %d, want created, changed and ended", events, last, at)
 			}
 		}
 
 		close(w.pings)
-		if code := w.end(t); code != codes.OK {
+		if code := w.waitCode(t); code != codes.OK {
 			t.Errorf("after the client closed the stream: got %v, want OK", code)
 		}
 		synctest.Wait()
@@ -138,65 +138,65 @@ func TestFollowerGetsAllEventsInOrder(t *testing.T) {
 }
 
 func TestStreamEndsIfEventsAreMissed(t *testing.T) {
-	for name, what := range map[string]func(c *small, s *servetest.Shard, w *watcher){
-		"a gap": func(_ *small, s *servetest.Shard, _ *watcher) { s.Gap() },
-		"a slow follower": func(c *small, _ *servetest.Shard, w *watcher) {
+	for name, disrupt := range map[string]func(c *testCluster, s *servetest.Shard, w *watcher){
+		"a gap": func(_ *testCluster, s *servetest.Shard, _ *watcher) { s.Gap() },
+		"a slow follower": func(c *testCluster, _ *servetest.Shard, w *watcher) {
 			c.login("alice")
 			synctest.Wait() // the stream now waits until this event is read
 
 			for range maxEvents + 2 {
-				c.login("alice", func(q *pb.CreateSessionRequest) { q.MaxSessions, q.OnLimit = proto.Uint32(1), onLimitEvict })
+				c.login("alice", func(req *pb.CreateSessionRequest) { req.MaxSessions, req.OnLimit = proto.Uint32(1), onLimitEvict })
 			}
 
 			go func() {
-				for range w.told {
+				for range w.responses {
 				}
 			}()
 		},
-		"another leader": func(_ *small, s *servetest.Shard, w *watcher) {
+		"another leader": func(_ *testCluster, s *servetest.Shard, w *watcher) {
 			s.Depose()
 			synctest.Wait()
 			w.pings <- &pb.FollowRequest{Ping: 2}
 		},
-		"the end of the service": func(c *small, _ *servetest.Shard, _ *watcher) { c.Close() },
+		"the end of the service": func(c *testCluster, _ *servetest.Shard, _ *watcher) { c.Close() },
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			c := newSmall(t, nil)
+			c := newTestCluster(t, nil)
 			if name != "the end of the service" {
 				defer c.Close()
 			}
 
 			s := c.Of("alice")
 			w := c.follow(servetest.Context(t), s.ID)
-			w.until(1)
+			w.readUntilPong(1)
 
-			what(c, s, w)
-			if code := w.end(t); code != codes.Unavailable {
+			disrupt(c, s, w)
+			if code := w.waitCode(t); code != codes.Unavailable {
 				t.Errorf("%s: got %v, want UNAVAILABLE", name, code)
 			}
 			c.sessions.streams.Wait()
-			close(w.told)
+			close(w.responses)
 		})
 	}
 }
 
 func TestOnlyLeaderCanBeFollowed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 
 		c.Shards[1].Follower = true
 		for _, shard := range []uint32{1, 99} {
-			if code := c.follow(servetest.Context(t), shard).end(t); code != codes.Unavailable {
+			if code := c.follow(servetest.Context(t), shard).waitCode(t); code != codes.Unavailable {
 				t.Errorf("shard %d: got %v, want UNAVAILABLE", shard, code)
 			}
 		}
 	})
 }
 
-func TestATenantFollowsOnlyItsUsers(t *testing.T) {
+func TestFollowSendsOnlyEventsOfTenantUsers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 
 		ctx := access.With(t.Context(), servetest.Principal(t, "shop", "read:sessions:shop/*"))
@@ -204,14 +204,14 @@ func TestATenantFollowsOnlyItsUsers(t *testing.T) {
 		defer cancel()
 
 		w := c.follow(ctx, c.Of("shop/ann").ID)
-		w.until(1)
+		w.readUntilPong(1)
 
 		for _, user := range append(users(20), "shop/ann") {
 			c.login(user)
 		}
 
 		w.pings <- &pb.FollowRequest{Ping: 2}
-		if events, _ := w.until(2); len(events) != 1 {
+		if events, _ := w.readUntilPong(2); len(events) != 1 {
 			t.Errorf("got events %q, want only the login of shop/ann", events)
 		}
 	})

@@ -18,8 +18,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// deep returns a value that is nested in n values.
-func deep(n int) *structpb.Value {
+// nested returns a value that is nested in n values.
+func nested(n int) *structpb.Value {
 	v := structpb.NewBoolValue(true)
 	for i := range n {
 		if i%2 == 0 {
@@ -31,11 +31,12 @@ func deep(n int) *structpb.Value {
 	return v
 }
 
-func one(v *structpb.Value) *structpb.Struct {
+// structOf returns a struct whose only field, "a", has the value v.
+func structOf(v *structpb.Value) *structpb.Struct {
 	return &structpb.Struct{Fields: map[string]*structpb.Value{"a": v}}
 }
 
-func many(n int) *structpb.Struct {
+func structWithFields(n int) *structpb.Struct {
 	s := &structpb.Struct{Fields: make(map[string]*structpb.Value)}
 	for i := range n {
 		s.Fields[fmt.Sprint("name", i)] = structpb.NewBoolValue(true)
@@ -47,82 +48,82 @@ var notUTF8 = &structpb.Struct{Fields: map[string]*structpb.Value{"\xff": struct
 
 // badStructs has invalid devices and attributes.
 var badStructs = map[string]*structpb.Struct{
-	"not a number": one(structpb.NewNumberValue(math.NaN())), "infinite": one(structpb.NewNumberValue(math.Inf(-1))),
-	"no value": one(&structpb.Value{}), "nothing": one(nil), "no value in a list": one(structpb.NewListValue(&structpb.ListValue{Values: []*structpb.Value{nil}})),
-	"a text that is not UTF-8": one(structpb.NewStringValue("\xff")), "a name that is not UTF-8": notUTF8,
-	"a name in a value that is not UTF-8": one(structpb.NewStructValue(notUTF8)), "too deep": one(deep(maxDepth)),
-	"too large": one(structpb.NewStringValue(strings.Repeat("x", maxAttributes))),
+	"not a number": structOf(structpb.NewNumberValue(math.NaN())), "infinite": structOf(structpb.NewNumberValue(math.Inf(-1))),
+	"no value": structOf(&structpb.Value{}), "nothing": structOf(nil), "no value in a list": structOf(structpb.NewListValue(&structpb.ListValue{Values: []*structpb.Value{nil}})),
+	"a text that is not UTF-8": structOf(structpb.NewStringValue("\xff")), "a name that is not UTF-8": notUTF8,
+	"a name in a value that is not UTF-8": structOf(structpb.NewStructValue(notUTF8)), "too deep": structOf(nested(maxDepth)),
+	"too large": structOf(structpb.NewStringValue(strings.Repeat("x", maxAttributes))),
 }
 
-// They must not reach a shard. The error must be short and name the field.
+// Invalid logins must not reach a shard. The error must be short and name the field.
 func TestInvalidLoginsAreRejected(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
 	type login = pb.CreateSessionRequest
 	tests := map[string]struct {
-		edit func(*login)
-		says string
+		edit     func(*login)
+		wantText string
 	}{
-		"no user":            {func(q *login) { q.UserId = "" }, "user_id"},
-		"a long user":        {func(q *login) { q.UserId = strings.Repeat("x", maxUserBytes+1) }, "user_id"},
-		"NUL in the user":    {func(q *login) { q.UserId = "a\x00b" }, "user_id"},
-		"no UTF-8":           {func(q *login) { q.UserId = "\xff" }, "user_id"},
-		"another type":       {func(q *login) { q.Type = "desktop" }, "type"},
-		"a very long type":   {func(q *login) { q.Type = strings.Repeat("x", 1<<20) }, "type"},
-		"no address":         {func(q *login) { q.Ip = "localhost" }, "ip"},
-		"an address's zone":  {func(q *login) { q.Ip = "fe80::1%eth0" }, "ip"},
-		"a very long ip":     {func(q *login) { q.Ip = strings.Repeat("é", 1<<20) }, "ip"},
-		"another binding":    {func(q *login) { q.IpBinding = "loose" }, "ip_binding"},
-		"a binding to none":  {func(q *login) { q.IpBinding = "exact" }, "ip"},
-		"a device to none":   {func(q *login) { q.DeviceBinding = true }, "device"},
-		"devices of none":    {func(q *login) { q.MaxDevices = proto.Uint32(1) }, "device"},
-		"too many sessions":  {func(q *login) { q.MaxSessions = proto.Uint32(sessions.MaxSessions + 1) }, "max_sessions"},
-		"another limit":      {func(q *login) { q.OnLimit = "drop" }, "on_limit"},
-		"a long login":       {func(q *login) { q.Login = strings.Repeat("x", serve.MaxField+1) }, "login"},
-		"NUL in the service": {func(q *login) { q.Service = "\x00" }, "service"},
-		"no impersonator":    {func(q *login) { q.Impersonator = "\xff" }, "impersonator"},
-		"refresh of nothing": {func(q *login) { q.RefreshTimeout = proto.Float64(60) }, "refresh_timeout"},
-		"no life":            {func(q *login) { q.AbsoluteTimeout = proto.Float64(0) }, "absolute_timeout"},
-		"many attributes":    {func(q *login) { q.Attributes = many(maxNames + 1) }, "attributes"},
-		"a large device":     {func(q *login) { q.Device = one(structpb.NewStringValue(strings.Repeat("x", maxDeviceBytes))) }, "device"},
+		"no user":            {func(req *login) { req.UserId = "" }, "user_id"},
+		"a long user":        {func(req *login) { req.UserId = strings.Repeat("x", maxUserBytes+1) }, "user_id"},
+		"NUL in the user":    {func(req *login) { req.UserId = "a\x00b" }, "user_id"},
+		"no UTF-8":           {func(req *login) { req.UserId = "\xff" }, "user_id"},
+		"another type":       {func(req *login) { req.Type = "desktop" }, "type"},
+		"a very long type":   {func(req *login) { req.Type = strings.Repeat("x", 1<<20) }, "type"},
+		"no address":         {func(req *login) { req.Ip = "localhost" }, "ip"},
+		"an address's zone":  {func(req *login) { req.Ip = "fe80::1%eth0" }, "ip"},
+		"a very long ip":     {func(req *login) { req.Ip = strings.Repeat("é", 1<<20) }, "ip"},
+		"another binding":    {func(req *login) { req.IpBinding = "loose" }, "ip_binding"},
+		"a binding to none":  {func(req *login) { req.IpBinding = "exact" }, "ip"},
+		"a device to none":   {func(req *login) { req.DeviceBinding = true }, "device"},
+		"devices of none":    {func(req *login) { req.MaxDevices = proto.Uint32(1) }, "device"},
+		"too many sessions":  {func(req *login) { req.MaxSessions = proto.Uint32(sessions.MaxSessions + 1) }, "max_sessions"},
+		"another limit":      {func(req *login) { req.OnLimit = "drop" }, "on_limit"},
+		"a long login":       {func(req *login) { req.Login = strings.Repeat("x", serve.MaxField+1) }, "login"},
+		"NUL in the service": {func(req *login) { req.Service = "\x00" }, "service"},
+		"no impersonator":    {func(req *login) { req.Impersonator = "\xff" }, "impersonator"},
+		"refresh of nothing": {func(req *login) { req.RefreshTimeout = proto.Float64(60) }, "refresh_timeout"},
+		"no life":            {func(req *login) { req.AbsoluteTimeout = proto.Float64(0) }, "absolute_timeout"},
+		"many attributes":    {func(req *login) { req.Attributes = structWithFields(maxNames + 1) }, "attributes"},
+		"a large device":     {func(req *login) { req.Device = structOf(structpb.NewStringValue(strings.Repeat("x", maxDeviceBytes))) }, "device"},
 	}
 
 	for name, bad := range map[string]float64{"NaN": math.NaN(), "-1": -1, "1 ms": 0.001, "infinite": math.Inf(1), "-infinite": math.Inf(-1), "huge": 1e300, "too long": float64(sessions.MaxLife)/1000 + 1} {
 		tests["idle "+name] = struct {
-			edit func(*login)
-			says string
-		}{func(q *login) { q.IdleTimeout = &bad }, "idle_timeout"}
+			edit     func(*login)
+			wantText string
+		}{func(req *login) { req.IdleTimeout = &bad }, "idle_timeout"}
 
 		tests["absolute "+name] = struct {
-			edit func(*login)
-			says string
-		}{func(q *login) { q.AbsoluteTimeout = &bad }, "absolute_timeout"}
+			edit     func(*login)
+			wantText string
+		}{func(req *login) { req.AbsoluteTimeout = &bad }, "absolute_timeout"}
 
 		tests["refresh "+name] = struct {
-			edit func(*login)
-			says string
-		}{func(q *login) { q.RefreshTimeout, q.RememberMe = &bad, true }, "refresh_timeout"}
+			edit     func(*login)
+			wantText string
+		}{func(req *login) { req.RefreshTimeout, req.RememberMe = &bad, true }, "refresh_timeout"}
 	}
 
 	for name, bad := range badStructs {
 		tests["attributes: "+name] = struct {
-			edit func(*login)
-			says string
-		}{func(q *login) { q.Attributes = bad }, "attributes"}
+			edit     func(*login)
+			wantText string
+		}{func(req *login) { req.Attributes = bad }, "attributes"}
 
 		tests["device: "+name] = struct {
-			edit func(*login)
-			says string
-		}{func(q *login) { q.Device = bad }, "device"}
+			edit     func(*login)
+			wantText string
+		}{func(req *login) { req.Device = bad }, "device"}
 	}
 
 	for name, tt := range tests {
-		q := &login{UserId: "alice"}
-		tt.edit(q)
-		_, err := c.Create(t.Context(), q)
-		if serve.KindOf(err) != serve.Invalid || !strings.Contains(err.Error(), tt.says) || len(err.Error()) > 600 {
-			t.Errorf("%s: got error %.600v, want a short INVALID about %s", name, err, tt.says)
+		req := &login{UserId: "alice"}
+		tt.edit(req)
+		_, err := c.Create(t.Context(), req)
+		if serve.KindOf(err) != serve.Invalid || !strings.Contains(err.Error(), tt.wantText) || len(err.Error()) > 600 {
+			t.Errorf("%s: got error %.600v, want a short INVALID about %s", name, err, tt.wantText)
 		}
 	}
 
@@ -132,15 +133,15 @@ func TestInvalidLoginsAreRejected(t *testing.T) {
 		}
 	}
 
-	c.login("alice", func(q *login) { q.Attributes, q.Device = one(deep(maxDepth-1)), one(deep(maxDepth-1)) })
+	c.login("alice", func(l *login) { l.Attributes, l.Device = structOf(nested(maxDepth-1)), structOf(nested(maxDepth-1)) })
 }
 
 // The device of a validation may be stored in the session, so it must be as valid as that of a login.
 func TestInvalidValidationsAreRejected(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
-	m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Type, q.Device = "api", fields("id", "a") })
+	m := c.login("alice", func(req *pb.CreateSessionRequest) { req.Type, req.Device = "api", fields("id", "a") })
 	for name, bad := range badStructs {
 		if _, err := c.Validate(t.Context(), &pb.ValidateSessionRequest{Token: m.Token, Device: bad}); serve.KindOf(err) != serve.Invalid {
 			t.Errorf("%s: got error %v, want INVALID", name, err)
@@ -155,8 +156,8 @@ func TestInvalidValidationsAreRejected(t *testing.T) {
 }
 
 // badTokens returns texts that are not valid access tokens, with the reason that validations return.
-func badTokens(t *testing.T, c *small) map[string]string {
-	m := c.login("mallory", func(q *pb.CreateSessionRequest) { q.RememberMe = true })
+func badTokens(t *testing.T, c *testCluster) map[string]string {
+	m := c.login("mallory", func(req *pb.CreateSessionRequest) { req.RememberMe = true })
 	token, err := sessiontoken.Parse(m.Token, sessiontoken.Access, c.sessions.cluster())
 	if err != nil {
 		t.Fatal(err)
@@ -178,7 +179,7 @@ func badTokens(t *testing.T, c *small) map[string]string {
 
 // The response must have the reason, but no session.
 func TestBadTokens(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
 	for token, reason := range badTokens(t, c) {
@@ -208,7 +209,7 @@ func TestBadTokens(t *testing.T) {
 // Response times must not reveal what is wrong with a token. So even a token that the node could reject alone causes a
 // query.
 func TestEveryValidationQueriesOneShard(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
 	for token, reason := range badTokens(t, c) {
@@ -223,7 +224,7 @@ func TestEveryValidationQueriesOneShard(t *testing.T) {
 }
 
 func TestInvalidIDsAndConditionsAreRejected(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
 	m := c.login("alice")
@@ -258,42 +259,42 @@ func TestInvalidIDsAndConditionsAreRejected(t *testing.T) {
 		}
 	}
 
-	for name, q := range map[string]*pb.RevokeMatchingRequest{
+	for name, req := range map[string]*pb.RevokeMatchingRequest{
 		"no condition": {}, "a dry run without one": {DryRun: true}, "type": {Type: "x"}, "range": {IpRange: "192.0.2.0/33"}, "next": {Type: "web", Next: "x"},
 		"a very long range": {IpRange: strings.Repeat("1", 1<<20)}, "date": {CreatedBefore: &timestamppb.Timestamp{Nanos: -1}},
 	} {
-		if _, err := c.RevokeMatching(t.Context(), q); serve.KindOf(err) != serve.Invalid || len(err.Error()) > 600 {
+		if _, err := c.RevokeMatching(t.Context(), req); serve.KindOf(err) != serve.Invalid || len(err.Error()) > 600 {
 			t.Errorf("%s: got error %.600v, want a short INVALID", name, err)
 		}
 	}
 }
 
-// padding is an AEAD that does not encrypt, but makes the text longer than real ones do.
-type padding struct{}
+// paddingAEAD is an AEAD that does not encrypt, but adds more overhead than a real AEAD.
+type paddingAEAD struct{}
 
-const padded = 40
+const paddingBytes = 40
 
-func (padding) Encrypt(text, _ []byte) ([]byte, error) {
-	return slices.Concat(text, make([]byte, padded)), nil
+func (paddingAEAD) Encrypt(text, _ []byte) ([]byte, error) {
+	return slices.Concat(text, make([]byte, paddingBytes)), nil
 }
 
-func (padding) Decrypt(text, _ []byte) ([]byte, error) {
-	if len(text) < padded {
+func (paddingAEAD) Decrypt(text, _ []byte) ([]byte, error) {
+	if len(text) < paddingBytes {
 		return nil, errors.New("too short")
 	}
-	return text[:len(text)-padded], nil
+	return text[:len(text)-paddingBytes], nil
 }
 
-// A command that a shard cannot decode would stop it for good. So everything that passes the checks must be small
+// A command that a shard cannot decode would halt the shard. So everything that passes the checks must be small
 // enough, even when it is encrypted.
 func TestLargestSessionIsAccepted(t *testing.T) {
-	for name, c := range map[string]*small{"plain": newSmall(t, nil), "encrypted": newSmall(t, padding{})} {
+	for name, c := range map[string]*testCluster{"plain": newTestCluster(t, nil), "encrypted": newTestCluster(t, paddingAEAD{})} {
 		defer c.Close()
 		text := strings.Repeat("x", serve.MaxField)
 		ip := "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff"
 
 		large := func(size int) *structpb.Struct {
-			s := one(structpb.NewStringValue(""))
+			s := structOf(structpb.NewStringValue(""))
 			s.Fields["a"] = structpb.NewStringValue(strings.Repeat("x", size-proto.Size(s)-5))
 			for proto.Size(s) < size {
 				s.Fields["a"] = structpb.NewStringValue(s.Fields["a"].GetStringValue() + "x")
@@ -301,37 +302,37 @@ func TestLargestSessionIsAccepted(t *testing.T) {
 			return s
 		}
 
-		q := &pb.CreateSessionRequest{
+		req := &pb.CreateSessionRequest{
 			UserId: text, Type: "api", Login: text, Service: text, Impersonator: text, Ip: ip, IpBinding: "subnet", DeviceBinding: true,
 			Device: large(maxDeviceBytes), Attributes: large(maxAttributes), RememberMe: true, MaxSessions: proto.Uint32(sessions.MaxSessions),
 			MaxDevices: proto.Uint32(math.MaxUint32), IdleTimeout: proto.Float64(float64(sessions.MaxLife) / 1000),
 			AbsoluteTimeout: proto.Float64(float64(sessions.MaxLife) / 1000), RefreshTimeout: proto.Float64(float64(sessions.MaxLife) / 1000),
 		}
 
-		m, err := c.Create(t.Context(), q)
+		m, err := c.Create(t.Context(), req)
 		if serve.KindOf(err) == serve.Invalid && strings.Contains(err.Error(), "bytes") { // the maximum of all fields together is too large, so make one smaller
 			for n := serve.MaxField; serve.KindOf(err) == serve.Invalid && n > 0; n-- {
-				q.Service = text[:n]
-				m, err = c.Create(t.Context(), q)
+				req.Service = text[:n]
+				m, err = c.Create(t.Context(), req)
 			}
-			t.Logf("%s: the service can have %d bytes", name, len(q.Service))
+			t.Logf("%s: the service can have %d bytes", name, len(req.Service))
 		}
 
 		if err != nil {
 			t.Fatalf("%s: %v", name, err)
 		}
 
-		resp, err := c.Validate(t.Context(), &pb.ValidateSessionRequest{Token: m.Token, Ip: ip, Device: q.Device})
-		if err != nil || !resp.Valid || !proto.Equal(resp.Session.Attributes, q.Attributes) || !proto.Equal(resp.Session.Device, q.Device) {
+		resp, err := c.Validate(t.Context(), &pb.ValidateSessionRequest{Token: m.Token, Ip: ip, Device: req.Device})
+		if err != nil || !resp.Valid || !proto.Equal(resp.Session.Attributes, req.Attributes) || !proto.Equal(resp.Session.Device, req.Device) {
 			t.Errorf("%s: got error %v or other data than stored", name, err)
 		}
 
-		if _, err := c.SetAttributes(t.Context(), &pb.SetAttributesRequest{SessionId: m.SessionId, Set: one(structpb.NewStringValue(""))}); err != nil {
+		if _, err := c.SetAttributes(t.Context(), &pb.SetAttributesRequest{SessionId: m.SessionId, Set: structOf(structpb.NewStringValue(""))}); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
 
 		for what, more := range map[string]*pb.SetAttributesRequest{
-			"names": {Set: many(maxNames)}, "bytes": {Set: large(maxAttributes + 1)},
+			"names": {Set: structWithFields(maxNames)}, "bytes": {Set: large(maxAttributes + 1)},
 		} {
 			more.SessionId = m.SessionId
 			if _, err := c.SetAttributes(t.Context(), more); serve.KindOf(err) != serve.Invalid {

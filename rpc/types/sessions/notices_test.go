@@ -28,18 +28,19 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/sessions/notices"
 )
 
-const hookKey = "a key of 24 bytes or more"
+const webhookKey = "a key of 24 bytes or more"
 
-// hooks is a cluster with encryption, and receivers of webhooks in memory. The host of a receiver is its name.
+// hooks is an encrypted test cluster with in-memory webhook receivers. The host in a receiver's URL is the receiver's name.
 type hooks struct {
-	*small
+	*testCluster
 	status func(host string, e notices.Ended) int // 0 means no response
 
 	mu       sync.Mutex
 	accepted map[string]int // by "host user reason"
 }
 
-func withHooks(t *testing.T, status func(string, notices.Ended) int, test func(*testing.T, *hooks)) {
+// withWebhooks runs test in a synctest bubble. status chooses the receiver's HTTP status for each delivery.
+func withWebhooks(t *testing.T, status func(string, notices.Ended) int, test func(*testing.T, *hooks)) {
 	synctest.Test(t, func(t *testing.T) {
 		ring, err := keyring.New()
 		if err != nil {
@@ -51,7 +52,7 @@ func withHooks(t *testing.T, status func(string, notices.Ended) int, test func(*
 			t.Fatal(err)
 		}
 
-		h := &hooks{small: &small{t: t}, status: status, accepted: make(map[string]int)}
+		h := &hooks{testCluster: &testCluster{t: t}, status: status, accepted: make(map[string]int)}
 		own := Type
 		own.Open = func(env serve.Env) (_ *serve.Service, err error) {
 			if h.sessions, err = open(env); err != nil {
@@ -73,6 +74,7 @@ func withHooks(t *testing.T, status func(string, notices.Ended) int, test func(*
 	})
 }
 
+// serve acts as a receiver on conn: it verifies each webhook's signature and counts the accepted deliveries.
 func (h *hooks) serve(conn net.Conn) {
 	defer conn.Close()
 	for in := bufio.NewReader(conn); ; {
@@ -88,7 +90,7 @@ func (h *hooks) serve(conn net.Conn) {
 		}
 
 		id := r.Header.Get("webhook-id")
-		mac := hmac.New(sha256.New, []byte(hookKey))
+		mac := hmac.New(sha256.New, []byte(webhookKey))
 		fmt.Fprintf(mac, "%s.%s.%s", id, r.Header.Get("webhook-timestamp"), body)
 		if id != "end_"+m.Data.SessionID || r.Header.Get("webhook-signature") != "v1,"+base64.StdEncoding.EncodeToString(mac.Sum(nil)) {
 			h.t.Errorf("wrong id or signature in %v for %s", r.Header, body)
@@ -107,7 +109,8 @@ func (h *hooks) serve(conn net.Conn) {
 	}
 }
 
-func (h *hooks) ok(method, path, body string) map[string]any {
+// must sends a REST request and returns the decoded response. Any status other than 200 fails the test.
+func (h *hooks) must(method, path, body string) map[string]any {
 	h.t.Helper()
 	status, resp := h.REST(method, "/api/v1/"+path, body)
 	if status != http.StatusOK {
@@ -116,16 +119,17 @@ func (h *hooks) ok(method, path, body string) map[string]any {
 	return resp
 }
 
+// put creates a webhook receiver. more holds additional JSON fields, each with a leading comma.
 func (h *hooks) put(name, more string) {
 	h.t.Helper()
-	h.ok("PUT", "logout-receivers/"+name, fmt.Sprintf(`{"url":"http://%s/","secret":"whsec_%s"%s}`, name, base64.StdEncoding.EncodeToString([]byte(hookKey)), more))
+	h.must("PUT", "logout-receivers/"+name, fmt.Sprintf(`{"url":"http://%s/","secret":"whsec_%s"%s}`, name, base64.StdEncoding.EncodeToString([]byte(webhookKey)), more))
 }
 
 func (h *hooks) logInAndOut(user string, edit ...func(*pb.CreateSessionRequest)) {
-	h.ok("POST", "sessions/logout", fmt.Sprintf(`{"token":%q}`, h.login(user, edit...).Token))
+	h.must("POST", "sessions/logout", fmt.Sprintf(`{"token":%q}`, h.login(user, edit...).Token))
 }
 
-// expect waits for d, and checks the notices that were accepted since the last call.
+// expect waits for d, and checks the back-channel logouts that were accepted since the last call.
 func (h *hooks) expect(d time.Duration, list ...string) {
 	h.t.Helper()
 	time.Sleep(d)
@@ -146,20 +150,20 @@ func (h *hooks) expect(d time.Duration, list ...string) {
 	clear(h.accepted)
 }
 
-func (h *hooks) receivers() []any { return h.ok("GET", "logout-receivers", "")["receivers"].([]any) }
+func (h *hooks) receivers() []any { return h.must("GET", "logout-receivers", "")["receivers"].([]any) }
 
 func acceptAll(string, notices.Ended) int { return http.StatusOK }
 
-func TestReceiversGetTheEndsThatTheyWant(t *testing.T) {
-	withHooks(t, acceptAll, func(t *testing.T, h *hooks) {
+func TestReceiversFilterByReasonAndService(t *testing.T) {
+	withWebhooks(t, acceptAll, func(t *testing.T, h *hooks) {
 		h.logInAndOut("early")
 		h.put("all", "")
 		h.put("some", `,"reasons":["erased","idle"]`)
 		h.put("wiki", `,"service":"wiki"`)
-		h.logInAndOut("ann", func(q *pb.CreateSessionRequest) { q.Service = "wiki" })
+		h.logInAndOut("ann", func(req *pb.CreateSessionRequest) { req.Service = "wiki" })
 		h.expect(2*time.Second, "all ann logged_out", "wiki ann logged_out")
 		h.login("bob")
-		h.ok("DELETE", "users/bob/sessions", "")
+		h.must("DELETE", "users/bob/sessions", "")
 
 		h.login("cy")
 		if _, err := h.EraseUser(t.Context(), &pb.EraseUserRequest{UserId: "cy"}); err != nil {
@@ -167,16 +171,16 @@ func TestReceiversGetTheEndsThatTheyWant(t *testing.T) {
 		}
 
 		h.login("di")
-		h.ok("POST", "sessions", `{"user_id":"di","max_sessions":1,"on_limit":"evict_oldest"}`)
+		h.must("POST", "sessions", `{"user_id":"di","max_sessions":1,"on_limit":"evict_oldest"}`)
 		h.expect(0, "all bob revoked", "all cy erased", "some cy erased", "all di evicted")
 		h.expect(40*time.Minute, "all di idle", "some di idle")
-		h.ok("DELETE", "logout-receivers/all", "")
+		h.must("DELETE", "logout-receivers/all", "")
 		h.logInAndOut("late")
 		h.expect(time.Minute)
 	})
 }
 
-func TestAReceiverCatchesUpAfterHoursAndDelaysNoOther(t *testing.T) {
+func TestUnavailableReceiverCatchesUpWithoutDelayingOthers(t *testing.T) {
 	status := func(host string, _ notices.Ended) int {
 		if host == "down" && time.Now().UTC().Hour() < 2 { // the fake clock starts at midnight
 			return 0
@@ -184,7 +188,7 @@ func TestAReceiverCatchesUpAfterHoursAndDelaysNoOther(t *testing.T) {
 		return http.StatusOK
 	}
 
-	withHooks(t, status, func(t *testing.T, h *hooks) {
+	withWebhooks(t, status, func(t *testing.T, h *hooks) {
 		h.put("down", "")
 		h.put("up", "")
 
@@ -206,7 +210,7 @@ func TestAReceiverCatchesUpAfterHoursAndDelaysNoOther(t *testing.T) {
 			t.Errorf("the metrics lack %s", want)
 		}
 
-		h.ok("PUT", "logout-receivers/down", `{"url":"http://down/new"}`) // keeps secret and backlog
+		h.must("PUT", "logout-receivers/down", `{"url":"http://down/new"}`) // keeps secret and backlog
 		h.expect(time.Hour+2*time.Minute, down...)
 		if r := h.receivers()[0].(map[string]any); fmt.Sprint(r["backlog"]) != "0" || fmt.Sprint(r["delivered"]) != "40" || r["last_error"] != "" {
 			t.Errorf("got %v, want 40 delivered and no error", r)
@@ -214,7 +218,7 @@ func TestAReceiverCatchesUpAfterHoursAndDelaysNoOther(t *testing.T) {
 	})
 }
 
-func TestRejectedNoticesDoNotDelayNewOnes(t *testing.T) {
+func TestRejectedDeliveriesDoNotDelayNewLogouts(t *testing.T) {
 	status := func(_ string, e notices.Ended) int {
 		if e.Service == "" {
 			return http.StatusBadRequest
@@ -222,22 +226,22 @@ func TestRejectedNoticesDoNotDelayNewOnes(t *testing.T) {
 		return http.StatusOK
 	}
 
-	withHooks(t, status, func(_ *testing.T, h *hooks) {
+	withWebhooks(t, status, func(_ *testing.T, h *hooks) {
 		h.put("picky", "")
 		for range 70 {
 			h.logInAndOut("ann")
 		}
 
 		h.expect(5 * time.Minute)
-		h.logInAndOut("ann", func(q *pb.CreateSessionRequest) { q.Service = "wiki" })
+		h.logInAndOut("ann", func(req *pb.CreateSessionRequest) { req.Service = "wiki" })
 		h.expect(0, "picky ann logged_out")
 	})
 }
 
-func TestANoticeIsRepeatedIfItsDeliveryWasNotRecorded(t *testing.T) {
+func TestLogoutIsRedeliveredIfDeliveryWasNotRecorded(t *testing.T) {
 	var shard *servetest.Shard
 	lose := sync.OnceFunc(func() { shard.Fault = servetest.Lost })
-	withHooks(t, func(string, notices.Ended) int { lose(); return http.StatusOK }, func(_ *testing.T, h *hooks) {
+	withWebhooks(t, func(string, notices.Ended) int { lose(); return http.StatusOK }, func(_ *testing.T, h *hooks) {
 		shard = h.Of("ann")
 		h.put("chat", "")
 		h.logInAndOut("ann")
@@ -245,11 +249,11 @@ func TestANoticeIsRepeatedIfItsDeliveryWasNotRecorded(t *testing.T) {
 	})
 }
 
-func TestAGeneratedSecretIsReturnedIfAShardFails(t *testing.T) {
-	withHooks(t, acceptAll, func(t *testing.T, h *hooks) {
+func TestGeneratedSecretIsReturnedIfShardFails(t *testing.T) {
+	withWebhooks(t, acceptAll, func(t *testing.T, h *hooks) {
 		const path, body = "logout-receivers/chat", `{"url":"http://chat/"}`
 		h.Of("ann").Fault = servetest.Lost
-		if r := h.ok("PUT", path, body); !strings.HasPrefix(fmt.Sprint(r["secret"]), "whsec_") || fmt.Sprint(r["missing_shards"]) != "1" {
+		if r := h.must("PUT", path, body); !strings.HasPrefix(fmt.Sprint(r["secret"]), "whsec_") || fmt.Sprint(r["missing_shards"]) != "1" {
 			t.Errorf("got %v, want a secret and 1 missing shard", r)
 		}
 
@@ -258,16 +262,16 @@ func TestAGeneratedSecretIsReturnedIfAShardFails(t *testing.T) {
 			t.Errorf("without a new secret: got %v, want an error", r)
 		}
 
-		if r := h.ok("PUT", path, body); r["secret"] != "" || fmt.Sprint(r["missing_shards"]) != "0" {
+		if r := h.must("PUT", path, body); r["secret"] != "" || fmt.Sprint(r["missing_shards"]) != "0" {
 			t.Errorf("got %v, want no new secret and no missing shard", r)
 		}
 	})
 }
 
-func TestSecretsOfReceiversAreSealed(t *testing.T) {
-	withHooks(t, acceptAll, func(t *testing.T, h *hooks) {
+func TestReceiverSecretsAreEncrypted(t *testing.T) {
+	withWebhooks(t, acceptAll, func(t *testing.T, h *hooks) {
 		h.put("chat", "")
-		h.ok("POST", "logout-key", `{"generate":true}`)
+		h.must("POST", "logout-key", `{"generate":true}`)
 		view := h.CatalogView()
 		defer view.Close()
 
@@ -276,14 +280,14 @@ func TestSecretsOfReceiversAreSealed(t *testing.T) {
 			t.Fatalf("got %v, %v, want one record", stored, err)
 		}
 
-		if b := stored[0].Value; bytes.Contains(b, []byte(hookKey)) || bytes.Contains(b, []byte("whsec_")) || bytes.Contains(b, []byte(`"d":`)) {
+		if b := stored[0].Value; bytes.Contains(b, []byte(webhookKey)) || bytes.Contains(b, []byte("whsec_")) || bytes.Contains(b, []byte(`"d":`)) {
 			t.Errorf("the catalog has a readable secret: %q", b)
 		}
 	})
 }
 
 func TestInvalidReceiversAreRejected(t *testing.T) {
-	withHooks(t, acceptAll, func(t *testing.T, h *hooks) {
+	withWebhooks(t, acceptAll, func(t *testing.T, h *hooks) {
 		for _, body := range []string{
 			`{}`, `{"url":"file:///etc/passwd"}`, `{"url":"http://u:p@a"}`, `{"url":"http://a","protocol":"saml"}`,
 			`{"url":"http://a","protocol":"oidc"}`, `{"url":"http://a","issuer":"i"}`, `{"url":"http://a","secret":"whsec_AAAA"}`,
@@ -300,13 +304,13 @@ func TestInvalidReceiversAreRejected(t *testing.T) {
 	})
 }
 
-func TestTheLargestReceiversLeaveRoomToChangeTheKey(t *testing.T) {
-	withHooks(t, acceptAll, func(_ *testing.T, h *hooks) {
+func TestSetLogoutKeySucceedsWithMaxSizeReceivers(t *testing.T) {
+	withWebhooks(t, acceptAll, func(_ *testing.T, h *hooks) {
 		long := strings.Repeat("<", serve.MaxField) // JSON needs 6 bytes for each
 		body := fmt.Sprintf(`{"url":"http://a/%01015d","protocol":"oidc","issuer":%[2]q,"audience":%[2]q,"service":%[2]q}`, 0, long)
 		for i := range 32 {
-			h.ok("PUT", fmt.Sprintf("logout-receivers/%064d", i), body)
+			h.must("PUT", fmt.Sprintf("logout-receivers/%064d", i), body)
 		}
-		h.ok("POST", "logout-key", fmt.Sprintf(`{"generate":true,"key_id":%q}`, long))
+		h.must("POST", "logout-key", fmt.Sprintf(`{"generate":true,"key_id":%q}`, long))
 	})
 }

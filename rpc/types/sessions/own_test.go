@@ -14,9 +14,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/sessions/notices"
 )
 
-func TestTheAPICannotReachTheOwnSessionsOfNodes(t *testing.T) {
-	withHooks(t, func(string, notices.Ended) int { return http.StatusOK }, func(t *testing.T, h *hooks) {
-		only := func() *pb.HeldSession {
+func TestInternalSessionsAreHiddenFromAPI(t *testing.T) {
+	withWebhooks(t, func(string, notices.Ended) int { return http.StatusOK }, func(t *testing.T, h *hooks) {
+		onlySession := func() *pb.HeldSession {
 			t.Helper()
 			list, err := h.sessions.ListOwn(t.Context())
 			if err != nil || len(list) != 1 || string(list[0].Profile) != "secret" || list[0].AttributesVersion != 0 {
@@ -26,20 +26,20 @@ func TestTheAPICannotReachTheOwnSessionsOfNodes(t *testing.T) {
 		}
 		shard, _ := serve.ShardAt(h.Cluster, internalUser.Slot())
 		w := h.follow(servetest.Context(t), shard)
-		w.until(1)
+		w.readUntilPong(1)
 		if err := h.sessions.CreateOwn(t.Context(), []byte("secret"), 2*time.Hour, time.Hour); err != nil {
 			t.Fatal(err)
 		}
 		w.pings <- &pb.FollowRequest{Ping: 2}
-		if events, _ := w.until(2); len(events) > 0 {
+		if events, _ := w.readUntilPong(2); len(events) > 0 {
 			t.Errorf("got the events %v, want none", events)
 		}
 		close(w.pings)
 
-		if s := only(); s.ExpiresAtMs-s.CreatedAtMs != time.Hour.Milliseconds() {
+		if s := onlySession(); s.ExpiresAtMs-s.CreatedAtMs != time.Hour.Milliseconds() {
 			t.Errorf("got %v, want the absolute timeout of an hour", s)
 		}
-		id := sessiontoken.ID(only().SessionId).String()
+		id := sessiontoken.ID(onlySession().SessionId).String()
 		for _, c := range []struct {
 			method, path, body string
 			want               int
@@ -57,12 +57,12 @@ func TestTheAPICannotReachTheOwnSessionsOfNodes(t *testing.T) {
 			if code, resp := h.REST(c.method, "/api/v1/"+c.path, c.body); code != c.want || strings.Contains(fmt.Sprint(resp), id) {
 				t.Errorf("%s %s: got %d %v, want %d without the session", c.method, c.path, code, resp, c.want)
 			}
-			only()
+			onlySession()
 		}
 
 		h.put("wiki", "")
 		h.expect(time.Minute)
-		if err := h.sessions.EndOwn(t.Context(), only()); err != nil {
+		if err := h.sessions.EndOwn(t.Context(), onlySession()); err != nil {
 			t.Fatal(err)
 		}
 		h.logInAndOut("ann")

@@ -9,7 +9,7 @@ import (
 )
 
 func TestSessionPolicies(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
 	list, err := c.ListPolicies(t.Context(), &pb.ListSessionPoliciesRequest{})
@@ -19,9 +19,9 @@ func TestSessionPolicies(t *testing.T) {
 
 	seconds := 60.0
 	sessions := uint32(1)
-	first := c.policy(&pb.PutSessionPolicyRequest{Type: "web", IdleTimeout: &seconds, MaxSessions: &sessions, IpBinding: "subnet", OnLimit: "evict_oldest"})
+	first := c.mustPutPolicy(&pb.PutSessionPolicyRequest{Type: "web", IdleTimeout: &seconds, MaxSessions: &sessions, IpBinding: "subnet", OnLimit: "evict_oldest"})
 
-	second := c.policy(&pb.PutSessionPolicyRequest{Type: "web", AbsoluteTimeout: &seconds, ExpectedRevision: first.Revision})
+	second := c.mustPutPolicy(&pb.PutSessionPolicyRequest{Type: "web", AbsoluteTimeout: &seconds, ExpectedRevision: first.Revision})
 	if second.Revision != 2 || second.IdleTimeout != 60 || second.AbsoluteTimeout != 60 || second.OnDeviceChange != "step_up" || second.UpdatedAt == nil {
 		t.Errorf("got %v, want fields that are not set unchanged", second)
 	}
@@ -30,19 +30,19 @@ func TestSessionPolicies(t *testing.T) {
 		t.Errorf("with an old revision: got error %v, want a conflict", err)
 	}
 
-	web := func(q *pb.CreateSessionRequest) { q.Ip = "192.0.2.7" }
+	web := func(req *pb.CreateSessionRequest) { req.Ip = "192.0.2.7" }
 	a := c.login("alice", web)
 	b := c.login("alice", web)
-	if b.Evicted != 1 || c.reason(a.Token) != "ended" || c.reason(b.Token, from("203.0.113.9", nil)) != "ip_mismatch" || c.get(b.SessionId).IdleTimeout != 60 {
+	if b.Evicted != 1 || c.invalidReason(a.Token) != "ended" || c.invalidReason(b.Token, from("203.0.113.9", nil)) != "ip_mismatch" || c.get(b.SessionId).IdleTimeout != 60 {
 		t.Errorf("got session %v, want the limits, timeouts and binding of the policy", c.get(b.SessionId))
 	}
 
 	bad := -1.0
-	for name, q := range map[string]*pb.PutSessionPolicyRequest{
+	for name, req := range map[string]*pb.PutSessionPolicyRequest{
 		"no type": {}, "another type": {Type: "x"}, "idle": {Type: "web", IdleTimeout: &bad}, "absolute": {Type: "web", AbsoluteTimeout: new(float64)},
 		"refresh": {Type: "web", RefreshTimeout: &bad}, "binding": {Type: "web", IpBinding: "x"}, "act": {Type: "web", OnBurst: "x"}, "two networks": {Type: "web", OnTwoNetworks: "x"}, "limit": {Type: "web", OnLimit: "x"},
 	} {
-		if _, err := c.PutPolicy(t.Context(), q); serve.KindOf(err) != serve.Invalid {
+		if _, err := c.PutPolicy(t.Context(), req); serve.KindOf(err) != serve.Invalid {
 			t.Errorf("%s: got error %v, want INVALID", name, err)
 		}
 	}
@@ -54,15 +54,15 @@ func TestSessionPolicies(t *testing.T) {
 
 // The node does not know the latest change yet. Changes of different fields must all be kept.
 func TestConcurrentPolicyChangesAreMerged(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
-	c.policy(&pb.PutSessionPolicyRequest{Type: "web", OnBurst: "ignore"})
+	c.mustPutPolicy(&pb.PutSessionPolicyRequest{Type: "web", OnBurst: "ignore"})
 	old := c.sessions.policies.table.Load()
-	c.policy(&pb.PutSessionPolicyRequest{Type: "web", OnBurst: "revoke"})
+	c.mustPutPolicy(&pb.PutSessionPolicyRequest{Type: "web", OnBurst: "revoke"})
 
 	c.sessions.policies.table.Store(old)
-	if m := c.policy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "revoke"}); m.OnBurst != "revoke" || m.OnNetworkChange != "revoke" || m.Revision != 3 {
+	if m := c.mustPutPolicy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "revoke"}); m.OnBurst != "revoke" || m.OnNetworkChange != "revoke" || m.Revision != 3 {
 		t.Errorf("got %v, want both changes", m)
 	}
 
@@ -74,7 +74,7 @@ func TestConcurrentPolicyChangesAreMerged(t *testing.T) {
 
 // Policies that were stored before this setting existed use its default until it is changed.
 func TestOlderPolicyHasDefaultForTwoNetworks(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
 	for name, want := range map[string]string{"web": "flag", "mobile": "ignore", "api": "flag"} {
@@ -92,7 +92,7 @@ func TestOlderPolicyHasDefaultForTwoNetworks(t *testing.T) {
 		if p := c.sessions.policies.of(kindNamed(name)); p.Burst != 7 || p.OnTwoNetworks != want || p.onTwoNetworks != actionsByName[want] {
 			t.Errorf("%s, older policy: got %+v, want %q", name, p, want)
 		}
-		if m := c.policy(&pb.PutSessionPolicyRequest{Type: name, OnTwoNetworks: "revoke"}); m.OnTwoNetworks != "revoke" || m.Burst != 7 {
+		if m := c.mustPutPolicy(&pb.PutSessionPolicyRequest{Type: name, OnTwoNetworks: "revoke"}); m.OnTwoNetworks != "revoke" || m.Burst != 7 {
 			t.Errorf("%s, changed: got %v, want revoke", name, m)
 		}
 	}

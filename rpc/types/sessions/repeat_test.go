@@ -18,7 +18,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func familyIn(t *testing.T, c *small, token string) sessiontoken.Secret {
+// refreshFamily returns the family secret of a refresh token, which all refresh tokens of a session share.
+func refreshFamily(t *testing.T, c *testCluster, token string) sessiontoken.Secret {
 	t.Helper()
 	p, err := sessiontoken.Parse(token, sessiontoken.Refresh, c.sessions.cluster())
 	if err != nil {
@@ -27,41 +28,41 @@ func familyIn(t *testing.T, c *small, token string) sessiontoken.Secret {
 	return p.Family
 }
 
-// Each response has other tokens. All of them are valid, because the first response may have arrived.
+// Each retry returns different tokens. All of them are valid, because the first response may have arrived.
 func TestRetriedLoginReturnsSameSession(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 
 		s := c.Of("alice")
 		login := &pb.CreateSessionRequest{UserId: "alice", RememberMe: true}
-		var made [3]pb.SessionTokens
-		for i := range made {
-			if r := c.frame(s.ID, 1, methodCreateSession, login, &made[i]); r.Code != 0 {
+		var created [3]pb.SessionTokens
+		for i := range created {
+			if r := c.frame(s.ID, 1, methodCreateSession, login, &created[i]); r.Code != 0 {
 				t.Fatal(r)
 			}
-			if made[i].SessionId != made[0].SessionId || c.reason(made[i].Token) != "" || familyIn(t, c, *made[i].RefreshToken) != familyIn(t, c, *made[0].RefreshToken) {
-				t.Errorf("response %d: got reason %q, or another session or family", i, c.reason(made[i].Token))
+			if created[i].SessionId != created[0].SessionId || c.invalidReason(created[i].Token) != "" || refreshFamily(t, c, *created[i].RefreshToken) != refreshFamily(t, c, *created[0].RefreshToken) {
+				t.Errorf("response %d: got reason %q, or another session or family", i, c.invalidReason(created[i].Token))
 			}
-			if !proto.Equal(made[i].ExpiresAt, made[0].ExpiresAt) || !proto.Equal(made[i].RefreshExpiresAt, made[0].RefreshExpiresAt) {
-				t.Errorf("response %d: got expiry %v and %v, want %v and %v", i, made[i].ExpiresAt, made[i].RefreshExpiresAt, made[0].ExpiresAt, made[0].RefreshExpiresAt)
+			if !proto.Equal(created[i].ExpiresAt, created[0].ExpiresAt) || !proto.Equal(created[i].RefreshExpiresAt, created[0].RefreshExpiresAt) {
+				t.Errorf("response %d: got expiry %v and %v, want %v and %v", i, created[i].ExpiresAt, created[i].RefreshExpiresAt, created[0].ExpiresAt, created[0].RefreshExpiresAt)
 			}
 		}
 
-		if made[0].Token == made[1].Token || c.reason(made[0].Token) != "" {
-			t.Error("the second answer has the same token as the first, or the first token is invalid")
+		if created[0].Token == created[1].Token || c.invalidReason(created[0].Token) != "" {
+			t.Error("the second response has the same token as the first, or the first token is invalid")
 		}
 		if list, err := c.List(t.Context(), &pb.ListSessionsRequest{UserId: "alice"}); err != nil || len(list.Sessions) != 1 {
 			t.Errorf("got %d sessions, error %v; want 1", len(list.GetSessions()), err)
 		}
 
 		var other pb.SessionTokens
-		if r := c.frame(s.ID, 2, methodCreateSession, login, &other); r.Code != 0 || familyIn(t, c, *other.RefreshToken) == familyIn(t, c, *made[0].RefreshToken) {
+		if r := c.frame(s.ID, 2, methodCreateSession, login, &other); r.Code != 0 || refreshFamily(t, c, *other.RefreshToken) == refreshFamily(t, c, *created[0].RefreshToken) {
 			t.Errorf("another login: got %v, want a new family", r)
 		}
 
 		time.Sleep(time.Millisecond)
-		refreshed(t, c, *made[2].RefreshToken)
+		mustRefresh(t, c, *created[2].RefreshToken)
 		if r := c.frame(s.ID, 1, methodCreateSession, login, &other); codes.Code(r.Code) != serve.OutcomeUnknown.Code {
 			t.Errorf("retry after the refresh token was exchanged: got %v, want OUTCOME_UNKNOWN", r)
 		}
@@ -71,7 +72,7 @@ func TestRetriedLoginReturnsSameSession(t *testing.T) {
 // The login was executed before the policy was changed, so the error must not say that it had no effect.
 func TestRetriedLoginUnderStricterPolicyHasUnknownOutcome(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 
 		s := c.Of("alice")
@@ -94,9 +95,9 @@ func TestRetriedLoginUnderStricterPolicyHasUnknownOutcome(t *testing.T) {
 }
 
 // A rejected login had no effect. If its frame is sent again, the response says so, even if the login would be accepted now.
-func TestARejectedLoginMustBeSentInANewFrame(t *testing.T) {
+func TestRejectedLoginMustBeSentInNewFrame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 
 		s := c.Of("alice")
@@ -114,18 +115,18 @@ func TestARejectedLoginMustBeSentInANewFrame(t *testing.T) {
 		}
 
 		if r := c.frame(s.ID, 2, methodCreateSession, login, &pb.SessionTokens{}); r.Code != 0 {
-			t.Errorf("a new one: %v", r)
+			t.Errorf("login in a new frame: got %v, want success", r)
 		}
 	})
 }
 
 func TestRetriedExchangeReturnsValidTokens(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 
 		s := c.Of("alice")
-		login := c.login("alice", func(q *pb.CreateSessionRequest) { q.RememberMe = true })
+		login := c.login("alice", func(req *pb.CreateSessionRequest) { req.RememberMe = true })
 		var first, again, last pb.SessionTokens
 		for _, m := range []*pb.SessionTokens{&first, &again} {
 			if r := c.frame(s.ID, 1, methodRefreshSession, &pb.RefreshSessionRequest{RefreshToken: *login.RefreshToken}, m); r.Code != 0 {
@@ -134,12 +135,12 @@ func TestRetriedExchangeReturnsValidTokens(t *testing.T) {
 		}
 
 		time.Sleep(time.Minute) // longer than the grace period
-		if c.reason(first.Token) != "" || c.reason(again.Token) != "" || familyIn(t, c, *again.RefreshToken) != familyIn(t, c, *login.RefreshToken) {
-			t.Errorf("after the retry: got reasons %q and %q, want both tokens valid in the same family", c.reason(first.Token), c.reason(again.Token))
+		if c.invalidReason(first.Token) != "" || c.invalidReason(again.Token) != "" || refreshFamily(t, c, *again.RefreshToken) != refreshFamily(t, c, *login.RefreshToken) {
+			t.Errorf("after the retry: got reasons %q and %q, want both tokens valid in the same family", c.invalidReason(first.Token), c.invalidReason(again.Token))
 		}
 
-		refreshed(t, c, *again.RefreshToken)
-		token := refreshed(t, c, *first.RefreshToken).GetToken() // within the grace period
+		mustRefresh(t, c, *again.RefreshToken)
+		token := mustRefresh(t, c, *first.RefreshToken).GetToken() // within the grace period
 		if token == "" {
 			return
 		}
@@ -150,8 +151,8 @@ func TestRetriedExchangeReturnsValidTokens(t *testing.T) {
 			}
 		}
 
-		if c.reason(first.Token) != "" || c.reason(last.Token) != "" || c.reason(token) != "rotated" {
-			t.Errorf("after the rotation: got reasons %q and %q, and %q for the old token", c.reason(first.Token), c.reason(last.Token), c.reason(token))
+		if c.invalidReason(first.Token) != "" || c.invalidReason(last.Token) != "" || c.invalidReason(token) != "rotated" {
+			t.Errorf("after the rotation: got reasons %q and %q, and %q for the old token", c.invalidReason(first.Token), c.invalidReason(last.Token), c.invalidReason(token))
 		}
 		if r := c.frame(s.ID, 1, methodRefreshSession, &pb.RefreshSessionRequest{RefreshToken: *login.RefreshToken}, &last); codes.Code(r.Code) != serve.OutcomeUnknown.Code {
 			t.Errorf("retry after the new refresh tokens were exchanged: got %v, want OUTCOME_UNKNOWN", r)
@@ -160,7 +161,7 @@ func TestRetriedExchangeReturnsValidTokens(t *testing.T) {
 }
 
 func TestRetriedFrameHasNoFurtherEffect(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
 	s := c.Of("alice")
@@ -185,19 +186,19 @@ func TestRetriedFrameHasNoFurtherEffect(t *testing.T) {
 	}
 
 	logout := &pb.LogoutRequest{Token: m.Token, Everywhere: true}
-	var gone pb.RevokedSessions
-	if r := c.frame(s.ID, 3, methodLogout, logout, &gone); r.Code != 0 || gone.Revoked != 1 {
-		t.Errorf("logout: got %v, %v; want 1 ended session", r, &gone)
+	var revoked pb.RevokedSessions
+	if r := c.frame(s.ID, 3, methodLogout, logout, &revoked); r.Code != 0 || revoked.Revoked != 1 {
+		t.Errorf("logout: got %v, %v; want 1 ended session", r, &revoked)
 	}
 
 	next := c.login("alice")
-	if r := c.frame(s.ID, 3, methodLogout, logout, &gone); r.Code != 0 || c.reason(next.Token) != "" {
-		t.Errorf("retried logout: got %v, and reason %q for a later session; want it valid", r, c.reason(next.Token))
+	if r := c.frame(s.ID, 3, methodLogout, logout, &revoked); r.Code != 0 || c.invalidReason(next.Token) != "" {
+		t.Errorf("retried logout: got %v, and reason %q for a later session; want it valid", r, c.invalidReason(next.Token))
 	}
 }
 
 func TestCallWithIdempotencyKeyIsExecutedOnce(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
 	s := c.Of("alice")
@@ -213,8 +214,8 @@ func TestCallWithIdempotencyKeyIsExecutedOnce(t *testing.T) {
 	}
 
 	again, err := c.Create(key("one"), login)
-	if err != nil || again.SessionId != first.SessionId || c.reason(again.Token) != "" || c.reason(first.Token) != "" ||
-		familyIn(t, c, *first.RefreshToken) != familyIn(t, c, *again.RefreshToken) {
+	if err != nil || again.SessionId != first.SessionId || c.invalidReason(again.Token) != "" || c.invalidReason(first.Token) != "" ||
+		refreshFamily(t, c, *first.RefreshToken) != refreshFamily(t, c, *again.RefreshToken) {
 		t.Errorf("same key: got error %v, or other tokens than valid ones of the same session", err)
 	}
 
@@ -227,7 +228,7 @@ func TestCallWithIdempotencyKeyIsExecutedOnce(t *testing.T) {
 
 	pair := &pb.RefreshSessionRequest{RefreshToken: *again.RefreshToken}
 	for range 2 {
-		if m, err := c.Refresh(key("three"), pair); err != nil || c.reason(m.Token) != "" {
+		if m, err := c.Refresh(key("three"), pair); err != nil || c.invalidReason(m.Token) != "" {
 			t.Errorf("refresh: got error %v, or an invalid token", err)
 		}
 	}
@@ -241,32 +242,32 @@ func TestCallWithIdempotencyKeyIsExecutedOnce(t *testing.T) {
 	if n := s.Done(sessions.OpRefresh); n != 3 { // proposed twice but executed once, and once more to issue tokens for the second response
 		t.Errorf("got %d refresh commands, want 3", n)
 	}
-	if m, err := c.Create(key("one"), login); err != nil || c.reason(m.Token) == "" {
+	if m, err := c.Create(key("one"), login); err != nil || c.invalidReason(m.Token) == "" {
 		t.Errorf("after the session ended: got error %v, or a valid token", err)
 	}
 }
 
-func TestARejectedChangeDoesNotUseUpItsIdempotencyKey(t *testing.T) {
-	c := newSmall(t, nil)
+func TestRejectedRequestDoesNotConsumeIdempotencyKey(t *testing.T) {
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
 	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(serve.HeaderIdempotency, "one"))
 	id := c.login("alice").SessionId
-	for name, q := range map[string]*pb.SetAttributesRequest{
-		"no id": {Set: one(structpb.NewBoolValue(true))}, "no change": {SessionId: id}, "no value": {SessionId: id, Set: one(nil)},
+	for name, req := range map[string]*pb.SetAttributesRequest{
+		"no id": {Set: structOf(structpb.NewBoolValue(true))}, "no change": {SessionId: id}, "no value": {SessionId: id, Set: structOf(nil)},
 	} {
-		if _, err := c.SetAttributes(ctx, q); serve.KindOf(err) != serve.Invalid {
+		if _, err := c.SetAttributes(ctx, req); serve.KindOf(err) != serve.Invalid {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
 
-	if _, err := c.SetAttributes(ctx, &pb.SetAttributesRequest{SessionId: id, Set: one(structpb.NewBoolValue(true))}); err != nil {
+	if _, err := c.SetAttributes(ctx, &pb.SetAttributesRequest{SessionId: id, Set: structOf(structpb.NewBoolValue(true))}); err != nil {
 		t.Errorf("the corrected request: %v", err)
 	}
 }
 
 func TestLostResponseHasUnknownOutcome(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
 	for what, want := range map[servetest.Fault]serve.Kind{servetest.Rejected: serve.Overloaded, servetest.Lost: serve.OutcomeUnknown, servetest.ResponseLost: serve.OutcomeUnknown} {

@@ -9,7 +9,7 @@ import (
 )
 
 func TestResponsesWithTokensAreNotCached(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
 	var login struct {

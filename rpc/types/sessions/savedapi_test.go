@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func TestASavedSessionOverREST(t *testing.T) {
+func TestSavedSessionOverREST(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := servetest.New(t, nil, Type)
 		defer c.Close()

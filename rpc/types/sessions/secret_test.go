@@ -17,9 +17,9 @@ import (
 // Tokens must not appear in errors, logs, metrics or the state of shards.
 func TestTokensDoNotLeak(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
-		m := c.login("alice", func(q *pb.CreateSessionRequest) { q.RememberMe, q.Device = true, fields("id", "a") })
-		next := refreshed(t, c, *m.RefreshToken)
+		c := newTestCluster(t, nil)
+		m := c.login("alice", func(req *pb.CreateSessionRequest) { req.RememberMe, req.Device = true, fields("id", "a") })
+		next := mustRefresh(t, c, *m.RefreshToken)
 
 		secrets := []string{m.Token, *m.RefreshToken, next.Token, *next.RefreshToken}
 		for token := range badTokens(t, c) {
@@ -30,7 +30,7 @@ func TestTokensDoNotLeak(t *testing.T) {
 
 		time.Sleep(time.Minute)
 		var errors []string
-		say := func(err error) {
+		recordErr := func(err error) {
 			if err != nil {
 				errors = append(errors, err.Error())
 			}
@@ -38,40 +38,40 @@ func TestTokensDoNotLeak(t *testing.T) {
 
 		for _, token := range secrets {
 			_, err := c.Validate(t.Context(), &pb.ValidateSessionRequest{Token: token, Ip: "192.0.2.7", Device: fields("id", "b")})
-			say(err)
+			recordErr(err)
 			_, err = c.Rotate(t.Context(), &pb.RotateSessionRequest{Token: token})
-			say(err)
+			recordErr(err)
 			_, err = c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: token})
-			say(err)
+			recordErr(err)
 			_, err = c.Logout(t.Context(), &pb.LogoutRequest{Token: token})
-			say(err)
+			recordErr(err)
 			_, err = c.Get(t.Context(), &pb.GetSessionRequest{SessionId: token})
-			say(err)
+			recordErr(err)
 			_, err = c.RevokeUser(t.Context(), &pb.RevokeUserRequest{UserId: "alice", Except: token})
-			say(err)
+			recordErr(err)
 		}
 
 		if len(errors) < 3*len(secrets) {
 			t.Errorf("got %d errors, want at least %d", len(errors), 3*len(secrets))
 		}
 
-		c.Of("alice").Silent.Store(true) // lost notes are logged
-		c.sessions.activity.mark(sessions.MarkRequest{Session: keyOfText(t, m.SessionId), Signal: sessions.Burst, Action: sessions.Flag})
+		c.Of("alice").Silent.Store(true) // makes the write of the mark fail, which is logged
+		c.sessions.activity.mark(sessions.MarkRequest{Session: keyOfSessionID(t, m.SessionId), Signal: sessions.Burst, Action: sessions.Flag})
 		time.Sleep(time.Minute)
 		c.Of("alice").Silent.Store(false)
 
 		w := httptest.NewRecorder()
 		c.Server.HTTP.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
-		figures := w.Body.String()
+		metricsText := w.Body.String()
 
 		c.Close()
-		if !strings.Contains(c.Logs.String(), "failed to store uses of sessions") || !strings.Contains(figures, "holdfast_sessions_created_total") {
+		if !strings.Contains(c.Logs.String(), "failed to store uses of sessions") || !strings.Contains(metricsText, "holdfast_sessions_created_total") {
 			t.Errorf("got logs %q, want one about uses, and the session metrics", c.Logs.String())
 		}
 
-		said := strings.Join(errors, "\n") + c.Logs.String() + figures
+		output := strings.Join(errors, "\n") + c.Logs.String() + metricsText
 		for _, token := range secrets {
-			if strings.Contains(said, token) || strings.Contains(said, token[8:40]) {
+			if strings.Contains(output, token) || strings.Contains(output, token[8:40]) {
 				t.Errorf("the token %s leaked", token)
 			}
 		}
@@ -102,16 +102,16 @@ func TestTokensDoNotLeak(t *testing.T) {
 	})
 }
 
-// Stats returns the sums over all shards. In the metrics, only a shard that does not respond is missing.
+// Stats returns the sums over all shards. Metrics are read locally, so they include a shard that does not respond.
 func TestSessionsAreCounted(t *testing.T) { synctest.Test(t, sessionsAreCounted) }
 
 func sessionsAreCounted(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
 	for _, user := range users(20) {
 		m := c.login(user)
-		c.login(user, func(q *pb.CreateSessionRequest) { q.Type = "api" })
+		c.login(user, func(req *pb.CreateSessionRequest) { req.Type = "api" })
 		if _, err := c.Revoke(t.Context(), &pb.RevokeSessionRequest{SessionId: m.SessionId}); err != nil {
 			t.Fatal(err)
 		}
@@ -144,36 +144,36 @@ func sessionsAreCounted(t *testing.T) {
 
 // A saved session is found until it is dropped. Saving it after that must fail.
 func TestSavedSessions(t *testing.T) {
-	c := newSmall(t, padding{})
+	c := newTestCluster(t, paddingAEAD{})
 	defer c.Close()
 
 	hash := make([]byte, 32)
 	hash[31] = 1
 
-	until := int64(servetest.Now()) + 60_000
+	readUntilPong := int64(servetest.Now()) + 60_000
 	var m pb.SavedSession
 	for i, step := range []struct {
 		method uint32
 		data   string
-		code   bool
+		wantOK bool
 		found  bool
 	}{
 		{methodFindSaved, "", true, false}, {methodSave, "one", true, false}, {methodSave, "two", true, true}, {methodFindSaved, "two", true, true},
 		{methodDrop, "", true, true}, {methodDrop, "", true, false}, {methodFindSaved, "", true, false}, {methodSave, "three", false, false},
 	} {
 		m = pb.SavedSession{}
-		r := c.frame(1, uint64(i+1), step.method, &pb.SavedSession{TokenHash: hash, ExpiresAtMs: until, Data: []byte(step.data)}, &m)
-		if (r.Code == 0) != step.code || m.Found != step.found || (step.method == methodFindSaved && string(m.Data) != step.data) {
+		r := c.frame(1, uint64(i+1), step.method, &pb.SavedSession{TokenHash: hash, ExpiresAtMs: readUntilPong, Data: []byte(step.data)}, &m)
+		if (r.Code == 0) != step.wantOK || m.Found != step.found || (step.method == methodFindSaved && string(m.Data) != step.data) {
 			t.Errorf("step %d: got %v, %v; want %+v", i, r, &m, step)
 		}
 	}
 
 	seq := uint64(8)
-	for name, q := range map[string]*pb.SavedSession{
-		"no hash": {ExpiresAtMs: until}, "a short hash": {TokenHash: hash[:31], ExpiresAtMs: until}, "no end": {TokenHash: hash}, "an end before all": {TokenHash: hash, ExpiresAtMs: -1},
+	for name, req := range map[string]*pb.SavedSession{
+		"no hash": {ExpiresAtMs: readUntilPong}, "a short hash": {TokenHash: hash[:31], ExpiresAtMs: readUntilPong}, "no end": {TokenHash: hash}, "an end before all": {TokenHash: hash, ExpiresAtMs: -1},
 	} {
 		seq++
-		if r := c.frame(1, seq, methodSave, q, &m); r.Code == 0 {
+		if r := c.frame(1, seq, methodSave, req, &m); r.Code == 0 {
 			t.Errorf("%s: saved", name)
 		}
 		seq++
@@ -181,7 +181,7 @@ func TestSavedSessions(t *testing.T) {
 
 	for i := range byte(5) {
 		seq++
-		saved := &pb.SavedSession{TokenHash: append([]byte{1, i}, hash[2:]...), ExpiresAtMs: until, Data: []byte{i}}
+		saved := &pb.SavedSession{TokenHash: append([]byte{1, i}, hash[2:]...), ExpiresAtMs: readUntilPong, Data: []byte{i}}
 		if r := c.frame(1, seq, methodSave, saved, &m); r.Code != 0 {
 			t.Fatal(r)
 		}
@@ -193,9 +193,9 @@ func TestSavedSessions(t *testing.T) {
 	}
 }
 
-// The times must not depend on what is wrong with a token. Otherwise, an attacker could guess a token step by step.
+// Validation latency must not depend on what is wrong with a token. Otherwise, an attacker could guess a token step by step.
 func BenchmarkValidateTokens(b *testing.B) {
-	c := newSmall(b, nil)
+	c := newTestCluster(b, nil)
 	defer c.Close()
 
 	m := c.login("alice")
@@ -217,10 +217,10 @@ func BenchmarkValidateTokens(b *testing.B) {
 		{"valid", valid.String()}, {"forged", forged.String()}, {"forged in its last byte", near.String()},
 		{"unknown session", unknown.String()}, {"foreign", foreign.String()}, {"malformed", m.Token[1:]},
 	} {
-		q := &pb.ValidateSessionRequest{Token: what.token}
+		req := &pb.ValidateSessionRequest{Token: what.token}
 		b.Run(what.name, func(b *testing.B) {
 			for b.Loop() {
-				if _, err := c.Validate(b.Context(), q); err != nil {
+				if _, err := c.Validate(b.Context(), req); err != nil {
 					b.Fatal(err)
 				}
 			}

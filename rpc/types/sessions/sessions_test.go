@@ -18,23 +18,23 @@ import (
 )
 
 func TestSessionsOverREST(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
-	code, made := c.REST(http.MethodPost, "/api/v1/sessions", `{"user_id": "alice", "type": "web", "device": {"name": "phone"}, "ip": "192.0.2.7",
+	code, created := c.REST(http.MethodPost, "/api/v1/sessions", `{"user_id": "alice", "type": "web", "device": {"name": "phone"}, "ip": "192.0.2.7",
 		"remember_me": true, "idle_timeout": 600, "absolute_timeout": 3600, "attributes": {"role": "admin"}}`)
-	token := text(made["token"])
+	token := text(created["token"])
 
-	refresh := text(made["refresh_token"])
-	id := text(made["session_id"])
-	if code != http.StatusOK || !strings.HasPrefix(token, "hfs_") || !strings.HasPrefix(refresh, "hfr_") || !strings.HasPrefix(id, "ses_") || made["expires_at"] == nil {
-		t.Fatalf("create: got %d %v", code, made)
+	refresh := text(created["refresh_token"])
+	id := text(created["session_id"])
+	if code != http.StatusOK || !strings.HasPrefix(token, "hfs_") || !strings.HasPrefix(refresh, "hfr_") || !strings.HasPrefix(id, "ses_") || created["expires_at"] == nil {
+		t.Fatalf("create: got %d %v", code, created)
 	}
 
 	code, valid := c.REST(http.MethodPost, "/api/v1/sessions/validate", `{"token": "`+token+`", "ip": "192.0.2.7", "device": {"name": "phone"}}`)
-	about, _ := valid["session"].(map[string]any)
-	if code != http.StatusOK || valid["valid"] != true || valid["reason"] != "" || about["user_id"] != "alice" || about["session_id"] != id ||
-		about["idle_timeout"] != 600.0 || !maps.Equal(about["attributes"].(map[string]any), map[string]any{"role": "admin"}) {
+	session, _ := valid["session"].(map[string]any)
+	if code != http.StatusOK || valid["valid"] != true || valid["reason"] != "" || session["user_id"] != "alice" || session["session_id"] != id ||
+		session["idle_timeout"] != 600.0 || !maps.Equal(session["attributes"].(map[string]any), map[string]any{"role": "admin"}) {
 		t.Errorf("validate: got %d %v", code, valid)
 	}
 
@@ -56,7 +56,7 @@ func TestSessionsOverREST(t *testing.T) {
 	}
 
 	code, valid = c.REST(http.MethodPost, "/api/v1/sessions/validate", `{"token": "`+text(pair["token"])+`"}`)
-	if about, _ := valid["session"].(map[string]any); code != http.StatusOK || valid["valid"] != false || valid["reason"] != "ended" || about["ended"] != "revoked" {
+	if session, _ := valid["session"].(map[string]any); code != http.StatusOK || valid["valid"] != false || valid["reason"] != "ended" || session["ended"] != "revoked" {
 		t.Errorf("validate after the session ended: got %d %v", code, valid)
 	}
 
@@ -73,7 +73,7 @@ func TestSessionsOverREST(t *testing.T) {
 func text(v any) string { s, _ := v.(string); return s }
 
 func TestUserIDsInPathsCanHaveAnyCharacters(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
 	for _, user := range []string{"alice", "tenant/alice", "a b", "Ü%2F?&#", "..", "sessions", "/"} {
@@ -81,7 +81,7 @@ func TestUserIDsInPathsCanHaveAnyCharacters(t *testing.T) {
 		keep := c.login(user)
 		c.login(user)
 
-		c.login(user, func(q *pb.CreateSessionRequest) { q.Login = "x" })
+		c.login(user, func(req *pb.CreateSessionRequest) { req.Login = "x" })
 		if code, list := c.REST(http.MethodGet, path+"/sessions", ""); code != http.StatusOK || len(list["sessions"].([]any)) != 3 {
 			t.Errorf("list %q: got %d %v, want 3 sessions", user, code, list)
 		}
@@ -118,10 +118,10 @@ func TestDefaultTimeoutsOfTypes(t *testing.T) {
 		"api":    {time.Hour, day, 30 * day},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			c := newSmall(t, nil)
+			c := newTestCluster(t, nil)
 			defer c.Close()
 
-			m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Type, q.RememberMe = kind, true })
+			m := c.login("alice", func(req *pb.CreateSessionRequest) { req.Type, req.RememberMe = kind, true })
 			begin := time.Now()
 			if got := m.ExpiresAt.AsTime().Sub(begin); got != want.absolute {
 				t.Errorf("%s: the access token expires after %v, want %v", kind, got, want.absolute)
@@ -131,33 +131,33 @@ func TestDefaultTimeoutsOfTypes(t *testing.T) {
 				t.Errorf("%s: the refresh token expires after %v, want %v", kind, got, want.refresh)
 			}
 
-			about := c.get(m.SessionId)
-			if about.IdleTimeout != want.idle.Seconds() || about.ExpiresAt.AsTime().Sub(begin) != want.idle || (kind != "" && about.Type != kind) {
-				t.Errorf("%s: got session %v, want idle timeout %v", kind, about, want.idle)
+			session := c.get(m.SessionId)
+			if session.IdleTimeout != want.idle.Seconds() || session.ExpiresAt.AsTime().Sub(begin) != want.idle || (kind != "" && session.Type != kind) {
+				t.Errorf("%s: got session %v, want idle timeout %v", kind, session, want.idle)
 			}
 
 			time.Sleep(want.idle - 2*time.Minute)
-			if reason := c.reason(m.Token); reason != "" {
+			if reason := c.invalidReason(m.Token); reason != "" {
 				t.Errorf("%s, before the idle timeout: got reason %s, want none", kind, reason)
 			}
 
 			time.Sleep(4 * time.Minute)
-			if reason := c.reason(m.Token); reason != "" {
+			if reason := c.invalidReason(m.Token); reason != "" {
 				t.Errorf("%s, soon after a use: got reason %s, want none", kind, reason)
 			}
 
 			time.Sleep(want.idle)
-			if reason := c.reason(m.Token); reason != "idle" {
+			if reason := c.invalidReason(m.Token); reason != "idle" {
 				t.Errorf("%s, after the idle timeout: got reason %q, want idle", kind, reason)
 			}
-			if m.RefreshToken == nil || refreshed(t, c, *m.RefreshToken) == nil {
+			if m.RefreshToken == nil || mustRefresh(t, c, *m.RefreshToken) == nil {
 				t.Errorf("%s: the refresh token is invalid after the idle timeout", kind)
 			}
 		})
 	}
 }
 
-func refreshed(t *testing.T, c *small, token string) *pb.SessionTokens {
+func mustRefresh(t *testing.T, c *testCluster, token string) *pb.SessionTokens {
 	t.Helper()
 	m, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: token})
 	if err != nil {
@@ -168,11 +168,11 @@ func refreshed(t *testing.T, c *small, token string) *pb.SessionTokens {
 
 func TestLoginOverridesTimeouts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 
-		m := c.login("alice", func(q *pb.CreateSessionRequest) {
-			q.IdleTimeout, q.AbsoluteTimeout, q.RefreshTimeout, q.RememberMe = proto.Float64(0), proto.Float64(90.5), proto.Float64(1000), true
+		m := c.login("alice", func(req *pb.CreateSessionRequest) {
+			req.IdleTimeout, req.AbsoluteTimeout, req.RefreshTimeout, req.RememberMe = proto.Float64(0), proto.Float64(90.5), proto.Float64(1000), true
 		})
 
 		begin := time.Now()
@@ -181,24 +181,24 @@ func TestLoginOverridesTimeouts(t *testing.T) {
 		}
 
 		time.Sleep(90 * time.Second)
-		if reason := c.reason(m.Token); reason != "" {
+		if reason := c.invalidReason(m.Token); reason != "" {
 			t.Errorf("unused without an idle timeout: got reason %s, want none", reason)
 		}
 
 		time.Sleep(time.Second)
-		if reason := c.reason(m.Token); reason != "expired" {
+		if reason := c.invalidReason(m.Token); reason != "expired" {
 			t.Errorf("after the absolute timeout: got reason %q, want expired", reason)
 		}
 	})
 }
 
 // When a user has the maximum number of sessions or devices, a login is rejected or ends the oldest session.
-func TestLimitsOfAUser(t *testing.T) {
-	c := newSmall(t, nil)
+func TestPerUserSessionAndDeviceLimits(t *testing.T) {
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
-	two := func(q *pb.CreateSessionRequest) { q.MaxSessions = proto.Uint32(2) }
-	evict := func(q *pb.CreateSessionRequest) { q.OnLimit = "evict_oldest" }
+	two := func(req *pb.CreateSessionRequest) { req.MaxSessions = proto.Uint32(2) }
+	evict := func(req *pb.CreateSessionRequest) { req.OnLimit = "evict_oldest" }
 	first := c.login("alice", two)
 
 	second := c.login("alice", two)
@@ -207,19 +207,19 @@ func TestLimitsOfAUser(t *testing.T) {
 	}
 
 	third := c.login("alice", two, evict)
-	if third.Evicted != 1 || c.reason(first.Token) != "ended" || c.reason(second.Token) != "" || c.get(first.SessionId).Ended != "evicted" {
+	if third.Evicted != 1 || c.invalidReason(first.Token) != "ended" || c.invalidReason(second.Token) != "" || c.get(first.SessionId).Ended != "evicted" {
 		t.Errorf("third session with eviction: got %d ended sessions and the first one %v, want only that ended", third.Evicted, c.get(first.SessionId))
 	}
 
 	one := func(name string) func(*pb.CreateSessionRequest) {
-		return func(q *pb.CreateSessionRequest) {
-			q.MaxDevices, q.Device = proto.Uint32(1), fields("id", name)
+		return func(req *pb.CreateSessionRequest) {
+			req.MaxDevices, req.Device = proto.Uint32(1), fields("id", name)
 		}
 	}
 
 	a := c.login("bob", one("a"))
 	c.login("bob", one("a"))
-	if b := c.login("bob", one("b"), evict); b.Evicted != 2 || c.reason(a.Token) != "ended" {
+	if b := c.login("bob", one("b"), evict); b.Evicted != 2 || c.invalidReason(a.Token) != "ended" {
 		t.Errorf("second device with eviction: got %d ended sessions, want 2", b.Evicted)
 	}
 
@@ -239,50 +239,50 @@ func idsOf(list *pb.ListSessionsResponse) (ids []string) {
 // A refresh token can be used again within the grace period, by concurrent requests. After that, it ends the session.
 func TestReusedRefreshTokenEndsSession(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 
-		first := c.login("alice", func(q *pb.CreateSessionRequest) { q.RememberMe = true })
-		second := refreshed(t, c, *first.RefreshToken)
-		raced := refreshed(t, c, *first.RefreshToken)
-		if c.reason(second.Token) != "" || c.reason(raced.Token) != "" {
+		first := c.login("alice", func(req *pb.CreateSessionRequest) { req.RememberMe = true })
+		second := mustRefresh(t, c, *first.RefreshToken)
+		raced := mustRefresh(t, c, *first.RefreshToken)
+		if c.invalidReason(second.Token) != "" || c.invalidReason(raced.Token) != "" {
 			t.Error("concurrent requests did not both get valid tokens")
 		}
 
 		time.Sleep(11 * time.Second)
-		if c.reason(first.Token) != "rotated" {
-			t.Errorf("old access token: got reason %q, want rotated", c.reason(first.Token))
+		if c.invalidReason(first.Token) != "rotated" {
+			t.Errorf("old access token: got reason %q, want rotated", c.invalidReason(first.Token))
 		}
 
 		_, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: *first.RefreshToken})
 		if serve.KindOf(err) != serve.TokenRejected || !strings.Contains(err.Error(), "refresh_reuse") {
 			t.Errorf("reused refresh token: got error %v, want TOKEN_REFUSED with refresh_reuse", err)
 		}
-		if c.reason(second.Token) == "" || c.reason(raced.Token) == "" || c.get(first.SessionId).Ended != "refresh_reuse" {
-			t.Errorf("after the reuse: got reason %q and session %v, want it ended", c.reason(second.Token), c.get(first.SessionId))
+		if c.invalidReason(second.Token) == "" || c.invalidReason(raced.Token) == "" || c.get(first.SessionId).Ended != "refresh_reuse" {
+			t.Errorf("after the reuse: got reason %q and session %v, want it ended", c.invalidReason(second.Token), c.get(first.SessionId))
 		}
 	})
 }
 
 // A token can end its session, all sessions with the same login, or all of the user.
 func TestLogout(t *testing.T) {
-	c := newSmall(t, nil)
+	c := newTestCluster(t, nil)
 	defer c.Close()
 
-	sso := func(q *pb.CreateSessionRequest) { q.Login = "sso" }
+	sso := func(req *pb.CreateSessionRequest) { req.Login = "sso" }
 	a := c.login("alice", sso)
 	b := c.login("alice", sso)
 
 	other := c.login("alice")
 	last := c.login("alice", sso)
 	for i, step := range []struct {
-		q       *pb.LogoutRequest
+		req     *pb.LogoutRequest
 		revoked uint32
 	}{
 		{&pb.LogoutRequest{Token: a.Token}, 1}, {&pb.LogoutRequest{Token: a.Token}, 0}, {&pb.LogoutRequest{Token: b.Token, WholeLogin: true}, 2},
 		{&pb.LogoutRequest{Token: other.Token, Everywhere: true}, 1}, {&pb.LogoutRequest{Token: last.Token, Everywhere: true}, 0},
 	} {
-		if m, err := c.Logout(t.Context(), step.q); err != nil || m.Revoked != step.revoked {
+		if m, err := c.Logout(t.Context(), step.req); err != nil || m.Revoked != step.revoked {
 			t.Errorf("step %d: got %v, error %v; want %d ended sessions", i, m, err, step.revoked)
 		}
 	}
@@ -292,6 +292,7 @@ func TestLogout(t *testing.T) {
 	}
 }
 
+// fields builds a Struct from alternating names and values.
 func fields(pairs ...any) *structpb.Struct {
 	m := make(map[string]any)
 	for i := 0; i < len(pairs); i += 2 {

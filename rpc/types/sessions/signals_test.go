@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 )
 
-func TestRecentSignsAreBoundedAndOneSessionCannotFillThem(t *testing.T) {
+func TestRecentSignalsAreBoundedAndDeduplicated(t *testing.T) {
 	var r recentSignals
 	for i := range 4 * maxRecentSignals {
 		k := sessions.Key{User: userKey(string(rune(min(i, 2*maxRecentSignals))))}

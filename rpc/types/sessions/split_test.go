@@ -22,10 +22,10 @@ import (
 )
 
 // atEachStep runs test with a split before its first step, then before its second, and so on. prepare returns test.
-func atEachStep(t *testing.T, split func(*small), prepare func(*testing.T, *small) (test func())) {
+func atEachStep(t *testing.T, split func(*testCluster), prepare func(*testing.T, *testCluster) (test func())) {
 	for step, reached := 1, true; reached && !t.Failed(); step++ {
 		synctest.Test(t, func(t *testing.T) {
-			c := newSmall(t, nil)
+			c := newTestCluster(t, nil)
 			defer c.Close()
 
 			t.Logf("split before step %d", step)
@@ -38,11 +38,11 @@ func atEachStep(t *testing.T, split func(*small), prepare func(*testing.T, *smal
 }
 
 // moveAlice moves the user alice to a new shard.
-func (c *small) moveAlice() { c.SplitAt(c.Of("alice").ID, routing.Slot("alice")) }
+func (c *testCluster) moveAlice() { c.SplitAt(c.Of("alice").ID, routing.Slot("alice")) }
 
 func TestSearchesAndSweepsCoverEachSessionOnceAcrossSplits(t *testing.T) {
 	const n = 30
-	atEachStep(t, (*small).SplitAll, func(t *testing.T, c *small) func() {
+	atEachStep(t, (*testCluster).SplitAll, func(t *testing.T, c *testCluster) func() {
 		var want, got []string
 		for _, user := range users(n) {
 			want = append(want, c.login(user).SessionId)
@@ -50,17 +50,17 @@ func TestSearchesAndSweepsCoverEachSessionOnceAcrossSplits(t *testing.T) {
 
 		slices.Sort(want)
 		return func() {
-			for q, more := (&pb.SearchSessionsRequest{PageSize: 4}), true; more; more = q.PageToken != "" {
+			for req, more := (&pb.SearchSessionsRequest{PageSize: 4}), true; more; more = req.PageToken != "" {
 				c.SetTopology(c.Map)
-				page, err := c.Search(t.Context(), q)
-				if err != nil || (q.PageToken == "" && page.GetTotal() != n) {
+				page, err := c.Search(t.Context(), req)
+				if err != nil || (req.PageToken == "" && page.GetTotal() != n) {
 					t.Fatalf("got the total %v, %v, want %d", page.GetTotal(), err, n)
 				}
 
 				for _, s := range page.Sessions {
 					got = append(got, s.SessionId)
 				}
-				q.PageToken = page.NextPageToken
+				req.PageToken = page.NextPageToken
 			}
 
 			if slices.Sort(got); !slices.Equal(got, want) {
@@ -76,29 +76,29 @@ func TestSearchesAndSweepsCoverEachSessionOnceAcrossSplits(t *testing.T) {
 	})
 }
 
-func TestScanOfSavedSessionsGoesOnInNewShards(t *testing.T) {
-	atEachStep(t, (*small).SplitAll, func(t *testing.T, c *small) func() {
+func TestScanSavedContinuesAcrossSplit(t *testing.T) {
+	atEachStep(t, (*testCluster).SplitAll, func(t *testing.T, c *testCluster) func() {
 		const n = scanPage + 20
 		slots, _ := serve.SlotsOf(c, 1)
 		var want, got []string
 		for i := range uint16(n) {
 			slot := i * (slots.Last / n)
-			q := &sessions.SaveRequest{Token: sessions.Hash{byte(slot >> 8), byte(slot), 1}, Until: math.MaxInt64}
-			q.Sealed, _ = c.sessions.cipher.Encrypt([]byte("data"), savedContext(&q.Token))
-			if _, err := c.sessions.do(t.Context(), slot, call(sessions.OpSave, q)); err != nil {
+			req := &sessions.SaveRequest{Token: sessions.Hash{byte(slot >> 8), byte(slot), 1}, Until: math.MaxInt64}
+			req.Sealed, _ = c.sessions.cipher.Encrypt([]byte("data"), savedContext(&req.Token))
+			if _, err := c.sessions.do(t.Context(), slot, call(sessions.OpSave, req)); err != nil {
 				t.Fatal(err)
 			}
-			want = append(want, string(q.Token[:]))
+			want = append(want, string(req.Token[:]))
 		}
 
 		return func() {
-			for q, more := (&pb.ScanSavedRequest{EndSlot: uint32(slots.Last) + 1}), true; more; more = len(q.After) > 0 {
+			for req, more := (&pb.ScanSavedRequest{EndSlot: uint32(slots.Last) + 1}), true; more; more = len(req.After) > 0 {
 				var page pb.ScanSavedResponse
-				c.frame(1, 1, methodScanSaved, q, &page)
+				c.frame(1, 1, methodScanSaved, req, &page)
 				for _, s := range page.Sessions {
 					got = append(got, string(s.TokenHash))
 				}
-				q.After = page.Next
+				req.After = page.Next
 			}
 
 			if !slices.Equal(got, want) {
@@ -108,17 +108,17 @@ func TestScanOfSavedSessionsGoesOnInNewShards(t *testing.T) {
 	})
 }
 
-func TestRetriedFramesGetValidTokensAcrossASplit(t *testing.T) {
-	atEachStep(t, (*small).moveAlice, func(t *testing.T, c *small) func() {
+func TestRetriedFramesGetValidTokensAcrossSplit(t *testing.T) {
+	atEachStep(t, (*testCluster).moveAlice, func(t *testing.T, c *testCluster) func() {
 		shard := c.Of("alice").ID
 		return func() {
 			var created, refreshed, rotated pb.SessionTokens
 			var changed pb.SetAttributesResponse
 			var ended pb.RevokedSessions
 
-			twice := func(seq uint64, method uint32, q, resp proto.Message) {
+			twice := func(seq uint64, method uint32, req, resp proto.Message) {
 				for attempt := range 2 {
-					if r := c.frame(shard, seq, method, q, resp); r.Code != 0 {
+					if r := c.frame(shard, seq, method, req, resp); r.Code != 0 {
 						t.Fatalf("attempt %d of method %d: %v", attempt, method, r)
 					}
 				}
@@ -129,7 +129,7 @@ func TestRetriedFramesGetValidTokensAcrossASplit(t *testing.T) {
 			twice(3, methodRotateSession, &pb.RotateSessionRequest{Token: refreshed.Token}, &rotated)
 
 			twice(4, methodSetAttributes, &pb.SetAttributesRequest{SessionId: created.SessionId, Remove: []string{"a"}}, &changed)
-			if reason := c.reason(rotated.Token); reason != "" || changed.Version != 1 {
+			if reason := c.invalidReason(rotated.Token); reason != "" || changed.Version != 1 {
 				t.Errorf("got the reason %q and version %d, want a valid token and version 1", reason, changed.Version)
 			}
 
@@ -145,10 +145,10 @@ func TestRetriedFramesGetValidTokensAcrossASplit(t *testing.T) {
 	})
 }
 
-func TestWaitingUsesAndMarksReachBothHalves(t *testing.T) {
+func TestPendingActivityAndMarksSurviveSplit(t *testing.T) {
 	for _, marks := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			c := newSmall(t, nil)
+			c := newTestCluster(t, nil)
 			defer c.Close()
 
 			var all []*pb.SessionTokens
@@ -160,8 +160,8 @@ func TestWaitingUsesAndMarksReachBothHalves(t *testing.T) {
 			used := time.Now()
 
 			for _, m := range all {
-				if c.reason(m.Token); marks {
-					c.sessions.activity.mark(sessions.MarkRequest{Session: keyOfText(t, m.SessionId), Signal: sessions.Burst, Action: sessions.Flag})
+				if c.invalidReason(m.Token); marks {
+					c.sessions.activity.mark(sessions.MarkRequest{Session: keyOfSessionID(t, m.SessionId), Signal: sessions.Burst, Action: sessions.Flag})
 				}
 			}
 
@@ -177,23 +177,23 @@ func TestWaitingUsesAndMarksReachBothHalves(t *testing.T) {
 	}
 }
 
-// The requests are what an SDK sends that has not learned of the split.
-func TestNoPongConfirmsASessionThatHasMoved(t *testing.T) {
+// The test sends the requests of an SDK whose cluster map predates the split.
+func TestFollowInvalidatesMovedSessionBeforePong(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 
 		parent, m := c.Of("alice").ID, c.login("alice")
 		w := c.follow(servetest.Context(t), parent)
-		w.until(1)
+		w.readUntilPong(1)
 
 		c.moveAlice()
-		if code := w.end(t); code != codes.Unavailable {
+		if code := w.waitCode(t); code != codes.Unavailable {
 			t.Errorf("the stream ended with %v, want Unavailable", code)
 		}
 
 		w = c.follow(servetest.Context(t), parent)
-		w.until(1)
+		w.readUntilPong(1)
 
 		var v pb.HeldValidation
 		if r := c.frame(parent, 1, methodValidate, &pb.PresentedToken{Token: m.Token}, &v); !v.Valid {
@@ -201,21 +201,21 @@ func TestNoPongConfirmsASessionThatHasMoved(t *testing.T) {
 		}
 
 		w.pings <- &pb.FollowRequest{Ping: 2}
-		if r := <-w.told; len(r.Events) != 1 || r.Events[0].Event != "changed" || r.Events[0].SessionId != m.SessionId {
+		if r := <-w.responses; len(r.Events) != 1 || r.Events[0].Event != "changed" || r.Events[0].SessionId != m.SessionId {
 			t.Errorf("got %v, want a change of %s before the pong", r, m.SessionId)
 		} else if r.Pong == 0 {
-			w.until(2)
+			w.readUntilPong(2)
 		}
 
 		close(w.pings)
 	})
 }
 
-func TestEachNoticeArrivesOnceAcrossSplits(t *testing.T) {
+func TestLogoutIsDeliveredOnceAcrossSplits(t *testing.T) {
 	var status atomic.Int32
 	status.Store(http.StatusServiceUnavailable)
 
-	withHooks(t, func(string, notices.Ended) int { return int(status.Load()) }, func(t *testing.T, h *hooks) {
+	withWebhooks(t, func(string, notices.Ended) int { return int(status.Load()) }, func(t *testing.T, h *hooks) {
 		h.SplitAll() // put must reach shards that the node does not know yet
 		h.put("all", "")
 

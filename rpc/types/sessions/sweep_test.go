@@ -16,22 +16,22 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func TestFilter(t *testing.T) {
+func TestRevokeMatchingFilters(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 
-		c.login("web", func(q *pb.CreateSessionRequest) {
-			q.Ip, q.Device = "192.0.2.7", fields("os", map[string]any{"name": "Android"})
+		c.login("web", func(req *pb.CreateSessionRequest) {
+			req.Ip, req.Device = "192.0.2.7", fields("os", map[string]any{"name": "Android"})
 		})
 
 		time.Sleep(10 * time.Minute)
 		middle := time.Now()
-		c.login("api", func(q *pb.CreateSessionRequest) { q.Type, q.Ip = "api", "2001:db8::1" })
-		c.login("list", func(q *pb.CreateSessionRequest) { q.Device = fields("names", []any{"x", "old ANDROID"}) })
+		c.login("api", func(req *pb.CreateSessionRequest) { req.Type, req.Ip = "api", "2001:db8::1" })
+		c.login("list", func(req *pb.CreateSessionRequest) { req.Device = fields("names", []any{"x", "old ANDROID"}) })
 
 		for name, tt := range map[string]struct {
-			q    *pb.RevokeMatchingRequest
+			req  *pb.RevokeMatchingRequest
 			want uint32
 		}{
 			"type":                  {&pb.RevokeMatchingRequest{Type: "api"}, 1},
@@ -49,8 +49,8 @@ func TestFilter(t *testing.T) {
 			"two conditions":        {&pb.RevokeMatchingRequest{Type: "web", Device: "android", IpRange: "192.0.2.0/24"}, 1},
 			"that exclude":          {&pb.RevokeMatchingRequest{Type: "api", Device: "android"}, 0},
 		} {
-			tt.q.DryRun = true
-			m, err := c.RevokeMatching(t.Context(), tt.q)
+			tt.req.DryRun = true
+			m, err := c.RevokeMatching(t.Context(), tt.req)
 			if err != nil || m.Revoked != tt.want || m.Scanned != 3 || m.Next != "" || m.Percent != 100 {
 				t.Errorf("%s: got %v, error %v; want %d of 3 sessions", name, m, err, tt.want)
 			}
@@ -58,34 +58,34 @@ func TestFilter(t *testing.T) {
 	})
 }
 
-// slow is a node whose queries take so long that a call of RevokeMatching processes only one page.
-type slow struct {
-	*small
+// slowNode is a node whose queries take so long that a call of RevokeMatching processes only one page.
+type slowNode struct {
+	*testCluster
 	pause time.Duration
 	fail  bool
 }
 
-func (s *slow) Query(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+func (s *slowNode) Query(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	time.Sleep(s.pause)
 	if s.fail {
 		return nil, fsm.Applied{}, fmt.Errorf("shard %d: %w", group, fsm.ErrNotLeader)
 	}
-	return s.small.Query(ctx, group, calls)
+	return s.testCluster.Query(ctx, group, calls)
 }
 
 // Calls end in the middle of a shard, between two shards, and with an error. A dry run must count the same sessions
 // without ending them.
 func TestRevokeMatchingContinuesFromCursor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 
 		const all = 3 * matchPage
 		for i, user := range users(all) {
-			c.login(user, func(q *pb.CreateSessionRequest) { q.Type = []string{"web", "api"}[i%2] })
+			c.login(user, func(req *pb.CreateSessionRequest) { req.Type = []string{"web", "api"}[i%2] })
 		}
 
-		node := &slow{small: c, pause: matchTime}
+		node := &slowNode{testCluster: c, pause: matchTime}
 		c.sessions.node = node
 		for _, dry := range []bool{true, false} {
 			scanned := uint32(0)

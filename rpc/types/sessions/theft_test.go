@@ -14,9 +14,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-func inVirtualTime(t *testing.T, test func(t *testing.T, c *small)) {
+func withSynctestCluster(t *testing.T, test func(t *testing.T, c *testCluster)) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 		test(t, c)
 	})
@@ -29,43 +29,43 @@ func wantError(t *testing.T, what string, err error, text string) {
 	}
 }
 
-func (c *small) rotated(t *testing.T, q *pb.RotateSessionRequest) *pb.SessionTokens {
+func (c *testCluster) mustRotate(t *testing.T, req *pb.RotateSessionRequest) *pb.SessionTokens {
 	t.Helper()
-	m, err := c.Rotate(t.Context(), q)
+	m, err := c.Rotate(t.Context(), req)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return m
 }
 
-func TestARotationReplacesAllRefreshTokens(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T, c *small) {
-		first := c.login("ann", func(q *pb.CreateSessionRequest) { q.RememberMe = true })
-		owner := refreshed(t, c, *first.RefreshToken)
-		thief := refreshed(t, c, *first.RefreshToken)
-		next := c.rotated(t, &pb.RotateSessionRequest{Token: owner.Token})
+func TestRotationReplacesAllRefreshTokens(t *testing.T) {
+	withSynctestCluster(t, func(t *testing.T, c *testCluster) {
+		first := c.login("ann", func(req *pb.CreateSessionRequest) { req.RememberMe = true })
+		owner := mustRefresh(t, c, *first.RefreshToken)
+		thief := mustRefresh(t, c, *first.RefreshToken)
+		next := c.mustRotate(t, &pb.RotateSessionRequest{Token: owner.Token})
 
 		for _, old := range []*pb.SessionTokens{first, owner, thief} {
 			_, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: *old.RefreshToken})
 			wantError(t, "refresh with an earlier token", err, "rotated")
 		}
 
-		if reason := c.reason(refreshed(t, c, next.GetRefreshToken()).GetToken()); reason != "" {
+		if reason := c.invalidReason(mustRefresh(t, c, next.GetRefreshToken()).GetToken()); reason != "" {
 			t.Errorf("after a refresh with the new token: got the reason %q", reason)
 		}
 		if r, err := c.Logout(t.Context(), &pb.LogoutRequest{RefreshToken: *owner.RefreshToken}); r.GetRevoked() != 1 {
 			t.Errorf("logout with an earlier refresh token: got %v, %v", r, err)
 		}
-		if m := c.rotated(t, &pb.RotateSessionRequest{Token: c.login("bob").Token}); m.RefreshToken != nil {
+		if m := c.mustRotate(t, &pb.RotateSessionRequest{Token: c.login("bob").Token}); m.RefreshToken != nil {
 			t.Error("a session without remember_me got a refresh token")
 		}
 	})
 }
 
-func TestARepeatedRotationGetsARefreshTokenThatWorks(t *testing.T) {
+func TestRetriedRotateReturnsValidRefreshToken(t *testing.T) {
 	for _, where := range []string{"", `,"ip":"192.0.2.7"`} {
-		inVirtualTime(t, func(t *testing.T, c *small) {
-			body := fmt.Sprintf(`{"token":%q%s}`, c.login("ann", func(q *pb.CreateSessionRequest) { q.RememberMe = true }).Token, where)
+		withSynctestCluster(t, func(t *testing.T, c *testCluster) {
+			body := fmt.Sprintf(`{"token":%q%s}`, c.login("ann", func(req *pb.CreateSessionRequest) { req.RememberMe = true }).Token, where)
 			var tokens []string
 			for range 2 {
 				_, m := c.REST(http.MethodPost, "/api/v1/sessions/rotate", body, "Idempotency-Key", "k")
@@ -73,16 +73,16 @@ func TestARepeatedRotationGetsARefreshTokenThatWorks(t *testing.T) {
 			}
 
 			for _, token := range tokens {
-				refreshed(t, c, token)
+				mustRefresh(t, c, token)
 			}
 		})
 	}
 }
 
-func TestABindingRejectsAnExchangeFromElsewhere(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T, c *small) {
-		m := c.login("ann", func(q *pb.CreateSessionRequest) {
-			q.RememberMe, q.Ip, q.IpBinding, q.Device, q.DeviceBinding = true, "192.0.2.7", bindingSubnet, fields("id", "a"), true
+func TestRefreshAndRotateEnforceBindings(t *testing.T) {
+	withSynctestCluster(t, func(t *testing.T, c *testCluster) {
+		m := c.login("ann", func(req *pb.CreateSessionRequest) {
+			req.RememberMe, req.Ip, req.IpBinding, req.Device, req.DeviceBinding = true, "192.0.2.7", bindingSubnet, fields("id", "a"), true
 		})
 
 		_, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: *m.RefreshToken, Ip: "198.51.100.1"})
@@ -97,29 +97,29 @@ func TestABindingRejectsAnExchangeFromElsewhere(t *testing.T) {
 	})
 }
 
-func TestOnlyAStepUpFromThereAdoptsADeviceOrANetwork(t *testing.T) {
+func TestStepUpAdoptsOnlyPresentedDeviceAndNetwork(t *testing.T) {
 	const home, away = "192.0.2.7", "198.51.100.1"
-	for _, there := range []*pb.RotateSessionRequest{{Ip: home, Device: fields("id", "thief")}, {Ip: away, Device: fields("id", "laptop")}} {
-		inVirtualTime(t, func(t *testing.T, c *small) {
+	for _, origin := range []*pb.RotateSessionRequest{{Ip: home, Device: fields("id", "thief")}, {Ip: away, Device: fields("id", "laptop")}} {
+		withSynctestCluster(t, func(t *testing.T, c *testCluster) {
 			if _, err := c.PutPolicy(t.Context(), &pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "step_up"}); err != nil {
 				t.Fatal(err)
 			}
 
-			m := c.login("ann", func(q *pb.CreateSessionRequest) { q.Ip, q.Device = home, fields("id", "laptop") })
+			m := c.login("ann", func(req *pb.CreateSessionRequest) { req.Ip, req.Device = home, fields("id", "laptop") })
 			want := func(what string, where func(*pb.ValidateSessionRequest), reason string) {
 				t.Helper()
-				if got := c.reason(m.Token, where); got != reason {
+				if got := c.invalidReason(m.Token, where); got != reason {
 					t.Errorf("%s: got the reason %q, want %q", what, got, reason)
 				}
 				time.Sleep(time.Minute)
 			}
 
-			want("there", from(there.Ip, there.Device), "step_up_required")
-			m = c.rotated(t, &pb.RotateSessionRequest{Token: m.Token, StepUpDone: true})
+			want("there", from(origin.Ip, origin.Device), "step_up_required")
+			m = c.mustRotate(t, &pb.RotateSessionRequest{Token: m.Token, StepUpDone: true})
 			want("at home after a step-up", from(home, fields("id", "laptop")), "")
-			want("there after a step-up at home", from(there.Ip, there.Device), "step_up_required")
-			m = c.rotated(t, &pb.RotateSessionRequest{Token: m.Token, StepUpDone: true, Ip: there.Ip, Device: there.Device})
-			want("there after a step-up there", from(there.Ip, there.Device), "")
+			want("there after a step-up at home", from(origin.Ip, origin.Device), "step_up_required")
+			m = c.mustRotate(t, &pb.RotateSessionRequest{Token: m.Token, StepUpDone: true, Ip: origin.Ip, Device: origin.Device})
+			want("there after a step-up there", from(origin.Ip, origin.Device), "")
 
 			found, err := c.Search(t.Context(), &pb.SearchSessionsRequest{IpRange: home + "/32", Device: "laptop"})
 			if len(found.GetSessions()) != 1 || (found.Sessions[0].LoginIp == "") == (found.Sessions[0].LoginDevice == nil) {
@@ -129,11 +129,11 @@ func TestOnlyAStepUpFromThereAdoptsADeviceOrANetwork(t *testing.T) {
 	}
 }
 
-func TestTheScopeOfALogoutIsNeverDroppedSilently(t *testing.T) {
+func TestLogoutAppliesScopeOrReturnsError(t *testing.T) {
 	for _, scope := range []*pb.LogoutRequest{{WholeLogin: true}, {Everywhere: true}} {
-		inVirtualTime(t, func(t *testing.T, c *small) {
-			shared := func(q *pb.CreateSessionRequest) { q.Login = "sso" }
-			idle := c.login("ann", shared, func(q *pb.CreateSessionRequest) { q.IdleTimeout = new(1.0) })
+		withSynctestCluster(t, func(t *testing.T, c *testCluster) {
+			shared := func(req *pb.CreateSessionRequest) { req.Login = "sso" }
+			idle := c.login("ann", shared, func(req *pb.CreateSessionRequest) { req.IdleTimeout = new(1.0) })
 			revoked := c.login("ann", shared)
 			c.login("ann", shared)
 			c.REST(http.MethodDelete, "/api/v1/sessions/"+revoked.SessionId, "")
@@ -158,10 +158,10 @@ func TestTheScopeOfALogoutIsNeverDroppedSilently(t *testing.T) {
 	}
 }
 
-func TestTheLimitsOfAPolicyCountItsTypeAndNoImpersonator(t *testing.T) {
+func TestPolicyLimitsIgnoreOtherTypesAndImpersonatedSessions(t *testing.T) {
 	one := new(uint32(1))
 	for _, policy := range []*pb.PutSessionPolicyRequest{{MaxSessions: one}, {MaxDevices: one}} {
-		inVirtualTime(t, func(t *testing.T, c *small) {
+		withSynctestCluster(t, func(t *testing.T, c *testCluster) {
 			policy.Type = "web"
 			policy.OnLimit = onLimitEvict
 			if _, err := c.PutPolicy(t.Context(), policy); err != nil {
@@ -170,11 +170,11 @@ func TestTheLimitsOfAPolicyCountItsTypeAndNoImpersonator(t *testing.T) {
 
 			for i, step := range []struct {
 				kind, impersonator string
-				most               *uint32
+				maxSessions        *uint32
 				evicted            uint32
-			}{{kind: "mobile"}, {kind: "api"}, {}, {impersonator: "support"}, {evicted: 1}, {most: one, evicted: 3}} {
-				m := c.login("ann", func(q *pb.CreateSessionRequest) {
-					q.Type, q.Impersonator, q.MaxSessions, q.Device = step.kind, step.impersonator, step.most, fields("id", fmt.Sprint(i))
+			}{{kind: "mobile"}, {kind: "api"}, {}, {impersonator: "support"}, {evicted: 1}, {maxSessions: one, evicted: 3}} {
+				m := c.login("ann", func(req *pb.CreateSessionRequest) {
+					req.Type, req.Impersonator, req.MaxSessions, req.Device = step.kind, step.impersonator, step.maxSessions, fields("id", fmt.Sprint(i))
 				})
 				if m.Evicted != step.evicted {
 					t.Errorf("login %d: got %d evicted sessions, want %d", i, m.Evicted, step.evicted)
@@ -184,12 +184,12 @@ func TestTheLimitsOfAPolicyCountItsTypeAndNoImpersonator(t *testing.T) {
 	}
 }
 
-func TestNoPartOfARefreshTokenFollowsFromWhatACallerChooses(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T, c *small) {
+func TestRefreshFamilyDependsOnUserAndClusterSecret(t *testing.T) {
+	withSynctestCluster(t, func(t *testing.T, c *testCluster) {
 		w := serve.Who{Key: "login-1042"}
 		families := map[sessiontoken.Secret]bool{
 			identityOf(w): true, c.sessions.familyOf(w, userKey("ann")): true, c.sessions.familyOf(w, userKey("bob")): true,
-			(&service{node: otherSecret{c.Cluster}}).familyOf(w, userKey("ann")): true,
+			(&service{node: otherSecretNode{c.Cluster}}).familyOf(w, userKey("ann")): true,
 		}
 		if len(families) != 4 {
 			t.Error("the family does not depend on the user and on the secret of the cluster")
@@ -197,14 +197,14 @@ func TestNoPartOfARefreshTokenFollowsFromWhatACallerChooses(t *testing.T) {
 	})
 }
 
-type otherSecret struct{ serve.Node }
+type otherSecretNode struct{ serve.Node }
 
-func (otherSecret) JoinSecret() string { return "another" }
+func (otherSecretNode) JoinSecret() string { return "another" }
 
-func TestAForgedRefreshTokenRevealsNoBinding(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T, c *small) {
-		m := c.login("ann", func(q *pb.CreateSessionRequest) { q.RememberMe, q.Ip, q.IpBinding = true, "192.0.2.7", bindingSubnet })
-		other := c.login("ann", func(q *pb.CreateSessionRequest) { q.RememberMe = true })
+func TestForgedRefreshTokenRevealsNoBinding(t *testing.T) {
+	withSynctestCluster(t, func(t *testing.T, c *testCluster) {
+		m := c.login("ann", func(r *pb.CreateSessionRequest) { r.RememberMe, r.Ip, r.IpBinding = true, "192.0.2.7", bindingSubnet })
+		other := c.login("ann", func(req *pb.CreateSessionRequest) { req.RememberMe = true })
 		forged, err := sessiontoken.Parse(*other.RefreshToken, sessiontoken.Refresh, c.sessions.cluster())
 		if err != nil {
 			t.Fatal(err)
@@ -218,22 +218,22 @@ func TestAForgedRefreshTokenRevealsNoBinding(t *testing.T) {
 	})
 }
 
-func TestARefreshOnAnotherDeviceIsSuspicious(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T, c *small) {
+func TestRefreshOnAnotherDeviceIsSuspicious(t *testing.T) {
+	withSynctestCluster(t, func(t *testing.T, c *testCluster) {
 		if _, err := c.PutPolicy(t.Context(), &pb.PutSessionPolicyRequest{Type: "web", OnDeviceChange: "revoke"}); err != nil {
 			t.Fatal(err)
 		}
-		m := c.login("ann", func(q *pb.CreateSessionRequest) { q.RememberMe, q.Device = true, fields("id", "a") })
+		m := c.login("ann", func(req *pb.CreateSessionRequest) { req.RememberMe, req.Device = true, fields("id", "a") })
 		_, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: *m.RefreshToken, Device: fields("id", "thief")})
 		wantError(t, "refresh", err, "ended")
 	})
 }
 
-func TestACrowdOfRefreshesDoesNotHideATheft(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T, c *small) {
-		m := c.login("ann", func(q *pb.CreateSessionRequest) { q.RememberMe = true })
+func TestRefreshReuseIsDetectedAfterManyRefreshes(t *testing.T) {
+	withSynctestCluster(t, func(t *testing.T, c *testCluster) {
+		m := c.login("ann", func(req *pb.CreateSessionRequest) { req.RememberMe = true })
 		for range 70 {
-			refreshed(t, c, *m.RefreshToken)
+			mustRefresh(t, c, *m.RefreshToken)
 		}
 
 		time.Sleep(time.Minute)
@@ -242,21 +242,21 @@ func TestACrowdOfRefreshesDoesNotHideATheft(t *testing.T) {
 	})
 }
 
-func TestALimitOnDevicesCountsTheDeviceOfAStepUp(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T, c *small) {
+func TestMaxDevicesCountsDeviceAdoptedByStepUp(t *testing.T) {
+	withSynctestCluster(t, func(t *testing.T, c *testCluster) {
 		on := func(device string) *pb.CreateSessionRequest {
 			return &pb.CreateSessionRequest{UserId: "ann", Device: fields("id", device), MaxDevices: new(uint32(1))}
 		}
 
 		m, _ := c.Create(t.Context(), on("a"))
-		c.rotated(t, &pb.RotateSessionRequest{Token: m.GetToken(), StepUpDone: true, Device: fields("id", "b")})
+		c.mustRotate(t, &pb.RotateSessionRequest{Token: m.GetToken(), StepUpDone: true, Device: fields("id", "b")})
 		_, err := c.Create(t.Context(), on("a"))
 		wantError(t, "login on the first device", err, "as many as allowed")
 	})
 }
 
-func TestAnEmptyConditionEndsNoSession(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T, c *small) {
+func TestRevokeUserRejectsEmptyQueryParameter(t *testing.T) {
+	withSynctestCluster(t, func(t *testing.T, c *testCluster) {
 		c.login("ann")
 		for _, query := range []string{"login=", "except="} {
 			if status, r := c.REST(http.MethodDelete, "/api/v1/users/ann/sessions?"+query, ""); status != http.StatusBadRequest {

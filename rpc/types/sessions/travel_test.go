@@ -20,14 +20,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func TestPlacesSeen(t *testing.T) {
+func TestTravelDetectorDetectsAlternatingNetworks(t *testing.T) {
 	type use struct {
 		from string
 		at   fsm.Time
 		want bool
 	}
 
-	const home, cafe, train, six, other6 = "192.0.1.0/24", "192.0.2.0/24", "192.0.3.0/24", "2001:db8:1::/48", "2001:db8:2::/48"
+	const home, cafe, train, ipv6Net, otherIPv6Net = "192.0.1.0/24", "192.0.2.0/24", "192.0.3.0/24", "2001:db8:1::/48", "2001:db8:2::/48"
 	for name, uses := range map[string][]use{
 		"one network":                    {{home, 0, false}, {home, 1, false}, {home, 2, false}},
 		"changed network":                {{home, 0, false}, {cafe, 5, false}, {cafe, 6, false}},
@@ -39,9 +39,9 @@ func TestPlacesSeen(t *testing.T) {
 		"stayed for long":                {{cafe, 1, false}, {cafe, 50_000, false}, {cafe, 100_000, false}, {cafe, 150_000, false}, {home, 150_001, false}, {cafe, 150_002, true}},
 		"forgotten after a minute":       {{cafe, 1, false}, {home, 70_000, false}, {cafe, 70_001, false}, {home, 70_002, true}},
 		"out of order":                   {{cafe, 1000, false}, {home, 998, false}, {home, 1000, false}, {cafe, 1001, false}, {home, 1002, true}},
-		"IPv4 and IPv6":                  {{six, 1, false}, {home, 2, false}, {six, 3, false}, {home, 4, false}},
-		"IPv6 between two IPv4 networks": {{cafe, 1, false}, {six, 2, false}, {cafe, 3, false}, {six, 4, false}, {home, 5, true}},
-		"two IPv6 networks":              {{six, 1, false}, {other6, 2, false}, {six, 3, false}},
+		"IPv4 and IPv6":                  {{ipv6Net, 1, false}, {home, 2, false}, {ipv6Net, 3, false}, {home, 4, false}},
+		"IPv6 between two IPv4 networks": {{cafe, 1, false}, {ipv6Net, 2, false}, {cafe, 3, false}, {ipv6Net, 4, false}, {home, 5, true}},
+		"two IPv6 networks":              {{ipv6Net, 1, false}, {otherIPv6Net, 2, false}, {ipv6Net, 3, false}},
 	} {
 		p := travelDetector{tracked: make(map[sessions.Key]networkHistory)}
 		for n, u := range uses {
@@ -53,52 +53,52 @@ func TestPlacesSeen(t *testing.T) {
 	}
 }
 
-// The stored network of a session can change to the other address family while the session is followed.
-func TestPlacesCompareOneAddressFamily(t *testing.T) {
+// The stored network of a session can change to the other address family while the session is tracked.
+func TestTravelDetectorComparesWithinAddressFamily(t *testing.T) {
 	p := travelDetector{tracked: make(map[sessions.Key]networkHistory)}
-	k, six := sessions.Key{Number: 1}, netip.MustParsePrefix("2001:db8::/48")
-	for n, u := range []struct{ stored, from netip.Prefix }{{net24(1), net24(2)}, {six, six}, {six, net24(2)}, {net24(2), six}, {net24(2), net24(2)}} {
+	k, ipv6Net := sessions.Key{Number: 1}, netip.MustParsePrefix("2001:db8::/48")
+	for n, u := range []struct{ stored, from netip.Prefix }{{net24(1), net24(2)}, {ipv6Net, ipv6Net}, {ipv6Net, net24(2)}, {net24(2), ipv6Net}, {net24(2), net24(2)}} {
 		if p.observe(k, u.stored, u.from, fsm.Time(1_000_000+n)) {
 			t.Errorf("use %d: got true, want false", n)
 		}
 	}
 
-	if !p.observe(k, six, net24(1), 1_000_010) {
+	if !p.observe(k, ipv6Net, net24(1), 1_000_010) {
 		t.Error("last use: got false, want true although the stored network has the other family")
 	}
 }
 
-func TestPlacesAreReportedSparingly(t *testing.T) {
+func TestTravelDetectorRateLimitsReports(t *testing.T) {
 	p := travelDetector{tracked: make(map[sessions.Key]networkHistory)}
 	k := sessions.Key{Number: 1}
 	p.observe(k, net24(1), net24(2), 1000)
 
 	for n, u := range []struct {
-		sparingly bool
-		at        fsm.Time
-		want      bool
+		rateLimited bool
+		at          fsm.Time
+		want        bool
 	}{{true, 1000, true}, {true, 2000, false}, {false, 3000, true}, {true, 3000 + reportInterval - 1, false}, {true, 3000 + reportInterval, true}} {
 		p.observe(k, net24(1), net24(1+n%2), u.at)
-		if got := p.shouldReport(k, u.sparingly, u.at); got != u.want {
+		if got := p.shouldReport(k, u.rateLimited, u.at); got != u.want {
 			t.Errorf("report %d: got %v, want %v", n, got, u.want)
 		}
 	}
 
 	if !p.shouldReport(sessions.Key{Number: 2}, true, 1000) || len(p.tracked) != 1 {
-		t.Error("a session that is not followed must be reported, but not followed because of that")
+		t.Error("a session that is not tracked must be reported without becoming tracked")
 	}
 }
 
 func net24(n int) netip.Prefix { return netip.MustParsePrefix(fmt.Sprintf("192.0.%d.0/24", n)) }
 
-func TestNumberOfPlacesIsLimited(t *testing.T) {
+func TestTravelDetectorBoundsTrackedSessions(t *testing.T) {
 	p := travelDetector{tracked: make(map[sessions.Key]networkHistory)}
 	for n := range uint64(maxTracked + 10) {
 		p.observe(sessions.Key{Number: n}, net24(1), net24(2), 1_000_000)
 	}
 
 	if len(p.tracked) != maxTracked {
-		t.Errorf("got %d followed sessions, want %d", len(p.tracked), maxTracked)
+		t.Errorf("got %d tracked sessions, want %d", len(p.tracked), maxTracked)
 	}
 
 	for _, u := range []struct {
@@ -107,7 +107,7 @@ func TestNumberOfPlacesIsLimited(t *testing.T) {
 	}{{1_000_000 + reportInterval - 1, maxTracked}, {1_000_000 + reportInterval, 0}} {
 		p.observe(sessions.Key{Number: 1 << 40}, net24(1), net24(1), u.at)
 		if len(p.tracked) != u.want || p.numTracked.Load() != int64(u.want) {
-			t.Errorf("after %d ms: got %d followed sessions, want %d", u.at-1_000_000, len(p.tracked), u.want)
+			t.Errorf("after %d ms: got %d tracked sessions, want %d", u.at-1_000_000, len(p.tracked), u.want)
 		}
 	}
 
@@ -118,7 +118,7 @@ func TestNumberOfPlacesIsLimited(t *testing.T) {
 	}
 }
 
-func TestPlacesConcurrently(t *testing.T) {
+func TestTravelDetectorConcurrentUse(t *testing.T) {
 	p := travelDetector{tracked: make(map[sessions.Key]networkHistory)}
 	var work sync.WaitGroup
 	var found atomic.Int64
@@ -139,9 +139,9 @@ func TestPlacesConcurrently(t *testing.T) {
 }
 
 // The session is used from two networks alternately. Not every use must cause a write.
-func TestPolicyDecidesOnTwoNetworks(t *testing.T) {
+func TestTwoNetworksSignalTriggersPolicyAction(t *testing.T) {
 	ips := []string{"192.0.2.9", "203.0.113.8"}
-	for act, want := range map[string]struct {
+	for action, want := range map[string]struct {
 		reason string
 		marks  int
 		events []string // events of the signal; before them, there is one because the IPv6 address is stored
@@ -151,60 +151,60 @@ func TestPolicyDecidesOnTwoNetworks(t *testing.T) {
 		"revoke": {"ended", 1, []string{"suspicious two_networks", "ended suspicious"}},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			c := newSmall(t, nil)
+			c := newTestCluster(t, nil)
 			defer c.Close()
 
-			c.policy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "ignore", OnTwoNetworks: act})
-			m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Ip = "192.0.2.7" })
+			c.mustPutPolicy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "ignore", OnTwoNetworks: action})
+			m := c.login("alice", func(req *pb.CreateSessionRequest) { req.Ip = "192.0.2.7" })
 			ctx, cancel := context.WithCancel(servetest.Context(t))
 			w := c.follow(ctx, c.Of("alice").ID)
-			w.until(1)
+			w.readUntilPong(1)
 
 			for n, ip := range []string{"192.0.2.8", "203.0.113.9", "2001:db8::1", "203.0.113.9"} {
-				if got := c.reason(m.Token, from(ip, nil)); got != "" {
-					t.Errorf("%s, slow use %d: got reason %q, want none", act, n, got)
+				if got := c.invalidReason(m.Token, from(ip, nil)); got != "" {
+					t.Errorf("%s, slow use %d: got reason %q, want none", action, n, got)
 				}
 				time.Sleep(time.Second)
 			}
 
 			for n := range 4 { // before the shard knows the signal
-				if got := c.reason(m.Token, from(ips[n%2], nil)); got != want.reason {
-					t.Errorf("%s, fast use %d: got reason %q, want %q", act, n, got, want.reason)
+				if got := c.invalidReason(m.Token, from(ips[n%2], nil)); got != want.reason {
+					t.Errorf("%s, fast use %d: got reason %q, want %q", action, n, got, want.reason)
 				}
 				time.Sleep(10 * time.Millisecond)
 			}
 
 			time.Sleep(time.Second)
 			for n := range 40 {
-				if got := c.reason(m.Token, from(ips[n%2], nil)); got != want.reason {
-					t.Errorf("%s, later use %d: got reason %q, want %q", act, n, got, want.reason)
+				if got := c.invalidReason(m.Token, from(ips[n%2], nil)); got != want.reason {
+					t.Errorf("%s, later use %d: got reason %q, want %q", action, n, got, want.reason)
 				}
 				time.Sleep(time.Second)
 			}
 
 			if marks := c.Of("alice").Done(sessions.OpMark); marks != want.marks {
-				t.Errorf("%s: got %d marks for 44 uses, want %d", act, marks, want.marks)
+				t.Errorf("%s: got %d marks for 44 uses, want %d", action, marks, want.marks)
 			}
-			if about := c.get(m.SessionId); about.Flagged != (act == "flag" || act == "step_up") || about.StepUpRequired != (act == "step_up") || (act == "revoke" && about.Ended != "suspicious") {
-				t.Errorf("%s: got session %v", act, about)
+			if session := c.get(m.SessionId); session.Flagged != (action == "flag" || action == "step_up") || session.StepUpRequired != (action == "step_up") || (action == "revoke" && session.Ended != "suspicious") {
+				t.Errorf("%s: got session %v", action, session)
 			}
 
 			go func() { w.pings <- &pb.FollowRequest{Ping: 2} }()
-			if events, _ := w.until(2); !slices.Equal(events, append([]string{"changed "}, want.events...)) {
-				t.Errorf("%s: got events %q, want changed and %q", act, events, want.events)
+			if events, _ := w.readUntilPong(2); !slices.Equal(events, append([]string{"changed "}, want.events...)) {
+				t.Errorf("%s: got events %q, want changed and %q", action, events, want.events)
 			}
 
 			cancel()
-			w.end(t)
-			if counted := !strings.Contains(c.figures(), `holdfast_sessions_suspicious_total{sign="two_networks"} 0`); counted != (want.marks > 0) {
-				t.Errorf("%s: got metric for two_networks: %v, want %v", act, counted, want.marks > 0)
+			w.waitCode(t)
+			if counted := !strings.Contains(c.metricsText(), `holdfast_sessions_suspicious_total{sign="two_networks"} 0`); counted != (want.marks > 0) {
+				t.Errorf("%s: got metric for two_networks: %v, want %v", action, counted, want.marks > 0)
 			}
 		})
 	}
 }
 
-// figures returns the metrics as text.
-func (c *small) figures() string {
+// metricsText returns the metrics as text.
+func (c *testCluster) metricsText() string {
 	w := httptest.NewRecorder()
 	c.Server.HTTP.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
 	return w.Body.String()
@@ -213,16 +213,16 @@ func (c *small) figures() string {
 // With the default policy, the change of the network already flags the session. Both signals must be stored rarely.
 func TestTwoNetworksAreReportedDespiteFlag(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 
-		m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Ip = "192.0.2.7" })
+		m := c.login("alice", func(req *pb.CreateSessionRequest) { req.Ip = "192.0.2.7" })
 		ctx, cancel := context.WithCancel(servetest.Context(t))
 		w := c.follow(ctx, c.Of("alice").ID)
-		w.until(1)
+		w.readUntilPong(1)
 
 		use := func(n int) {
-			if got := c.reason(m.Token, from([]string{"203.0.113.9", "192.0.2.7"}[n%2], nil)); got != "" {
+			if got := c.invalidReason(m.Token, from([]string{"203.0.113.9", "192.0.2.7"}[n%2], nil)); got != "" {
 				t.Fatalf("use %d: got reason %q, want none", n, got)
 			}
 			time.Sleep(time.Second)
@@ -231,12 +231,12 @@ func TestTwoNetworksAreReportedDespiteFlag(t *testing.T) {
 		use(0)
 		use(1)
 		go func() { w.pings <- &pb.FollowRequest{Ping: 2} }()
-		if events, _ := w.until(2); !slices.Equal(events, []string{"suspicious network_changed", "changed ", "suspicious two_networks", "changed "}) {
+		if events, _ := w.readUntilPong(2); !slices.Equal(events, []string{"suspicious network_changed", "changed ", "suspicious two_networks", "changed "}) {
 			t.Errorf("got events %q, want network_changed and two_networks", events)
 		}
 
 		cancel()
-		w.end(t)
+		w.waitCode(t)
 
 		for n := range 300 {
 			use(n)
@@ -251,16 +251,16 @@ func TestTwoNetworksAreReportedDespiteFlag(t *testing.T) {
 // If the session is still used in two places after a step-up, another one is required.
 func TestTwoNetworksAreReportedAgainAfterStepUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 
-		c.policy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "ignore", OnTwoNetworks: "step_up"})
-		m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Ip = "192.0.2.7" })
+		c.mustPutPolicy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "ignore", OnTwoNetworks: "step_up"})
+		m := c.login("alice", func(req *pb.CreateSessionRequest) { req.Ip = "192.0.2.7" })
 
 		token := m.Token
 		rejected := 0
 		for n := range 100 {
-			if c.reason(token, from([]string{"203.0.113.9", "192.0.2.7"}[n%2], nil)) != "" {
+			if c.invalidReason(token, from([]string{"203.0.113.9", "192.0.2.7"}[n%2], nil)) != "" {
 				rejected++
 			}
 
@@ -275,7 +275,7 @@ func TestTwoNetworksAreReportedAgainAfterStepUp(t *testing.T) {
 		}
 
 		if n := c.Of("alice").Done(sessions.OpMark); n != 5 || rejected < 90 {
-			t.Errorf("got %d marks and %d refused uses with 4 step-ups, want 5 and at least 90", n, rejected)
+			t.Errorf("got %d marks and %d rejected uses with 4 step-ups, want 5 and at least 90", n, rejected)
 		}
 	})
 }
@@ -283,24 +283,24 @@ func TestTwoNetworksAreReportedAgainAfterStepUp(t *testing.T) {
 // A thief who tries a stolen token outside of its binding must not end the user's session.
 func TestRejectedRequestsAreNotSuspicious(t *testing.T) {
 	for want, edit := range map[string]func(*pb.CreateSessionRequest){
-		"ip_mismatch": func(q *pb.CreateSessionRequest) { q.Ip, q.IpBinding = "192.0.2.7", "subnet" },
-		"device_mismatch": func(q *pb.CreateSessionRequest) {
-			q.Ip, q.Device, q.DeviceBinding = "192.0.2.7", fields("id", "a"), true
+		"ip_mismatch": func(req *pb.CreateSessionRequest) { req.Ip, req.IpBinding = "192.0.2.7", "subnet" },
+		"device_mismatch": func(req *pb.CreateSessionRequest) {
+			req.Ip, req.Device, req.DeviceBinding = "192.0.2.7", fields("id", "a"), true
 		},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			c := newSmall(t, nil)
+			c := newTestCluster(t, nil)
 			defer c.Close()
 
-			c.policy(&pb.PutSessionPolicyRequest{Type: "web", OnTwoNetworks: "revoke"})
+			c.mustPutPolicy(&pb.PutSessionPolicyRequest{Type: "web", OnTwoNetworks: "revoke"})
 			m := c.login("alice", edit)
 			for range 5 {
-				if got := c.reason(m.Token, from("203.0.113.9", fields("id", "b"))); got != want {
+				if got := c.invalidReason(m.Token, from("203.0.113.9", fields("id", "b"))); got != want {
 					t.Errorf("from elsewhere: got reason %q, want %q", got, want)
 				}
 
 				time.Sleep(10 * time.Millisecond) // the order of uses with the same time is unknown
-				if got := c.reason(m.Token, from("192.0.2.7", fields("id", "a"))); got != "" {
+				if got := c.invalidReason(m.Token, from("192.0.2.7", fields("id", "a"))); got != "" {
 					t.Errorf("from home: got reason %q, want none", got)
 				}
 				time.Sleep(10 * time.Millisecond)
@@ -309,37 +309,37 @@ func TestRejectedRequestsAreNotSuspicious(t *testing.T) {
 	}
 }
 
-// A phone at the edge of a Wi-Fi network does that.
+// A phone at the edge of a Wi-Fi network alternates between two networks, so the mobile policy ignores that signal.
 func TestMobileSessionsCanSwitchNetworks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 
-		m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Type, q.Ip = "mobile", "192.0.2.7" })
+		m := c.login("alice", func(req *pb.CreateSessionRequest) { req.Type, req.Ip = "mobile", "192.0.2.7" })
 		for n := range 6 {
-			if got := c.reason(m.Token, from([]string{"192.0.2.9", "203.0.113.8"}[n%2], nil)); got != "" {
+			if got := c.invalidReason(m.Token, from([]string{"192.0.2.9", "203.0.113.8"}[n%2], nil)); got != "" {
 				t.Errorf("use %d: got reason %q, want none", n, got)
 			}
 			time.Sleep(10 * time.Millisecond)
 		}
 
 		time.Sleep(time.Second)
-		if about := c.get(m.SessionId); about.Flagged {
-			t.Errorf("got session %v, want no flag", about)
+		if session := c.get(m.SessionId); session.Flagged {
+			t.Errorf("got session %v, want no flag", session)
 		}
 	})
 }
 
-// If a use shows two signals, the one with the stronger action decides.
-func TestStrongerSignDecides(t *testing.T) {
+// If a use shows two signals, the stronger action applies.
+func TestValidateAppliesStrongerOfTwoRiskActions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newSmall(t, nil)
+		c := newTestCluster(t, nil)
 		defer c.Close()
 
-		c.policy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "revoke", OnTwoNetworks: "flag"})
-		m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Ip = "192.0.2.7" })
+		c.mustPutPolicy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "revoke", OnTwoNetworks: "flag"})
+		m := c.login("alice", func(req *pb.CreateSessionRequest) { req.Ip = "192.0.2.7" })
 		for n, want := range []string{"", "ended", "", "ended"} { // before the shard knows the signal
-			if got := c.reason(m.Token, from([]string{"192.0.2.9", "203.0.113.8"}[n%2], nil)); got != want {
+			if got := c.invalidReason(m.Token, from([]string{"192.0.2.9", "203.0.113.8"}[n%2], nil)); got != want {
 				t.Errorf("use %d: got reason %q, want %q", n, got, want)
 			}
 			time.Sleep(50 * time.Millisecond)

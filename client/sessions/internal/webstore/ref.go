@@ -44,24 +44,24 @@ func ParseRef(text string) (r Ref, ok bool) {
 
 // Open returns the data of a session that a scan has found. It returns false if the session has ended or belongs to
 // another application.
-func (s *Store) Open(ctx context.Context, one sessions.SavedSession) (r Ref, data []byte, found bool, err error) {
-	data, l, own := s.unpack(one.Data)
-	r = Ref{one.Key, l}
-	if !own || l == nil {
-		return r, data, own, nil
+func (s *Store) Open(ctx context.Context, saved sessions.SavedSession) (r Ref, data []byte, found bool, err error) {
+	data, l, ours := s.unpack(saved.Data)
+	r = Ref{saved.Key, l}
+	if !ours || l == nil {
+		return r, data, ours, nil
 	}
 
-	user, err := s.get(ctx, l)
+	user, err := s.lookupUser(ctx, l)
 	if err != nil || user == nil {
 		return r, nil, false, err
 	}
 
-	data, err = user.key.open(data)
+	data, err = user.key.decrypt(data)
 	return r, data, err == nil, err
 }
 
-// get returns the user of a session, or nil if the session has ended.
-func (s *Store) get(ctx context.Context, l *link) (*user, error) {
+// lookupUser returns the user of a session, or nil if the session has ended.
+func (s *Store) lookupUser(ctx context.Context, l *link) (*user, error) {
 	session, err := s.Users.Get(ctx, l.session)
 	switch {
 	case errors.Is(err, client.ErrNotFound):
@@ -80,13 +80,13 @@ func (s *Store) SaveRef(ctx context.Context, r Ref, data []byte, expires time.Ti
 		return s.Saved.Save(ctx, r.key, s.Space.Pack(data), expires)
 	}
 
-	user, err := s.get(ctx, r.link)
+	user, err := s.lookupUser(ctx, r.link)
 	if err != nil {
 		return err
 	} else if user == nil {
 		return errEnded
 	}
-	return s.saveOf(ctx, user, r.key, data, expires)
+	return s.saveEncrypted(ctx, user, r.key, data, expires)
 }
 
 // DropRef ends a session.

@@ -34,15 +34,16 @@ func (l *link) pack(ciphertext []byte) []byte {
 
 // decodeLink splits the result of pack. It returns nil for anything else.
 func decodeLink(b []byte) (l *link, ciphertext []byte) {
-	session, b, ok := field(b)
-	token, b, complete := field(b)
+	session, b, ok := cutField(b)
+	token, b, complete := cutField(b)
 	if !ok || !complete {
 		return nil, nil
 	}
 	return &link{string(session), token}, b
 }
 
-func field(b []byte) (value, rest []byte, ok bool) {
+// cutField splits off the first field of b, which has a one-byte length prefix.
+func cutField(b []byte) (value, rest []byte, ok bool) {
 	if len(b) == 0 || len(b) <= int(b[0]) {
 		return nil, nil, false
 	}
@@ -50,9 +51,9 @@ func field(b []byte) (value, rest []byte, ok bool) {
 	return b[1:n], b[n:], true
 }
 
-// user is the valid session of a user.
+// user holds the identity and the data key from a valid user session.
 type user struct {
-	id   string // of the user
+	id   string // user id
 	link *link
 	key  key // encrypts the framework's data
 }
@@ -60,6 +61,7 @@ type user struct {
 // keyAttribute is the attribute of a user's session that contains the key.
 const keyAttribute = "framework_key"
 
+// userOf extracts the user id and the data key from a user session.
 func userOf(s *sessions.Session, l *link) (*user, error) {
 	text, _ := s.Attributes[keyAttribute].(string)
 	k, err := base64.RawStdEncoding.DecodeString(text)
@@ -102,7 +104,7 @@ func (s *Store) create(ctx context.Context, token string, login sessions.Login) 
 
 // validate returns the user of a session, or nil if the session has ended. It counts as a use of the session.
 func (s *Store) validate(ctx context.Context, token string, l *link) (*user, error) {
-	access, err := s.tokenKey(token).open(l.token)
+	access, err := s.tokenKey(token).decrypt(l.token)
 	if err != nil {
 		return nil, err
 	}
@@ -116,7 +118,7 @@ func (s *Store) validate(ctx context.Context, token string, l *link) (*user, err
 
 // logout ends the session of a user.
 func (s *Store) logout(ctx context.Context, token string, l *link) error {
-	access, err := s.tokenKey(token).open(l.token)
+	access, err := s.tokenKey(token).decrypt(l.token)
 	if err != nil {
 		return err
 	}
@@ -154,7 +156,7 @@ func (k *key) aead() cipher.AEAD {
 
 func (k *key) encrypt(text []byte) []byte { return k.aead().Seal(nil, nil, text, nil) }
 
-func (k *key) open(ciphertext []byte) ([]byte, error) {
+func (k *key) decrypt(ciphertext []byte) ([]byte, error) {
 	text, err := k.aead().Open(nil, nil, ciphertext, nil)
 	if err != nil {
 		return nil, fmt.Errorf("holdfast: decrypt a saved session: %w", err)

@@ -64,7 +64,7 @@ func (s *Store) Find(ctx context.Context, token string) (data []byte, found bool
 		return nil, false, err
 	}
 
-	data, err = user.key.open(data)
+	data, err = user.key.decrypt(data)
 	return data, err == nil, err
 }
 
@@ -79,11 +79,11 @@ func (s *Store) find(ctx context.Context, token string) (data []byte, l *link, f
 }
 
 // unpack splits a saved session. It returns false if the session belongs to another application.
-func (s *Store) unpack(saved []byte) (data []byte, l *link, own bool) {
-	if data, own = s.Space.Unpack(saved); own {
+func (s *Store) unpack(saved []byte) (data []byte, l *link, ours bool) {
+	if data, ours = s.Space.Unpack(saved); ours {
 		return data, nil, true
 	}
-	if data, own = s.UserSpace.Unpack(saved); !own || s.Users == nil {
+	if data, ours = s.UserSpace.Unpack(saved); !ours || s.Users == nil {
 		return nil, nil, false
 	}
 
@@ -103,9 +103,9 @@ func (s *Store) SessionID(ctx context.Context, token string) (string, error) {
 	return l.session, nil
 }
 
-// current returns the user of a session, or nil if the session belongs to no user. If the session of the user has ended,
+// currentUser returns the user of a session, or nil if the session belongs to no user. If the session of the user has ended,
 // the error is errEnded. found is false if the session is not saved.
-func (s *Store) current(ctx context.Context, token string) (u *user, found bool, err error) {
+func (s *Store) currentUser(ctx context.Context, token string) (u *user, found bool, err error) {
 	_, l, found, err := s.find(ctx, token)
 	if err != nil || l == nil {
 		return nil, found, err
@@ -125,12 +125,12 @@ func (s *Store) Save(ctx context.Context, token string, data []byte, expires tim
 		return s.Saved.Save(ctx, key, s.Space.Pack(data), expires)
 	}
 
-	u, _, err := s.current(ctx, token)
+	u, _, err := s.currentUser(ctx, token)
 	switch {
 	case err != nil:
 		return err
 	case u != nil && u.id == login.UserID:
-		return s.saveOf(ctx, u, key, data, expires)
+		return s.saveEncrypted(ctx, u, key, data, expires)
 	case login.UserID == "":
 		if u != nil {
 			if err := s.logout(ctx, token, u.link); err != nil {
@@ -143,7 +143,7 @@ func (s *Store) Save(ctx context.Context, token string, data []byte, expires tim
 	// A page can save the session in several requests at once. They share one session of the user.
 	saved := false
 	result, err, _ := s.Logins.Do(token+"\x00"+login.UserID, func() (any, error) {
-		u, created, err := s.join(context.WithoutCancel(ctx), token, data, expires, login)
+		u, created, err := s.assignToUser(context.WithoutCancel(ctx), token, data, expires, login)
 		saved = created
 		return u, err
 	})
@@ -151,18 +151,18 @@ func (s *Store) Save(ctx context.Context, token string, data []byte, expires tim
 		return err
 	}
 
-	return s.saveOf(ctx, result.(*user), key, data, expires)
+	return s.saveEncrypted(ctx, result.(*user), key, data, expires)
 }
 
-// saveOf saves the data of a session that belongs to a user.
-func (s *Store) saveOf(ctx context.Context, u *user, key sessions.SavedKey, data []byte, expires time.Time) error {
+// saveEncrypted saves the data of a session that belongs to a user.
+func (s *Store) saveEncrypted(ctx context.Context, u *user, key sessions.SavedKey, data []byte, expires time.Time) error {
 	return s.Saved.Save(ctx, key, s.UserSpace.Pack(u.link.pack(u.key.encrypt(data))), expires)
 }
 
-// join assigns a session to a user. Unless it already belongs to that user, join creates the user's session, saves the data and
+// assignToUser assigns a session to a user. Unless it already belongs to that user, join creates the user's session, saves the data and
 // returns true.
-func (s *Store) join(ctx context.Context, token string, data []byte, expires time.Time, login sessions.Login) (u *user, created bool, err error) {
-	u, found, err := s.current(ctx, token) // again, because another request may have changed it
+func (s *Store) assignToUser(ctx context.Context, token string, data []byte, expires time.Time, login sessions.Login) (u *user, created bool, err error) {
+	u, found, err := s.currentUser(ctx, token) // reload: a concurrent request may have changed the user
 	if err != nil || (u != nil && u.id == login.UserID) {
 		return u, false, err
 	}
@@ -181,8 +181,8 @@ func (s *Store) join(ctx context.Context, token string, data []byte, expires tim
 	if u, err = s.create(ctx, token, login); err != nil {
 		return nil, false, err
 	}
-	if err := s.saveOf(ctx, u, key, data, expires); err != nil {
-		return nil, false, errors.Join(err, s.logout(ctx, token, u.link)) // its token is lost
+	if err := s.saveEncrypted(ctx, u, key, data, expires); err != nil {
+		return nil, false, errors.Join(err, s.logout(ctx, token, u.link)) // the link was not saved, so the new user session is unreachable
 	}
 
 	return u, true, nil

@@ -17,8 +17,8 @@ import (
 
 // savedSessions is a fake of Saved.
 type savedSessions struct {
-	rows map[sessions.SavedKey][]byte // nil for sessions that have ended
-	full bool                         // saving anything but a placeholder fails
+	rows      map[sessions.SavedKey][]byte // nil for sessions that have ended
+	failSaves bool                         // saving anything but a placeholder fails
 }
 
 func (f *savedSessions) Save(_ context.Context, key sessions.SavedKey, data []byte, _ time.Time) error {
@@ -29,7 +29,7 @@ func (f *savedSessions) Save(_ context.Context, key sessions.SavedKey, data []by
 	switch {
 	case known && before == nil:
 		return client.ErrConflict
-	case f.full && len(data) > len(placeholder):
+	case f.failSaves && len(data) > len(placeholder):
 		return client.ErrUnavailable
 	}
 
@@ -105,15 +105,16 @@ func (f *userSessions) active() (users string) {
 	return users
 }
 
-type world struct {
+// fixture is a Store backed by in-memory fakes.
+type fixture struct {
 	*Store
 	t     *testing.T
 	saved *savedSessions
 	users *userSessions
 }
 
-func newWorld(t *testing.T) *world {
-	w := &world{t: t, saved: &savedSessions{rows: make(map[sessions.SavedKey][]byte)}, users: new(userSessions)}
+func newFixture(t *testing.T) *fixture {
+	w := &fixture{t: t, saved: &savedSessions{rows: make(map[sessions.SavedKey][]byte)}, users: new(userSessions)}
 	w.Store = &Store{
 		Saved: w.saved, Users: w.users, Space: space.New("test", "shop"), UserSpace: space.New("test users", "shop"),
 		Logins: new(singleflight.Group),
@@ -121,7 +122,7 @@ func newWorld(t *testing.T) *world {
 	return w
 }
 
-func (w *world) save(token, data, user string) {
+func (w *fixture) save(token, data, user string) {
 	w.t.Helper()
 	if err := w.Save(w.t.Context(), token, []byte(data), time.Now().Add(time.Hour), sessions.Login{UserID: user}); err != nil {
 		w.t.Fatal(err)
@@ -130,7 +131,7 @@ func (w *world) save(token, data, user string) {
 
 // expect checks the data of a saved session, which is "" if the session does not exist, and the users of all active
 // sessions.
-func (w *world) expect(token, want, users string) {
+func (w *fixture) expect(token, want, users string) {
 	w.t.Helper()
 	data, found, err := w.Find(w.t.Context(), token)
 	if err != nil || string(data) != want || found != (want != "") {
@@ -142,7 +143,7 @@ func (w *world) expect(token, want, users string) {
 	}
 }
 
-func (w *world) rejects(token, user string) {
+func (w *fixture) expectSaveConflict(token, user string) {
 	w.t.Helper()
 	err := w.Save(w.t.Context(), token, []byte("late"), time.Now().Add(time.Hour), sessions.Login{UserID: user})
 	if !errors.Is(err, client.ErrConflict) {
@@ -150,8 +151,8 @@ func (w *world) rejects(token, user string) {
 	}
 }
 
-func TestASessionFollowsTheUserInItsData(t *testing.T) {
-	w := newWorld(t)
+func TestSaveReassignsSessionWhenUserIDChanges(t *testing.T) {
+	w := newFixture(t)
 	w.save("one", "a visitor", "")
 	w.expect("one", "a visitor", "")
 	w.save("one", "alice logs in", "alice")
@@ -165,7 +166,7 @@ func TestASessionFollowsTheUserInItsData(t *testing.T) {
 	w.expect("one", "a visitor again", "alice ")
 }
 
-func TestNumbersAreUserIDsInDecimal(t *testing.T) {
+func TestUserIDFormatsNumbersAsDecimal(t *testing.T) {
 	for _, value := range []any{"12000000", 12000000, uint64(12000000), 12000000.0} {
 		if got := UserID(value); got != "12000000" {
 			t.Errorf("%T: got %q, want 12000000", value, got)
@@ -177,25 +178,25 @@ func TestNumbersAreUserIDsInDecimal(t *testing.T) {
 	}
 }
 
-func TestASavedSessionEndsWhenTheUsersSessionEnds(t *testing.T) {
+func TestSavedSessionEndsWithUserSession(t *testing.T) {
 	for name, end := range map[string]func(*userSessions){
 		"revoked": func(f *userSessions) { f.end("ses_0", sessions.EndedRevoked) },
 		"erased":  func(f *userSessions) { f.list = nil },
 	} {
 		t.Run(name, func(t *testing.T) {
-			w := newWorld(t)
+			w := newFixture(t)
 			w.save("one", "data", "alice")
 			end(w.users)
 			w.expect("one", "", "")
-			w.rejects("one", "alice")
-			w.rejects("one", "")
+			w.expectSaveConflict("one", "alice")
+			w.expectSaveConflict("one", "")
 			w.expect("one", "", "")
 		})
 	}
 }
 
-func TestDropEndsTheSessionOfTheUser(t *testing.T) {
-	w := newWorld(t)
+func TestDropEndsUserSession(t *testing.T) {
+	w := newFixture(t)
 	w.save("one", "data", "alice")
 
 	for range 2 {
@@ -205,15 +206,15 @@ func TestDropEndsTheSessionOfTheUser(t *testing.T) {
 		w.expect("one", "", "")
 	}
 
-	w.rejects("one", "alice")
+	w.expectSaveConflict("one", "alice")
 	if n := len(w.users.list); n != 1 {
 		t.Errorf("the late save created a session: there were %d, want 1", n)
 	}
 }
 
-func TestAFailedSaveLeavesNoSessionOfTheUser(t *testing.T) {
-	w := newWorld(t)
-	w.saved.full = true
+func TestFailedSaveLeavesNoUserSession(t *testing.T) {
+	w := newFixture(t)
+	w.saved.failSaves = true
 	err := w.Save(t.Context(), "one", []byte("data"), time.Now().Add(time.Hour), sessions.Login{UserID: "alice"})
 	if !errors.Is(err, client.ErrUnavailable) {
 		t.Errorf("got %v, want ErrUnavailable", err)
@@ -223,7 +224,7 @@ func TestAFailedSaveLeavesNoSessionOfTheUser(t *testing.T) {
 }
 
 func TestSavedSessionsOfUsersAreEncrypted(t *testing.T) {
-	w := newWorld(t)
+	w := newFixture(t)
 	w.save("one", "private", "alice")
 
 	for _, row := range w.saved.rows {
@@ -239,7 +240,7 @@ func TestSavedSessionsOfUsersAreEncrypted(t *testing.T) {
 }
 
 // refs returns the references and the data of all sessions.
-func (w *world) refs() map[string]string {
+func (w *fixture) refs() map[string]string {
 	w.t.Helper()
 	all := make(map[string]string)
 	for key, row := range w.saved.rows {
@@ -255,7 +256,7 @@ func (w *world) refs() map[string]string {
 }
 
 func TestScannedSessionsCanBeChangedAndEnded(t *testing.T) {
-	w := newWorld(t)
+	w := newFixture(t)
 	w.save("one", "1", "")
 	w.save("two", "2", "alice")
 	w.save("three", "3", "alice")

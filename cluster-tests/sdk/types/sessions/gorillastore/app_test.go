@@ -16,11 +16,11 @@ import (
 // saves it only when the test sends to goOn.
 type app struct {
 	*httptest.Server
-	inside, goOn chan struct{}
+	entered, resume chan struct{}
 }
 
 func newApp(t *testing.T, store *gorillastore.Store) *app {
-	a := &app{inside: make(chan struct{}), goOn: make(chan struct{})}
+	a := &app{entered: make(chan struct{}), resume: make(chan struct{})}
 	handle := func(w http.ResponseWriter, r *http.Request) error {
 		session, err := store.Get(r, "session")
 		if err != nil {
@@ -38,8 +38,8 @@ func newApp(t *testing.T, store *gorillastore.Store) *app {
 		case "/logout":
 			session.Options.MaxAge = -1
 		case "/slow":
-			a.inside <- struct{}{}
-			<-a.goOn
+			a.entered <- struct{}{}
+			<-a.resume
 			session.Values["page"] = "slow"
 		}
 
@@ -95,11 +95,11 @@ func (a *app) get(t *testing.T, b *http.Client, path string) response {
 	return response{r.StatusCode, r.Cookies(), string(user)}
 }
 
-const nobody = "<nil>"
+const anonymous = "<nil>"
 
-func TestOlderRequestsDoNotUndoALogoutOrALogin(t *testing.T) {
+func TestOlderRequestsDoNotUndoLogoutOrLogin(t *testing.T) {
 	a := newApp(t, gorillastore.New(sdk.Sessions().Saved(), []byte("a key of 32 bytes to sign cookies")))
-	for name, want := range map[string]string{"logout": nobody, "logout, and a login": "bob"} {
+	for name, want := range map[string]string{"logout": anonymous, "logout, and a login": "bob"} {
 		t.Run(name, func(t *testing.T) {
 			b := a.browser(t)
 			a.get(t, b, "/login?user=alice")
@@ -118,16 +118,16 @@ func TestOlderRequestsDoNotUndoALogoutOrALogin(t *testing.T) {
 			}
 
 			for range requests {
-				<-a.inside
+				<-a.entered
 			}
 
 			a.get(t, b, "/logout")
-			if want != nobody {
+			if want != anonymous {
 				a.get(t, b, "/login?user="+want)
 			}
 
 			for range requests {
-				a.goOn <- struct{}{}
+				a.resume <- struct{}{}
 			}
 			late.Wait()
 

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/gorillastore"
 )
 
-func TestAUserIsLoggedOutEverywhere(t *testing.T) {
+func TestRevokeUserLogsOutAllBrowsers(t *testing.T) {
 	store := gorillastore.New(sdk.Sessions().Saved(), []byte("a key of 32 bytes to sign cookies"))
 	store.Users = sdk.Sessions()
 	store.UserKey = "user"
@@ -29,12 +29,12 @@ func TestAUserIsLoggedOutEverywhere(t *testing.T) {
 		t.Fatalf("carol has the sessions %+v, %v; want two with a device", list, err)
 	}
 
-	here := a.get(t, laptop, "/id").user
-	if n, err := sdk.Sessions().RevokeUser(t.Context(), "carol", sessions.Except(here)); err != nil || n != 1 {
-		t.Errorf("%d sessions ended, %v; want all but %s", n, err, here)
+	currentID := a.get(t, laptop, "/id").user
+	if n, err := sdk.Sessions().RevokeUser(t.Context(), "carol", sessions.Except(currentID)); err != nil || n != 1 {
+		t.Errorf("%d sessions ended, %v; want all but %s", n, err, currentID)
 	}
 
-	for b, want := range map[*http.Client]string{laptop: "carol", phone: nobody, other: "dave"} {
+	for b, want := range map[*http.Client]string{laptop: "carol", phone: anonymous, other: "dave"} {
 		if got := a.get(t, b, "/"); got.user != want {
 			t.Errorf("%q is logged in, want %q", got.user, want)
 		}

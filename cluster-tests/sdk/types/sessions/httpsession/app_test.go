@@ -72,7 +72,7 @@ func addressOf(a *httptest.Server) *url.URL {
 func TestNoRequestIsAcceptedAfterALogout(t *testing.T) {
 	for name, stale := range map[string]time.Duration{"asking the cluster": 0, "from memory": 300 * time.Millisecond} {
 		t.Run(name, func(t *testing.T) {
-			guard := fromHeaders(sdk.Sessions())
+			guard := newHeaderGuard(sdk.Sessions())
 			guard.MaxStale = stale
 
 			a := newApp(t, guard)
@@ -80,8 +80,8 @@ func TestNoRequestIsAcceptedAfterALogout(t *testing.T) {
 				var requests sync.WaitGroup
 				for range 8 {
 					requests.Go(func() {
-						if code, who := get(t, b, a.URL); code != want || (code == http.StatusOK && who != user) {
-							t.Errorf("%s got %d %s, want %d", user, code, who, want)
+						if code, gotUser := get(t, b, a.URL); code != want || (code == http.StatusOK && gotUser != user) {
+							t.Errorf("%s got %d %s, want %d", user, code, gotUser, want)
 						}
 					})
 				}
@@ -111,7 +111,7 @@ func TestNoRequestIsAcceptedAfterALogout(t *testing.T) {
 
 // The access token has expired, so the browser has deleted its cookie. Several tabs load pages from two processes of the
 // application at the same time. All of them use the same refresh token.
-func TestTabsStayLoggedInWhenTheAccessTokenHasExpired(t *testing.T) {
+func TestTabsStayLoggedInWhenAccessTokenHasExpired(t *testing.T) {
 	one := newApp(t, httpsession.New(sdk.Sessions()))
 	two := newApp(t, httpsession.New(sdk.Sessions()))
 	b := browser(one, nil)
@@ -123,8 +123,8 @@ func TestTabsStayLoggedInWhenTheAccessTokenHasExpired(t *testing.T) {
 		for i := range 16 {
 			tabs.Go(func() {
 				url := []string{one.URL, two.URL}[i%2] // a cookie is valid for all ports of a host
-				if code, who := get(t, b, url); code != http.StatusOK || who != "alice" {
-					t.Errorf("tab %d got %d %s, want 200 alice", i, code, who)
+				if code, gotUser := get(t, b, url); code != http.StatusOK || gotUser != "alice" {
+					t.Errorf("tab %d got %d %s, want 200 alice", i, code, gotUser)
 				}
 			})
 		}

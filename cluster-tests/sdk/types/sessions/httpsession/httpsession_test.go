@@ -18,7 +18,7 @@ var whoami = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 	}
 })
 
-func TestARotatedTokenKeepsTheEndOfTheRefreshToken(t *testing.T) {
+func TestRotatePreservesRefreshExpiry(t *testing.T) {
 	login, err := sdk.Sessions().Create(t.Context(), sessions.Login{UserID: t.Name(), RememberMe: true})
 	if err != nil {
 		t.Fatal(err)

@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
 )
 
-func fromHeaders(sessions httpsession.Sessions) *httpsession.Guard {
+func newHeaderGuard(sessions httpsession.Sessions) *httpsession.Guard {
 	guard := httpsession.New(sessions)
 	guard.IP = func(r *http.Request) string { return r.Header.Get("X-Real-Ip") }
 	guard.Device = func(r *http.Request) map[string]any { return map[string]any{"user_agent": r.UserAgent()} }
@@ -19,7 +19,7 @@ func fromHeaders(sessions httpsession.Sessions) *httpsession.Guard {
 
 // Browsers and proxies send all kinds of values. None may cause an error, even if the login had the same value.
 func TestUnusualHeadersDoNotCauseErrors(t *testing.T) {
-	guard := fromHeaders(sdk.Sessions())
+	guard := newHeaderGuard(sdk.Sessions())
 	for name, value := range map[string]string{
 		"nothing": "", "a long text": strings.Repeat("x", 2100), "a very long text": strings.Repeat("x", 500_000),
 		"invalid UTF-8": "Mozilla \xef", "a control character": "a\x00b", "an address with a port": "192.0.2.7:5123",

@@ -23,12 +23,12 @@ import (
 type app struct {
 	*httptest.Server
 	manager *scs.SessionManager
-	inside  chan struct{}
-	goOn    chan struct{}
+	entered chan struct{}
+	resume  chan struct{}
 }
 
 func newApp(t *testing.T, sessions scsstore.Sessions, options ...scsstore.Option) *app {
-	a := &app{manager: scs.New(), inside: make(chan struct{}), goOn: make(chan struct{})}
+	a := &app{manager: scs.New(), entered: make(chan struct{}), resume: make(chan struct{})}
 	a.manager.IdleTimeout = time.Hour // so that every request saves
 
 	a.manager.ErrorFunc = func(w http.ResponseWriter, _ *http.Request, err error) {
@@ -62,8 +62,8 @@ func newApp(t *testing.T, sessions scsstore.Sessions, options ...scsstore.Option
 	})
 
 	mux.HandleFunc("/slow", func(w http.ResponseWriter, r *http.Request) {
-		a.inside <- struct{}{}
-		<-a.goOn
+		a.entered <- struct{}{}
+		<-a.resume
 		a.manager.Put(r.Context(), "page", "slow")
 	})
 
@@ -113,8 +113,8 @@ type response struct {
 	cookies []*http.Cookie
 }
 
-// slowly starts requests to /slow. finish lets them continue and returns their responses.
-func (a *app) slowly(t *testing.T, b *http.Client, requests int) (finish func() []response) {
+// startSlowRequests starts requests to /slow. finish lets them continue and returns their responses.
+func (a *app) startSlowRequests(t *testing.T, b *http.Client, requests int) (finish func() []response) {
 	t.Helper()
 	responses := make([]response, requests)
 	var all sync.WaitGroup
@@ -131,12 +131,12 @@ func (a *app) slowly(t *testing.T, b *http.Client, requests int) (finish func() 
 	}
 
 	for range responses {
-		<-a.inside
+		<-a.entered
 	}
 
 	return func() []response {
 		for range responses {
-			a.goOn <- struct{}{}
+			a.resume <- struct{}{}
 		}
 		all.Wait()
 		return responses
@@ -145,9 +145,9 @@ func (a *app) slowly(t *testing.T, b *http.Client, requests int) (finish func() 
 
 // Stores without tombstones have this bug: a page's requests load the session, the user logs out or in, and then the
 // requests save what they loaded.
-func TestOlderRequestsDoNotUndoALogoutOrALogin(t *testing.T) {
-	for then, want := range map[string]string{"/logout": "", "/login?user=bob": "bob"} {
-		t.Run(then, func(t *testing.T) {
+func TestOlderRequestsDoNotUndoLogoutOrLogin(t *testing.T) {
+	for nextPath, want := range map[string]string{"/logout": "", "/login?user=bob": "bob"} {
+		t.Run(nextPath, func(t *testing.T) {
 			a := newApp(t, sdk.Sessions().Saved())
 			b := browser(t)
 			get(t, b, a.URL+"/login?user=alice")
@@ -156,8 +156,8 @@ func TestOlderRequestsDoNotUndoALogoutOrALogin(t *testing.T) {
 			}
 
 			cookies := b.Jar.Cookies(mustURL(t, a.URL))
-			finish := a.slowly(t, b, 16)
-			get(t, b, a.URL+then)
+			finish := a.startSlowRequests(t, b, 16)
+			get(t, b, a.URL+nextPath)
 
 			for _, late := range finish() {
 				if late.status != http.StatusOK || len(late.cookies) != 0 {
@@ -179,14 +179,14 @@ func TestOlderRequestsDoNotUndoALogoutOrALogin(t *testing.T) {
 }
 
 // The browser has deleted the cookie of the expired session, so the logout does not name it.
-func TestOlderRequestsDoNotRestoreAnExpiredSession(t *testing.T) {
+func TestOlderRequestsDoNotRestoreExpiredSession(t *testing.T) {
 	a := newApp(t, sdk.Sessions().Saved())
 	a.manager.IdleTimeout = time.Second
 	b := browser(t)
 	get(t, b, a.URL+"/login?user=alice")
 
 	cookies := b.Jar.Cookies(mustURL(t, a.URL))
-	finish := a.slowly(t, b, 4)
+	finish := a.startSlowRequests(t, b, 4)
 	time.Sleep(1300 * time.Millisecond)
 	get(t, browser(t), a.URL+"/logout")
 
@@ -222,18 +222,18 @@ func TestApplicationsOnOneClusterAreIsolated(t *testing.T) {
 				var requests sync.WaitGroup
 				for range 4 {
 					requests.Go(func() {
-						if status, who := get(t, b, a.URL+"/whoami"); status != http.StatusOK || who != user {
-							t.Errorf("%s got %d as %q", user, status, who)
+						if status, gotUser := get(t, b, a.URL+"/whoami"); status != http.StatusOK || gotUser != user {
+							t.Errorf("%s got %d as %q", user, status, gotUser)
 						}
 					})
 				}
 				requests.Wait()
 
-				for other, there := range apps {
+				for other, otherApp := range apps {
 					otherBrowser := browser(t)
-					otherBrowser.Jar.SetCookies(mustURL(t, there.URL), b.Jar.Cookies(mustURL(t, a.URL)))
-					if _, who := get(t, otherBrowser, there.URL+"/whoami"); other != name && who != "" {
-						t.Errorf("%s is %q in the application %s", user, who, other)
+					otherBrowser.Jar.SetCookies(mustURL(t, otherApp.URL), b.Jar.Cookies(mustURL(t, a.URL)))
+					if _, gotUser := get(t, otherBrowser, otherApp.URL+"/whoami"); other != name && gotUser != "" {
+						t.Errorf("%s is %q in the application %s", user, gotUser, other)
 					}
 				}
 			})
@@ -261,7 +261,7 @@ func TestApplicationsOnOneClusterAreIsolated(t *testing.T) {
 	}
 }
 
-func TestTheKeyOfASessionIsNotAValidCookie(t *testing.T) {
+func TestSavedKeyIsRejectedAsCookie(t *testing.T) {
 	a := newApp(t, sdk.Sessions().Saved())
 	get(t, browser(t), a.URL+"/login?user=alice")
 

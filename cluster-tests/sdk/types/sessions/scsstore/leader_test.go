@@ -15,7 +15,7 @@ import (
 
 // A web application runs in two processes on a real cluster while the leader of the session's shard stops. All users
 // stay logged in, no saved data is lost, and a user who logs out stays logged out.
-func TestAWebApplicationSurvivesTheLossOfItsLeader(t *testing.T) {
+func TestWebApplicationSurvivesLeaderFailure(t *testing.T) {
 	cluster := holdfasttest.Start(t, 3)
 	all := cluster.Client().Sessions()
 	other := cluster.Client().Sessions()
@@ -58,13 +58,13 @@ func TestAWebApplicationSurvivesTheLossOfItsLeader(t *testing.T) {
 	}
 
 	// One of alice's requests is still running in the first process while she logs out in the second one.
-	finish := one.slowly(t, alice, 1)
-	there := browser(t)
-	there.Jar.SetCookies(mustURL(t, two.URL), cookies)
-	if _, user := get(t, there, two.URL+"/whoami"); user != "alice" {
+	finish := one.startSlowRequests(t, alice, 1)
+	secondBrowser := browser(t)
+	secondBrowser.Jar.SetCookies(mustURL(t, two.URL), cookies)
+	if _, user := get(t, secondBrowser, two.URL+"/whoami"); user != "alice" {
 		t.Fatalf("in the other process %q is logged in", user)
 	}
-	get(t, there, two.URL+"/logout")
+	get(t, secondBrowser, two.URL+"/logout")
 	cluster.StartNode(leader)
 	if late := finish()[0]; late.status != http.StatusOK || len(late.cookies) != 0 {
 		t.Errorf("the late request got %d and cookies %v", late.status, late.cookies)

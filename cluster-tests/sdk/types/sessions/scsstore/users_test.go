@@ -13,7 +13,7 @@ import (
 )
 
 // A user with two browsers is logged out everywhere, while a page of one of them loads.
-func TestAUserIsLoggedOutEverywhere(t *testing.T) {
+func TestRevokeUserLogsOutAllBrowsers(t *testing.T) {
 	for name, end := range map[string]func(context.Context, string) (int, error){
 		"revoked": func(ctx context.Context, user string) (int, error) { return sdk.Sessions().RevokeUser(ctx, user) },
 		"erased":  sdk.Sessions().EraseUser,
@@ -35,7 +35,7 @@ func TestAUserIsLoggedOutEverywhere(t *testing.T) {
 				t.Fatalf("alice has the sessions %+v, %v; want two of service %s", list, err, name)
 			}
 
-			finish := a.slowly(t, laptop, 8)
+			finish := a.startSlowRequests(t, laptop, 8)
 			if n, err := end(t.Context(), alice); err != nil || n != 2 {
 				t.Errorf("%d sessions ended, %v; want 2", n, err)
 			}
@@ -68,7 +68,7 @@ func TestAUserIsLoggedOutEverywhere(t *testing.T) {
 }
 
 // Users log in and out, each with a page that sends many requests at once.
-func TestTheListOfAUserFollowsLoginsAndLogouts(t *testing.T) {
+func TestUserSessionListReflectsLoginsAndLogouts(t *testing.T) {
 	a := newApp(t, sdk.Sessions().Saved(), scsstore.Users(sdk.Sessions(), "user"), scsstore.Describe(
 		func(values map[string]any, login *sessions.Login) {
 			login.Device = map[string]any{"name": values["user"]}
@@ -85,8 +85,8 @@ func TestTheListOfAUserFollowsLoginsAndLogouts(t *testing.T) {
 				var page sync.WaitGroup
 				for range 8 {
 					page.Go(func() {
-						if status, who := get(t, b, a.URL+"/whoami"); status != http.StatusOK || who != user {
-							t.Errorf("%s got %d as %q", user, status, who)
+						if status, gotUser := get(t, b, a.URL+"/whoami"); status != http.StatusOK || gotUser != user {
+							t.Errorf("%s got %d as %q", user, status, gotUser)
 						}
 					})
 				}
@@ -119,7 +119,7 @@ func TestTheListOfAUserFollowsLoginsAndLogouts(t *testing.T) {
 
 // The user logged in before the application was configured with Users. A page with many requests is the first to save the
 // session since then.
-func TestConcurrentRequestsCreateOneSessionOfTheUser(t *testing.T) {
+func TestConcurrentRequestsCreateOneUserSession(t *testing.T) {
 	before := newApp(t, sdk.Sessions().Saved(), scsstore.Namespace(t.Name()))
 	now := newApp(t, sdk.Sessions().Saved(), scsstore.Namespace(t.Name()), scsstore.Users(sdk.Sessions(), "user"))
 	b := browser(t)
@@ -127,7 +127,7 @@ func TestConcurrentRequestsCreateOneSessionOfTheUser(t *testing.T) {
 	get(t, b, before.URL+"/login?user="+user)
 
 	for range 2 {
-		for _, late := range now.slowly(t, b, 16)() {
+		for _, late := range now.startSlowRequests(t, b, 16)() {
 			if late.status != http.StatusOK || len(late.cookies) != 1 {
 				t.Errorf("got %d and cookies %v, want 200 and one", late.status, late.cookies)
 			}
@@ -138,7 +138,7 @@ func TestConcurrentRequestsCreateOneSessionOfTheUser(t *testing.T) {
 		}
 	}
 
-	if _, who := get(t, b, now.URL+"/whoami"); who != user {
-		t.Errorf("%q is logged in, want %q", who, user)
+	if _, gotUser := get(t, b, now.URL+"/whoami"); gotUser != user {
+		t.Errorf("%q is logged in, want %q", gotUser, user)
 	}
 }

@@ -17,14 +17,14 @@ import (
 // endSessions makes a call that ends sessions and prints how many it ended.
 func endSessions(c *cli.CLI, cmd *cobra.Command, f func(context.Context, pb.SessionsClient) (*pb.RevokedSessions, error)) error {
 	return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-		r, err := f(ctx, s)
+		resp, err := f(ctx, s)
 		if err != nil {
 			return err
 		}
 
 		t := &cli.Table{Header: []string{"sessions ended"}}
-		t.Add(count(r.Revoked))
-		return c.Print(r, t)
+		t.Add(count(resp.Revoked))
+		return c.Print(resp, t)
 	})
 }
 
@@ -47,14 +47,14 @@ func newClearFlag(c *cli.CLI) *cobra.Command {
 		Example: "  holdfast session clear-flag ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				r, err := s.ClearFlag(ctx, &pb.ClearSessionFlagRequest{SessionId: args[0]})
+				resp, err := s.ClearFlag(ctx, &pb.ClearSessionFlagRequest{SessionId: args[0]})
 				if err != nil {
 					return err
 				}
 
 				t := &cli.Table{}
 				t.Add("flag cleared")
-				return c.Print(r, t)
+				return c.Print(resp, t)
 			})
 		},
 	}
@@ -93,15 +93,15 @@ func newEraseUser(c *cli.CLI) *cobra.Command {
 	}
 }
 
-// sweep is the result of session sweep.
-type sweep struct {
+// sweepResult is the output of the "session sweep" command.
+type sweepResult struct {
 	Scanned uint64 `json:"scanned"`
 	Matched uint64 `json:"matched"`
 	Revoked uint64 `json:"revoked"`
 	// Unreadable is the number of sessions whose encryption key is missing. They do not match.
 	Unreadable uint64  `json:"unreadable"`
 	Percent    float64 `json:"percent"`
-	// Next is the position from which --next continues. It is empty at the end.
+	// Next is the cursor to pass as --next to resume. It is empty when the sweep is complete.
 	Next string `json:"next"`
 }
 
@@ -135,7 +135,7 @@ prints the value of --next from which you can continue. It may miss sessions tha
 	return cmd
 }
 
-// timeArg parses a time or an age.
+// timeArg parses a flag value that is a timestamp or an age such as 24h. It returns nil for an empty value.
 func timeArg(flag, text string) (*timestamppb.Timestamp, error) {
 	if text == "" {
 		return nil, nil
@@ -162,51 +162,51 @@ func sweepAll(ctx context.Context, c *cli.CLI, req *pb.RevokeMatchingRequest) (e
 	defer func() { err = cli.WithExitCode(errors.Join(err, cl.Close())) }()
 
 	service := pb.NewSessionsClient(cl.Conn())
-	return sweepBy(c, req, func(req *pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
+	return runSweep(c, req, func(req *pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
 		ctx, cancel := context.WithTimeout(ctx, cli.CallTimeout)
 		defer cancel()
 		return service.RevokeMatching(ctx, req)
 	})
 }
 
-// sweepBy calls step until it has covered all sessions.
-func sweepBy(c *cli.CLI, req *pb.RevokeMatchingRequest, step func(*pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error)) error {
-	what := "ending sessions"
+// runSweep calls step repeatedly, following the cursor until the sweep is complete, and prints the totals.
+func runSweep(c *cli.CLI, req *pb.RevokeMatchingRequest, step func(*pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error)) error {
+	label := "ending sessions"
 	if req.DryRun {
-		what = "counting sessions"
+		label = "counting sessions"
 	}
 
-	bar := c.Progress(what, 100*percentScale)
-	done := sweep{Next: req.Next}
-	for more := true; more; more = done.Next != "" {
-		req.Next = done.Next
-		r, err := step(req)
+	bar := c.Progress(label, 100*percentScale)
+	total := sweepResult{Next: req.Next}
+	for more := true; more; more = total.Next != "" {
+		req.Next = total.Next
+		resp, err := step(req)
 		if err != nil {
 			bar.Done()
-			if done.Next != "" {
+			if total.Next != "" {
 				fmt.Fprintf(c.Stderr, "Stopped at %.1f %%: %d of %d sessions matched. To continue, use the same conditions and --next %s\n",
-					done.Percent, done.Matched, done.Scanned, done.Next)
+					total.Percent, total.Matched, total.Scanned, total.Next)
 			}
 			return err
 		}
 
-		bar.Add(int64((r.Percent - done.Percent) * percentScale))
-		done.Scanned += uint64(r.Scanned)
-		done.Matched += uint64(r.Revoked)
-		done.Unreadable += uint64(r.Unreadable)
-		done.Percent = r.Percent
-		done.Next = r.Next
+		bar.Add(int64((resp.Percent - total.Percent) * percentScale))
+		total.Scanned += uint64(resp.Scanned)
+		total.Matched += uint64(resp.Revoked)
+		total.Unreadable += uint64(resp.Unreadable)
+		total.Percent = resp.Percent
+		total.Next = resp.Next
 	}
 
 	bar.Done()
-	if done.Unreadable > 0 {
-		fmt.Fprintf(c.Stderr, "%d sessions were skipped because their encryption key is missing\n", done.Unreadable)
+	if total.Unreadable > 0 {
+		fmt.Fprintf(c.Stderr, "%d sessions were skipped because their encryption key is missing\n", total.Unreadable)
 	}
 	if !req.DryRun {
-		done.Revoked = done.Matched
+		total.Revoked = total.Matched
 	}
 
 	t := &cli.Table{Header: []string{"scanned", "matched", "ended"}}
-	t.Add(count(done.Scanned), count(done.Matched), count(done.Revoked))
-	return c.PrintValue(done, t)
+	t.Add(count(total.Scanned), count(total.Matched), count(total.Revoked))
+	return c.PrintValue(total, t)
 }

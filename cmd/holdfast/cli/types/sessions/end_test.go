@@ -16,7 +16,7 @@ func TestSweepEndsOnlySessionsThatMeetAllConditions(t *testing.T) {
 	phone := logIn(t, "create", "sweep-a", "--device", "os=SweepOS 7", "--ip", "198.51.100.9", "--type", "mobile")
 	laptop := logIn(t, "create", "sweep-b", "--device", "os=SweepOS 7", "--ip", "203.0.113.9")
 
-	count := func(args ...string) (s sweep) {
+	count := func(args ...string) (s sweepResult) {
 		out := shell.Must(t, append([]string{"session", "sweep", "-o", "json", "--device", "sweepos"}, args...)...)
 		if err := json.Unmarshal([]byte(out), &s); err != nil || s.Next != "" || s.Percent != 100 {
 			t.Fatalf("sweep: %s, %v", out, err)
@@ -28,13 +28,13 @@ func TestSweepEndsOnlySessionsThatMeetAllConditions(t *testing.T) {
 	}
 
 	if s := count("--created-before", "1d"); s.Matched != 0 {
-		t.Errorf("created more than an hour ago: got %+v, want none", s)
+		t.Errorf("created more than a day ago: got %+v, want none", s)
 	}
 	if s := count("--ip-range", "198.51.100.0/24", "--created-before", "0s"); s.Matched != 1 || s.Revoked != 1 {
 		t.Errorf("in one network: got %+v, want one ended", s)
 	}
 
-	rejected(t, "revoked", "session", "validate", phone.Token)
+	expectRejected(t, "revoked", "session", "validate", phone.Token)
 	shell.Must(t, "session", "validate", laptop.Token)
 }
 
@@ -43,10 +43,10 @@ func TestSweepContinuesWhereItStopped(t *testing.T) {
 	var out, errs bytes.Buffer
 	c := &cli.CLI{Stdout: &out, Stderr: &errs, Format: "json"}
 
-	var asked []string
-	steps := func(q *pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
-		asked = append(asked, q.Next)
-		switch len(asked) {
+	var cursors []string
+	steps := func(req *pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
+		cursors = append(cursors, req.Next)
+		switch len(cursors) {
 		case 1:
 			return &pb.RevokeMatchingResponse{Scanned: 10, Revoked: 3, Next: "here", Percent: 40}, nil
 		case 2:
@@ -54,20 +54,20 @@ func TestSweepContinuesWhereItStopped(t *testing.T) {
 		}
 		return &pb.RevokeMatchingResponse{Scanned: 5, Revoked: 1, Percent: 100}, nil
 	}
-	if err := sweepBy(c, &pb.RevokeMatchingRequest{Type: "web"}, steps); err == nil || out.Len() > 0 ||
+	if err := runSweep(c, &pb.RevokeMatchingRequest{Type: "web"}, steps); err == nil || out.Len() > 0 ||
 		!strings.Contains(errs.String(), "--next here") || !strings.Contains(errs.String(), "3 of 10") {
 		t.Errorf("stopped: %v\n%s%s", err, out.String(), errs.String())
 	}
 
-	if err := sweepBy(c, &pb.RevokeMatchingRequest{Type: "web", Next: "here"}, steps); err != nil {
+	if err := runSweep(c, &pb.RevokeMatchingRequest{Type: "web", Next: "here"}, steps); err != nil {
 		t.Fatal(err)
 	}
-	if !slices.Equal(asked, []string{"", "here", "here"}) {
-		t.Errorf("got positions %q, want \"\", here, here", asked)
+	if !slices.Equal(cursors, []string{"", "here", "here"}) {
+		t.Errorf("got positions %q, want \"\", here, here", cursors)
 	}
 
-	var s sweep
+	var s sweepResult
 	if err := json.Unmarshal(out.Bytes(), &s); err != nil || s.Matched != 1 || s.Scanned != 5 {
-		t.Errorf("%s, %v", out.String(), err)
+		t.Errorf("resumed sweep printed %s, %v; want 1 matched of 5", out.String(), err)
 	}
 }

@@ -15,11 +15,11 @@ func newPolicies(c *cli.CLI) *cobra.Command {
 		Use: "policies", Short: "List the policies of all session types", Example: "  holdfast session policies\n  holdfast session policies -o yaml", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				r, err := s.ListPolicies(ctx, &pb.ListSessionPoliciesRequest{})
+				resp, err := s.ListPolicies(ctx, &pb.ListSessionPoliciesRequest{})
 				if err != nil {
 					return err
 				}
-				return c.Print(r, policyTable(r.Policies))
+				return c.Print(resp, policyTable(resp.Policies))
 			})
 		},
 	}
@@ -27,14 +27,14 @@ func newPolicies(c *cli.CLI) *cobra.Command {
 
 func policyTable(list []*pb.SessionPolicy) *cli.Table {
 	t := &cli.Table{Header: []string{"type", "idle", "absolute", "refresh", "grace", "sessions", "devices", "on limit", "ip binding", "new network", "two networks", "new device", "burst", "on burst", "revision"}}
-	span := func(seconds float64) string {
+	durationText := func(seconds float64) string {
 		if seconds == 0 {
 			return "never"
 		}
 		return cli.DurationText(time.Duration(seconds * float64(time.Second)))
 	}
 
-	bound := func(n uint32) string {
+	limitText := func(n uint32) string {
 		if n == 0 {
 			return "any"
 		}
@@ -42,7 +42,7 @@ func policyTable(list []*pb.SessionPolicy) *cli.Table {
 	}
 
 	for _, p := range list {
-		t.Add(p.Type, span(p.IdleTimeout), span(p.AbsoluteTimeout), span(p.RefreshTimeout), span(p.RefreshGrace), bound(p.MaxSessions), bound(p.MaxDevices), p.OnLimit,
+		t.Add(p.Type, durationText(p.IdleTimeout), durationText(p.AbsoluteTimeout), durationText(p.RefreshTimeout), durationText(p.RefreshGrace), limitText(p.MaxSessions), limitText(p.MaxDevices), p.OnLimit,
 			p.IpBinding, p.OnNetworkChange, p.OnTwoNetworks, p.OnDeviceChange, count(p.Burst), p.OnBurst, count(p.Revision))
 	}
 	return t
@@ -68,17 +68,17 @@ sessions, too.`,
 			}
 
 			req.Type = args[0]
-			req.IdleTimeout, req.AbsoluteTimeout = timeout(cmd, "idle-timeout", idle), timeout(cmd, "absolute-timeout", absolute)
-			req.RefreshTimeout, req.RefreshGrace = timeout(cmd, "refresh-timeout", refresh), timeout(cmd, "refresh-grace", grace)
-			req.MaxSessions, req.MaxDevices = given(cmd, "max-sessions", &sessions), given(cmd, "max-devices", &devices)
-			req.Burst = given(cmd, "burst", &burst)
+			req.IdleTimeout, req.AbsoluteTimeout = secondsIfSet(cmd, "idle-timeout", idle), secondsIfSet(cmd, "absolute-timeout", absolute)
+			req.RefreshTimeout, req.RefreshGrace = secondsIfSet(cmd, "refresh-timeout", refresh), secondsIfSet(cmd, "refresh-grace", grace)
+			req.MaxSessions, req.MaxDevices = uint32IfSet(cmd, "max-sessions", &sessions), uint32IfSet(cmd, "max-devices", &devices)
+			req.Burst = uint32IfSet(cmd, "burst", &burst)
 
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				r, err := s.PutPolicy(ctx, req)
+				resp, err := s.PutPolicy(ctx, req)
 				if err != nil {
 					return err
 				}
-				return c.Print(r, policyTable([]*pb.SessionPolicy{r}))
+				return c.Print(resp, policyTable([]*pb.SessionPolicy{resp}))
 			})
 		},
 	}

@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-func TestReceiversAreManaged(t *testing.T) {
+func TestReceiverPutListDelete(t *testing.T) {
 	const put = "session receiver put chat http://127.0.0.1:1/in --service none"
 	_, secret, found := strings.Cut(shell.Must(t, strings.Fields(put)...), "whsec_")
 	if !found {

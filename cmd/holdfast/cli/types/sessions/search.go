@@ -25,27 +25,27 @@ func newSearch(c *cli.CLI) *cobra.Command {
 			}
 
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				r, err := s.Search(ctx, req)
+				resp, err := s.Search(ctx, req)
 				if err != nil {
 					return err
 				}
 
 				t := &cli.Table{Header: []string{"session", "user", "type", "state", "device", "ip", "created"}}
-				for _, x := range r.Sessions {
-					t.Add(x.SessionId, x.UserId, x.Type, stateText(x), structText(x.Device), x.Ip, cli.TimeText(x.CreatedAt))
+				for _, session := range resp.Sessions {
+					t.Add(session.SessionId, session.UserId, session.Type, stateText(session), structText(session.Device), session.Ip, cli.TimeText(session.CreatedAt))
 				}
 
-				if r.NextPageToken != "" {
-					t.Add("more: --page-token " + r.NextPageToken)
-					if r.Total != nil {
-						t.Add(fmt.Sprintf("%.0f sessions in total", *r.Total))
+				if resp.NextPageToken != "" {
+					t.Add("more: --page-token " + resp.NextPageToken)
+					if resp.Total != nil {
+						t.Add(fmt.Sprintf("%.0f sessions in total", *resp.Total))
 					}
 				}
 
-				if r.Unreadable > 0 {
-					fmt.Fprintf(c.Stderr, "%d sessions were skipped because their encryption key is missing\n", r.Unreadable)
+				if resp.Unreadable > 0 {
+					fmt.Fprintf(c.Stderr, "%d sessions were skipped because their encryption key is missing\n", resp.Unreadable)
 				}
-				return c.Print(r, t)
+				return c.Print(resp, t)
 			})
 		},
 	}

@@ -36,7 +36,7 @@ the shell history and the process list.`,
 	cmd.AddCommand(newCreate(c), newValidate(c), newRefresh(c), newRotate(c), newLogout(c),
 		newGet(c), newList(c), newHistory(c), newAttributes(c), newRevoke(c),
 		newRevokeUser(c), newEraseUser(c), newClearFlag(c), newSearch(c), newSweep(c), newStats(c), newPolicies(c), newSetPolicy(c), newWatch(c),
-		newSigns(c), newRequireStepUp(c), newKeys(c), newReceiver(c))
+		newRiskSignals(c), newRequireStepUp(c), newKeys(c), newReceiver(c))
 	return cmd
 }
 
@@ -47,8 +47,8 @@ func withSessions(c *cli.CLI, cmd *cobra.Command, f func(context.Context, pb.Ses
 	})
 }
 
-// maxToken is longer than any token.
-const maxToken = 4 << 10
+// maxTokenBytes bounds the read from standard input. Every token is shorter.
+const maxTokenBytes = 4 << 10
 
 // tokenArg returns the token in an argument, or from standard input if the argument is -.
 func tokenArg(arg string) (string, error) {
@@ -56,7 +56,7 @@ func tokenArg(arg string) (string, error) {
 		return arg, nil
 	}
 
-	text, err := io.ReadAll(io.LimitReader(os.Stdin, maxToken))
+	text, err := io.ReadAll(io.LimitReader(os.Stdin, maxTokenBytes))
 	if err != nil {
 		return "", cli.UsageErrorf("read the token from standard input: %w", err)
 	}
@@ -68,17 +68,17 @@ func tokenArg(arg string) (string, error) {
 	return token, nil
 }
 
-// pairs parses NAME=VALUE arguments. If typed is set, it decodes values that are valid JSON.
-func pairs(flag string, list []string, typed bool) (*structpb.Struct, error) {
+// parsePairs parses NAME=VALUE arguments. If typed is set, it decodes values that are valid JSON.
+func parsePairs(flag string, list []string, typed bool) (*structpb.Struct, error) {
 	if len(list) == 0 {
 		return nil, nil
 	}
 
 	all := make(map[string]any, len(list))
-	for _, one := range list {
-		name, value, ok := strings.Cut(one, "=")
+	for _, pair := range list {
+		name, value, ok := strings.Cut(pair, "=")
 		if !ok || name == "" {
-			return nil, cli.UsageErrorf("--%s %q: use NAME=VALUE", flag, one)
+			return nil, cli.UsageErrorf("--%s %q: use NAME=VALUE", flag, pair)
 		}
 
 		all[name] = value
@@ -109,8 +109,8 @@ func typedValue(text string) any {
 	return v
 }
 
-// timeout returns the value of a duration flag in seconds, or nil if it was not given.
-func timeout(cmd *cobra.Command, flag string, d time.Duration) *float64 {
+// secondsIfSet returns the value of a duration flag in seconds, or nil if it was not given.
+func secondsIfSet(cmd *cobra.Command, flag string, d time.Duration) *float64 {
 	if !cmd.Flags().Changed(flag) {
 		return nil
 	}
@@ -118,8 +118,8 @@ func timeout(cmd *cobra.Command, flag string, d time.Duration) *float64 {
 	return &s
 }
 
-// given returns the value of a flag, or nil if it was not given.
-func given(cmd *cobra.Command, flag string, n *uint32) *uint32 {
+// uint32IfSet returns the value of a flag, or nil if it was not given.
+func uint32IfSet(cmd *cobra.Command, flag string, n *uint32) *uint32 {
 	if !cmd.Flags().Changed(flag) {
 		return nil
 	}
@@ -142,23 +142,23 @@ func newCreate(c *cli.CLI) *cobra.Command {
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			req.UserId = args[0]
-			req.IdleTimeout, req.AbsoluteTimeout = timeout(cmd, "idle-timeout", idle), timeout(cmd, "absolute-timeout", absolute)
-			req.RefreshTimeout = timeout(cmd, "refresh-timeout", refresh)
-			req.MaxSessions, req.MaxDevices = given(cmd, "max-sessions", &sessions), given(cmd, "max-devices", &devices)
+			req.IdleTimeout, req.AbsoluteTimeout = secondsIfSet(cmd, "idle-timeout", idle), secondsIfSet(cmd, "absolute-timeout", absolute)
+			req.RefreshTimeout = secondsIfSet(cmd, "refresh-timeout", refresh)
+			req.MaxSessions, req.MaxDevices = uint32IfSet(cmd, "max-sessions", &sessions), uint32IfSet(cmd, "max-devices", &devices)
 
-			if req.Device, err = pairs("device", device, false); err != nil {
+			if req.Device, err = parsePairs("device", device, false); err != nil {
 				return err
 			}
-			if req.Attributes, err = pairs("attribute", attributes, true); err != nil {
+			if req.Attributes, err = parsePairs("attribute", attributes, true); err != nil {
 				return err
 			}
 
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				r, err := s.Create(ctx, req)
+				resp, err := s.Create(ctx, req)
 				if err != nil {
 					return err
 				}
-				return printTokens(c, r)
+				return printTokens(c, resp)
 			})
 		},
 	}
@@ -184,21 +184,21 @@ func newCreate(c *cli.CLI) *cobra.Command {
 }
 
 // printTokens prints new tokens. Nothing else may print tokens.
-func printTokens(c *cli.CLI, r *pb.SessionTokens) error {
+func printTokens(c *cli.CLI, resp *pb.SessionTokens) error {
 	t := &cli.Table{}
-	t.Add("session", r.SessionId)
-	t.Add("token", r.Token)
-	t.Add("expires", cli.TimeText(r.ExpiresAt))
+	t.Add("session", resp.SessionId)
+	t.Add("token", resp.Token)
+	t.Add("expires", cli.TimeText(resp.ExpiresAt))
 
-	if r.RefreshToken != nil {
-		t.Add("refresh token", r.GetRefreshToken())
-		t.Add("refresh expires", cli.TimeText(r.RefreshExpiresAt))
+	if resp.RefreshToken != nil {
+		t.Add("refresh token", resp.GetRefreshToken())
+		t.Add("refresh expires", cli.TimeText(resp.RefreshExpiresAt))
 	}
 
-	if r.Evicted > 0 {
-		t.Add("evicted sessions", count(r.Evicted))
+	if resp.Evicted > 0 {
+		t.Add("evicted sessions", count(resp.Evicted))
 	}
-	return c.Print(r, t)
+	return c.Print(resp, t)
 }
 
 func newValidate(c *cli.CLI) *cobra.Command {
@@ -214,16 +214,16 @@ func newValidate(c *cli.CLI) *cobra.Command {
 			if req.Token, err = tokenArg(args[0]); err != nil {
 				return err
 			}
-			if req.Device, err = pairs("device", device, false); err != nil {
+			if req.Device, err = parsePairs("device", device, false); err != nil {
 				return err
 			}
 
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				r, err := s.Validate(ctx, req)
+				resp, err := s.Validate(ctx, req)
 				if err != nil {
 					return err
 				}
-				return printValidation(c, r)
+				return printValidation(c, resp)
 			})
 		},
 	}
@@ -237,14 +237,14 @@ func originFlags(cmd *cobra.Command, ip *string, device *[]string) {
 	cmd.Flags().StringArrayVar(device, "device", nil, "NAME=VALUE of the device on which it was presented")
 }
 
-func printValidation(c *cli.CLI, r *pb.ValidateSessionResponse) error {
+func printValidation(c *cli.CLI, resp *pb.ValidateSessionResponse) error {
 	t := &cli.Table{Header: []string{"verdict", "user", "type", "session", "last seen", "expires in"}}
 	verdict := "valid"
-	if !r.Valid {
-		verdict = "refused: " + r.Reason
+	if !resp.Valid {
+		verdict = "refused: " + resp.Reason
 	}
 
-	if s := r.Session; s != nil {
+	if s := resp.Session; s != nil {
 		if s.Ended != "" {
 			verdict += ", " + s.Ended
 		}
@@ -253,10 +253,10 @@ func printValidation(c *cli.CLI, r *pb.ValidateSessionResponse) error {
 		t.Add(verdict)
 	}
 
-	if err := c.Print(r, t); err != nil {
+	if err := c.Print(resp, t); err != nil {
 		return err
 	}
-	if !r.Valid {
+	if !resp.Valid {
 		return cli.ErrDenied
 	}
 	return nil
@@ -275,16 +275,16 @@ stolen, and the session ends.`,
 			if req.RefreshToken, err = tokenArg(args[0]); err != nil {
 				return err
 			}
-			if req.Device, err = pairs("device", device, false); err != nil {
+			if req.Device, err = parsePairs("device", device, false); err != nil {
 				return err
 			}
 
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				r, err := s.Refresh(ctx, req)
+				resp, err := s.Refresh(ctx, req)
 				if err != nil {
 					return err
 				}
-				return printTokens(c, r)
+				return printTokens(c, resp)
 			})
 		},
 	}
@@ -305,16 +305,16 @@ func newRotate(c *cli.CLI) *cobra.Command {
 			if req.Token, err = tokenArg(args[0]); err != nil {
 				return err
 			}
-			if req.Device, err = pairs("device", device, false); err != nil {
+			if req.Device, err = parsePairs("device", device, false); err != nil {
 				return err
 			}
 
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				r, err := s.Rotate(ctx, req)
+				resp, err := s.Rotate(ctx, req)
 				if err != nil {
 					return err
 				}
-				return printTokens(c, r)
+				return printTokens(c, resp)
 			})
 		},
 	}

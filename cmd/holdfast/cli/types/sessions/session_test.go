@@ -27,19 +27,19 @@ func logIn(t *testing.T, verb string, args ...string) (l login) {
 
 func showsToken(text string) bool { return cli.WithoutSecrets(text) != text }
 
-// rejected runs a command line that a node must reject, and checks that the error contains no token.
-func rejected(t *testing.T, says string, args ...string) {
+// expectRejected runs a command line that a node must reject, and checks that the error contains no token.
+func expectRejected(t *testing.T, wantText string, args ...string) {
 	t.Helper()
 	out, errs, code := shell.Run(t, args...)
-	if code != cli.ExitRejected || !strings.Contains(out+errs, says) {
-		t.Errorf("holdfast %s: exit code %d, want %d and %q\n%s%s", strings.Join(args, " "), code, cli.ExitRejected, says, out, errs)
+	if code != cli.ExitRejected || !strings.Contains(out+errs, wantText) {
+		t.Errorf("holdfast %s: exit code %d, want %d and %q\n%s%s", strings.Join(args, " "), code, cli.ExitRejected, wantText, out, errs)
 	}
 	if showsToken(out + errs) {
 		t.Errorf("holdfast %s shows a token:\n%s%s", strings.Join(args, " "), out, errs)
 	}
 }
 
-func TestASessionFromLoginToLogout(t *testing.T) {
+func TestSessionFromLoginToLogout(t *testing.T) {
 	first := logIn(t, "create", "sue", "--remember-me", "--device", "os=iOS", "--ip", "192.0.2.7", "--attribute", "plan=pro", "--attribute", "seats=5")
 	if out := shell.Must(t, "session", "validate", first.Token); !strings.Contains(out, "valid") || !strings.Contains(out, "sue") {
 		t.Errorf("validate: %s", out)
@@ -52,16 +52,16 @@ func TestASessionFromLoginToLogout(t *testing.T) {
 		t.Errorf("attributes: %s", out)
 	}
 
-	rejected(t, "version 2", "session", "attributes", first.ID, "--set", "x=1", "--version", "1")
-	detailsTable := shell.Must(t, "session", "get", first.ID)
+	expectRejected(t, "version 2", "session", "attributes", first.ID, "--set", "x=1", "--version", "1")
+	details := shell.Must(t, "session", "get", first.ID)
 	for _, want := range []string{"sue", "192.0.2.7", "seats=5", "version 2", "30m", "active"} {
-		if !strings.Contains(detailsTable, want) {
-			t.Errorf("get has no %q:\n%s", want, detailsTable)
+		if !strings.Contains(details, want) {
+			t.Errorf("get has no %q:\n%s", want, details)
 		}
 	}
 
 	second := logIn(t, "rotate", first.Token)
-	rejected(t, "refused", "session", "validate", first.Token)
+	expectRejected(t, "refused", "session", "validate", first.Token)
 
 	third := logIn(t, "refresh", second.Refresh)
 	if third.Refresh == "" || third.Refresh == second.Refresh || third.Token == second.Token {
@@ -73,26 +73,26 @@ func TestASessionFromLoginToLogout(t *testing.T) {
 		t.Errorf("logout: %s", out)
 	}
 
-	rejected(t, "logged_out", "session", "validate", third.Token)
+	expectRejected(t, "logged_out", "session", "validate", third.Token)
 	shell.Must(t, "session", "validate", other.Token)
 	if out := shell.Must(t, "session", "history", "sue"); !strings.Contains(out, "logged_out") || strings.Contains(out, other.ID) {
 		t.Errorf("history: %s", out)
 	}
 
 	shell.Must(t, "session", "revoke", other.ID)
-	rejected(t, "revoked", "session", "validate", other.Token)
+	expectRejected(t, "revoked", "session", "validate", other.Token)
 	kept := logIn(t, "create", "sue")
 	left := logIn(t, "create", "sue")
 	shell.Must(t, "session", "revoke-user", "sue", "--except", kept.ID)
 	shell.Must(t, "session", "validate", kept.Token)
-	rejected(t, "revoked", "session", "validate", left.Token)
+	expectRejected(t, "revoked", "session", "validate", left.Token)
 
 	shell.Must(t, "session", "erase-user", "sue")
 	if out := shell.Must(t, "session", "history", "sue", "-o", "json"); strings.Contains(out, "sue") {
 		t.Errorf("after the user was erased: %s", out)
 	}
 
-	rejected(t, "no such session", "session", "get", kept.ID)
+	expectRejected(t, "no such session", "session", "get", kept.ID)
 }
 
 func TestSetPolicyAppliesToNewSessions(t *testing.T) {
@@ -106,13 +106,13 @@ func TestSetPolicyAppliesToNewSessions(t *testing.T) {
 	}
 
 	l := logIn(t, "create", "ruled", "--type", "api")
-	rejected(t, "as many as allowed", "session", "create", "ruled", "--type", "api")
+	expectRejected(t, "as many as allowed", "session", "create", "ruled", "--type", "api")
 	if out := shell.Must(t, "session", "get", l.ID); !strings.Contains(out, "7m") {
 		t.Errorf("a session under the policy:\n%s", out)
 	}
 
 	logIn(t, "create", "ruled", "--type", "api", "--max-sessions", "0")
-	rejected(t, "revision", "session", "set-policy", "api", "--idle-timeout", "1h", "--expected-revision", "9")
+	expectRejected(t, "revision", "session", "set-policy", "api", "--idle-timeout", "1h", "--expected-revision", "9")
 	shell.Must(t, "session", "set-policy", "api", "--idle-timeout", "1h", "--max-sessions", "0")
 
 	for _, act := range []string{"revoke", "flag"} {
@@ -130,9 +130,9 @@ func TestSetPolicyAppliesToNewSessions(t *testing.T) {
 
 func TestMaxSessionsRejectsOrEvicts(t *testing.T) {
 	first := logIn(t, "create", "max", "--max-sessions", "1")
-	rejected(t, "as many as allowed", "session", "create", "max", "--max-sessions", "1")
+	expectRejected(t, "as many as allowed", "session", "create", "max", "--max-sessions", "1")
 	shell.Must(t, "session", "create", "max", "--max-sessions", "1", "--on-limit", "evict_oldest")
-	rejected(t, "evicted", "session", "validate", first.Token)
+	expectRejected(t, "evicted", "session", "validate", first.Token)
 }
 
 func TestSessionStaysFlaggedUntilCleared(t *testing.T) {
@@ -146,20 +146,20 @@ func TestSessionStaysFlaggedUntilCleared(t *testing.T) {
 	}
 
 	shell.Must(t, "session", "clear-flag", l.ID)
-	if detailsTable := shell.Must(t, "session", "get", l.ID); !strings.Contains(detailsTable, "active") {
-		t.Errorf("after it was cleared:\n%s", detailsTable)
+	if details := shell.Must(t, "session", "get", l.ID); !strings.Contains(details, "active") {
+		t.Errorf("after it was cleared:\n%s", details)
 	}
 }
 
-func TestSignsAreListedAndAStepUpCanBeRequired(t *testing.T) {
+func TestListRiskSignalsAndRequireStepUp(t *testing.T) {
 	l := logIn(t, "create", "sol", "--ip", "192.0.2.7")
 	shell.Must(t, "session", "validate", l.Token, "--ip", "203.0.113.9")
 	if list := shell.Must(t, "session", "signs"); !strings.Contains(list, l.ID) {
-		t.Errorf("the signs lack %s:\n%s", l.ID, list)
+		t.Errorf("the risk signals lack %s:\n%s", l.ID, list)
 	}
 
 	shell.Must(t, "session", "require-step-up", l.ID)
-	rejected(t, "step_up_required", "session", "validate", l.Token)
+	expectRejected(t, "step_up_required", "session", "validate", l.Token)
 }
 
 func TestErrorsDoNotShowTokens(t *testing.T) {

@@ -12,25 +12,25 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-func newSigns(c *cli.CLI) *cobra.Command {
+func newRiskSignals(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: "signs", Short: "List the latest risk signals, such as a session used from another network", Example: "  holdfast session signs -o json", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				r, err := cl.Sessions().RiskSignals(ctx)
+				resp, err := cl.Sessions().RiskSignals(ctx)
 				if err != nil {
 					return err
 				}
 
 				t := &cli.Table{Header: []string{"at", "session", "sign", "action"}}
-				for _, s := range r.Signs {
+				for _, s := range resp.Signs {
 					t.Add(cli.TimeText(s.At), s.SessionId, s.Sign, s.Action)
 				}
 
-				if len(r.MissingNodes) > 0 {
-					fmt.Fprintf(c.Stderr, "The list is incomplete: no response from %s.\n", strings.Join(r.MissingNodes, ", "))
+				if len(resp.MissingNodes) > 0 {
+					fmt.Fprintf(c.Stderr, "The list is incomplete: no response from %s.\n", strings.Join(resp.MissingNodes, ", "))
 				}
-				return c.Print(r, t)
+				return c.Print(resp, t)
 			})
 		},
 	}

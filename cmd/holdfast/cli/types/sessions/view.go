@@ -22,11 +22,11 @@ func newGet(c *cli.CLI) *cobra.Command {
 		Example: "  holdfast session get ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB -o yaml", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				r, err := s.Get(ctx, &pb.GetSessionRequest{SessionId: args[0]})
+				resp, err := s.Get(ctx, &pb.GetSessionRequest{SessionId: args[0]})
 				if err != nil {
 					return err
 				}
-				return c.Print(r, detailsTable(r))
+				return c.Print(resp, detailsTable(resp))
 			})
 		},
 	}
@@ -107,16 +107,16 @@ func newList(c *cli.CLI) *cobra.Command {
 		Use: "list USER", Short: "List the active sessions of a user", Example: "  holdfast session list ann", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				r, err := s.List(ctx, &pb.ListSessionsRequest{UserId: args[0]})
+				resp, err := s.List(ctx, &pb.ListSessionsRequest{UserId: args[0]})
 				if err != nil {
 					return err
 				}
 
 				t := &cli.Table{Header: []string{"session", "type", "state", "device", "ip", "created", "last seen", "expires in"}}
-				for _, x := range r.Sessions {
-					t.Add(x.SessionId, x.Type, stateText(x), structText(x.Device), x.Ip, cli.TimeText(x.CreatedAt), cli.TimeText(x.LastSeenAt), cli.UntilText(x.ExpiresAt))
+				for _, session := range resp.Sessions {
+					t.Add(session.SessionId, session.Type, stateText(session), structText(session.Device), session.Ip, cli.TimeText(session.CreatedAt), cli.TimeText(session.LastSeenAt), cli.UntilText(session.ExpiresAt))
 				}
-				return c.Print(r, t)
+				return c.Print(resp, t)
 			})
 		},
 	}
@@ -128,16 +128,16 @@ func newHistory(c *cli.CLI) *cobra.Command {
 		Example: "  holdfast session history ann", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				r, err := s.History(ctx, &pb.ListSessionsRequest{UserId: args[0]})
+				resp, err := s.History(ctx, &pb.ListSessionsRequest{UserId: args[0]})
 				if err != nil {
 					return err
 				}
 
 				t := &cli.Table{Header: []string{"session", "type", "ended", "why", "device", "ip", "created", "last seen"}}
-				for _, x := range r.Sessions {
-					t.Add(x.SessionId, x.Type, cli.TimeText(x.EndedAt), x.Ended, structText(x.Device), x.Ip, cli.TimeText(x.CreatedAt), cli.TimeText(x.LastSeenAt))
+				for _, session := range resp.Sessions {
+					t.Add(session.SessionId, session.Type, cli.TimeText(session.EndedAt), session.Ended, structText(session.Device), session.Ip, cli.TimeText(session.CreatedAt), cli.TimeText(session.LastSeenAt))
 				}
-				return c.Print(r, t)
+				return c.Print(resp, t)
 			})
 		},
 	}
@@ -158,7 +158,7 @@ With --version, the change fails if the attributes have changed since that versi
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			req.SessionId = args[0]
-			if req.Set, err = pairs("set", set, true); err != nil {
+			if req.Set, err = parsePairs("set", set, true); err != nil {
 				return err
 			}
 			if cmd.Flags().Changed("version") {
@@ -171,17 +171,17 @@ With --version, the change fails if the attributes have changed since that versi
 			}
 
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				var r *pb.SetAttributesResponse
+				var resp *pb.SetAttributesResponse
 				if show {
-					x, err := s.Get(ctx, &pb.GetSessionRequest{SessionId: args[0]})
+					session, err := s.Get(ctx, &pb.GetSessionRequest{SessionId: args[0]})
 					if err != nil {
 						return err
 					}
-					r = &pb.SetAttributesResponse{Version: x.AttributesVersion, Attributes: x.Attributes}
-				} else if r, err = s.SetAttributes(ctx, req); err != nil {
+					resp = &pb.SetAttributesResponse{Version: session.AttributesVersion, Attributes: session.Attributes}
+				} else if resp, err = s.SetAttributes(ctx, req); err != nil {
 					return err
 				}
-				return c.Print(r, attributesTable(r))
+				return c.Print(resp, attributesTable(resp))
 			})
 		},
 	}
@@ -193,15 +193,15 @@ With --version, the change fails if the attributes have changed since that versi
 	return cmd
 }
 
-func attributesTable(r *pb.SetAttributesResponse) *cli.Table {
+func attributesTable(resp *pb.SetAttributesResponse) *cli.Table {
 	t := &cli.Table{Header: []string{"attribute", "value"}}
-	fields := r.Attributes.GetFields()
+	fields := resp.Attributes.GetFields()
 	for _, name := range slices.Sorted(maps.Keys(fields)) {
 		t.Add(name, protojson.MarshalOptions{}.Format(fields[name]))
 	}
 
 	t.Add()
-	t.Add("version " + count(r.Version))
+	t.Add("version " + count(resp.Version))
 	return t
 }
 
@@ -211,26 +211,26 @@ func newStats(c *cli.CLI) *cobra.Command {
 		Example: "  holdfast session stats\n  holdfast session stats -o json", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				r, err := s.Stats(ctx, &pb.SessionStatsRequest{})
+				resp, err := s.Stats(ctx, &pb.SessionStatsRequest{})
 				if err != nil {
 					return err
 				}
 
 				t := &cli.Table{Header: []string{"type", "active", "created"}}
-				for _, kind := range slices.Sorted(maps.Keys(r.Active)) {
-					t.Add(kind, wholeText(r.Active[kind]), wholeText(r.Created[kind]))
+				for _, kind := range slices.Sorted(maps.Keys(resp.Active)) {
+					t.Add(kind, formatCount(resp.Active[kind]), formatCount(resp.Created[kind]))
 				}
 
 				t.Add()
 				t.Add("ENDED", "SESSIONS")
 
-				for _, reason := range slices.Sorted(maps.Keys(r.Ended)) {
-					t.Add(reason, wholeText(r.Ended[reason]))
+				for _, reason := range slices.Sorted(maps.Keys(resp.Ended)) {
+					t.Add(reason, formatCount(resp.Ended[reason]))
 				}
-				return c.Print(r, t)
+				return c.Print(resp, t)
 			})
 		},
 	}
 }
 
-func wholeText(n float64) string { return fmt.Sprintf("%.0f", n) }
+func formatCount(n float64) string { return fmt.Sprintf("%.0f", n) }

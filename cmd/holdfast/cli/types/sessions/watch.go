@@ -48,7 +48,7 @@ func watch(ctx context.Context, c *cli.CLI) (err error) {
 	}
 
 	if c.Format == "table" {
-		if err := eventLine(c.Stdout, "AT", "EVENT", "REASON", "SESSION", "SHARD", "USER"); err != nil {
+		if err := printEventLine(c.Stdout, "AT", "EVENT", "REASON", "SESSION", "SHARD", "USER"); err != nil {
 			return fmt.Errorf("write the header: %w", err)
 		}
 	}
@@ -81,7 +81,7 @@ func watch(ctx context.Context, c *cli.CLI) (err error) {
 func printEvent(c *cli.CLI, e *sessions.Event) error {
 	if c.Format == "table" {
 		at := e.At.UTC().Format("2006-01-02T15:04:05.000Z")
-		return eventLine(c.Stdout, at, string(e.Kind), e.Reason, e.SessionID, count(e.Shard), strconv.Quote(e.UserID))
+		return printEventLine(c.Stdout, at, string(e.Kind), e.Reason, e.SessionID, count(e.Shard), strconv.Quote(e.UserID))
 	}
 
 	text, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(&pb.SessionEvent{
@@ -116,8 +116,8 @@ func printEvent(c *cli.CLI, e *sessions.Event) error {
 	return err
 }
 
-// eventLine prints columns of fixed width, because the width of later events is not known yet.
-func eventLine(out io.Writer, at, event, reason, session, shard, user string) error {
+// printEventLine prints columns of fixed width, because the width of later events is not known yet.
+func printEventLine(out io.Writer, at, event, reason, session, shard, user string) error {
 	_, err := fmt.Fprintf(out, "%-24s  %-10s  %-16s  %-36s  %-5s  %s\n", at, event, reason, session, shard, user)
 	return err
 }

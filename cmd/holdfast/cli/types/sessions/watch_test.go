@@ -43,6 +43,6 @@ func TestWatchPrintsEvents(t *testing.T) {
 	}
 
 	if code := stop(); code != cli.ExitDone {
-		t.Errorf("exit code %d", code)
+		t.Errorf("exit code %d, want ExitDone", code)
 	}
 }
