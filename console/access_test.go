@@ -12,7 +12,7 @@ import (
 
 var keySecret = regexp.MustCompile(`hfk_[0-9a-f]{64}`)
 
-func TestAKeyIsCreatedRotatedAndRevoked(t *testing.T) {
+func TestKeyCreateRotateRevoke(t *testing.T) {
 	run(t, func(_ *testing.T, c *site) {
 		const owner = "<img src=x onerror=alert(1)>"
 		ann := c.loggedIn("ann", "admin")
@@ -44,13 +44,13 @@ func TestAKeyIsCreatedRotatedAndRevoked(t *testing.T) {
 	}, needLogin)
 }
 
-func TestASecondPersonApprovesAChange(t *testing.T) {
+func TestProtectedChangeRequiresApprovalBySecondPerson(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		ann := c.loggedIn("ann", "admin")
 		bob := c.loggedIn("bob", "admin:sessions")
 		list := ann.get("protections").has("is protected").submit("protection-add", "kind", "session-policy", "pattern", "web").submit("protection-add")
 		if _, err := sessionspb.NewSessionsClient(c.conn).PutPolicy(t.Context(), &sessionspb.PutSessionPolicyRequest{Type: "web", Burst: new(uint32(77))}); err == nil {
-			t.Fatal("the policy is not protected")
+			t.Fatal("PutPolicy succeeded on a protected policy, want an error")
 		}
 		bob.get("keys").status(200).has("read:keys")
 		bob.get("approvals?state=pending").has("approval?id=1")
@@ -65,10 +65,10 @@ func TestASecondPersonApprovesAChange(t *testing.T) {
 	}, needLogin)
 }
 
-func TestAViewerIsRejectedEachFormOfAccessAndRecorded(t *testing.T) {
+func TestAccessActionsAreDeniedAndAuditedForReader(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		viewer := c.loggedIn("vera", "read")
-		c.loggedIn("audit", "read") // its name confirms all plans
+		c.loggedIn("audit", "read") // a key named "audit", so that one _name confirms every plan
 
 		for _, path := range []string{"keys", "key?name=audit", "protections", "audit-retention"} {
 			if body := viewer.get(path).status(200).main(); hiddenInput.MatchString(body) {

@@ -14,18 +14,19 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// The fields of the form that confirms a plan.
+// Names of the form fields on the confirmation page of an action.
 const (
-	fieldConfirmed = "_confirmed"
-	fieldName      = "_name"
+	fieldConfirmed = "_confirmed" // set once the user has seen the plan
+	fieldName      = "_name"      // the name that the user typed to confirm a dangerous action
 )
 
-// Sizes in bytes.
+// Size limits for form submissions. The lower limit applies to unauthenticated clients.
 const (
-	maxForm       = 4 << 20
-	maxPublicForm = 32 << 10
+	maxFormBytes       = 4 << 20
+	maxPublicFormBytes = 32 << 10
 )
 
+// readForm parses a URL-encoded or multipart form of at most limit bytes into r.Form.
 func readForm(w http.ResponseWriter, r *http.Request, limit int64) error {
 	r.Body = http.MaxBytesReader(w, r.Body, limit)
 	err := r.ParseForm()
@@ -35,14 +36,14 @@ func readForm(w http.ResponseWriter, r *http.Request, limit int64) error {
 	if err != nil && !errors.Is(err, http.ErrNotMultipart) {
 		return page.Invalidf("cannot read the form: %v", err)
 	}
-	return checkText(r.Form)
+	return checkUTF8(r.Form)
 }
 
 // handleAction handles a form submission: it confirms the action's plan if there is one, runs the action and responds with the outcome.
 func (h *handler) handleAction(w http.ResponseWriter, r *http.Request, a *action) {
-	limit := int64(maxForm)
+	limit := int64(maxFormBytes)
 	if a.Public {
-		limit = maxPublicForm
+		limit = maxPublicFormBytes
 	}
 
 	if err := readForm(w, r, limit); err != nil {
@@ -57,7 +58,8 @@ func (h *handler) handleAction(w http.ResponseWriter, r *http.Request, a *action
 		return
 	}
 
-	req, calls := h.request(w, r, r.Form)
+	req, calls := h.newRequest(w, r, r.Form)
+	// Derive the idempotency keys from the whole form, so that a resubmission is deduplicated but a corrected form is not.
 	if req.Get(page.FieldOnce) != "" && !a.Public {
 		calls.idempotencyPrefix = fmt.Sprintf("%x", sha256.Sum256([]byte(a.Path+"?"+r.Form.Encode())))
 	}
@@ -80,6 +82,7 @@ func (h *handler) handleAction(w http.ResponseWriter, r *http.Request, a *action
 		rawResponse(done.Show).send(w, r)
 	case done.Show != nil:
 		h.showOutcome(w, r, a, next, outcome{done: done, posted: posted})
+	// A secret must not be stored in the flash cookie, so render it directly instead of redirecting.
 	case done.Secret != "":
 		h.showOutcome(w, r, a, next, outcome{done: done})
 	default:
@@ -89,12 +92,13 @@ func (h *handler) handleAction(w http.ResponseWriter, r *http.Request, a *action
 }
 
 // showOutcome responds with the page at the given URL, including the outcome of an action.
-func (h *handler) showOutcome(w http.ResponseWriter, r *http.Request, a *action, at string, o outcome) {
-	at, _, _ = strings.Cut(at, "#")
-	path, query, _ := strings.Cut(strings.TrimPrefix(at, "./"), "?")
-	values, _ := url.ParseQuery(query) // it keeps the valid parameters
+func (h *handler) showOutcome(w http.ResponseWriter, r *http.Request, a *action, pageURL string, o outcome) {
+	pageURL, _, _ = strings.Cut(pageURL, "#")
+	path, query, _ := strings.Cut(strings.TrimPrefix(pageURL, "./"), "?")
+	values, _ := url.ParseQuery(query) // on an error, values still has the valid parameters
 
 	v := h.views[path]
+	// Fall back to an empty page. A public action must not render a view that requires a login.
 	if v == nil || (a.Public && !v.Public) {
 		v = &view{page.View{Title: cmp.Or(a.section.Title, "Holdfast")}, a.section}
 	}
@@ -105,13 +109,14 @@ func (h *handler) showOutcome(w http.ResponseWriter, r *http.Request, a *action,
 // confirmed reports whether the user has confirmed the plan of an action. If not, it has already written the response: the
 // confirmation page, a redirect to the login, or an error.
 func (h *handler) confirmed(w http.ResponseWriter, r *http.Request, a *action) bool {
-	req, _ := h.request(w, r, r.Form)
+	req, _ := h.newRequest(w, r, r.Form)
 	plan, err := a.Plan(req)
 	if err != nil {
 		h.showOutcome(w, r, a, req.Back(), outcome{err: err, posted: page.Form{Path: a.Path, Values: r.Form}})
 		return false
 	}
 
+	// A dangerous action requires a recent login (step-up authentication).
 	if plan.Name != "" {
 		if to := h.login.StepUp(req); to != "" {
 			redirect(w, to)
@@ -127,7 +132,7 @@ func (h *handler) confirmed(w http.ResponseWriter, r *http.Request, a *action) b
 	}
 
 	values := maps.Clone(r.Form)
-	if err == nil { // after a wrong name, the form keeps the version of the first plan
+	if err == nil { // after a mistyped name, keep the values (such as a revision) of the plan that the user saw first
 		maps.Copy(values, plan.Values)
 	}
 

@@ -8,7 +8,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
 )
 
-func TestActivityIsDrawnAndAPersonIsErased(t *testing.T) {
+func TestActivityChartsAndPersonErasure(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		c.get("activity").status(200).has("no projects yet")
 		api := pb.NewActivityClient(c.conn)

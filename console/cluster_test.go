@@ -25,7 +25,7 @@ import (
 
 func withMetricsHistory(cfg *process.Config) { cfg.Monitor.History = true }
 
-// awaitText reads a page until it has a text.
+// awaitText polls a page for up to two minutes until it contains text.
 func (c *site) awaitText(path, text string) *reply {
 	c.t.Helper()
 	for range 120 {
@@ -37,7 +37,7 @@ func (c *site) awaitText(path, text string) *reply {
 	return c.get(path).has(text)
 }
 
-func TestEveryPageComesInTimeAndNamesAFrozenNode(t *testing.T) {
+func TestPagesLoadInTimeAndListUnreachableNode(t *testing.T) {
 	runNodes(t, 3, func(t *testing.T, c *site) {
 		c.awaitText("./", "All is well.").has("3 of 3").lacks("No response")
 		c.post("shard-transfer", "shard", "0", "node", "n3").submit("shard-transfer").has("n3 leads the catalog.", "holdfast cluster transfer 0 n3")
@@ -55,7 +55,7 @@ func TestEveryPageComesInTimeAndNamesAFrozenNode(t *testing.T) {
 			}
 		}
 
-		for _, path := range []string{"stuck", "./", "node?name=n3", "shard?id=1", "diagnostics"} { // before gossip knows
+		for _, path := range []string{"stuck", "./", "node?name=n3", "shard?id=1", "diagnostics"} { // before gossip detects the failure
 			check(path)
 		}
 
@@ -83,14 +83,14 @@ func TestSlowCallsAreListed(t *testing.T) {
 		c.awaitText("./", "All is well.")
 		c.get("diagnostics").has("No slow calls")
 		c.net.Cut(network.Link{From: "127.0.0.2", To: "127.0.0.1"})
-		must(corepb.NewClusterClient(c.conn).Health(t.Context(), &corepb.ClusterHealthRequest{})) // it waits for n2
+		must(corepb.NewClusterClient(c.conn).Health(t.Context(), &corepb.ClusterHealthRequest{})) // slow, because it waits for the unreachable n2
 		c.net.HealAll()
 		c.get("diagnostics?node=n1&sort=slowest").has(">Health<")
 		c.get("diagnostics?q=links").lacks(">Health<")
 	})
 }
 
-func TestANodeIsDrainedAndRemovedAfterItsPlan(t *testing.T) {
+func TestNodeDrainAndRemoveRequireConfirmation(t *testing.T) {
 	runNodes(t, 2, func(_ *testing.T, c *site) {
 		c.awaitText("./", "All is well.")
 		c.get("node?name=n2").submit("node-drain").status(http.StatusConflict).has("no other node can take")
@@ -106,7 +106,7 @@ func TestANodeIsDrainedAndRemovedAfterItsPlan(t *testing.T) {
 	}, func(cfg *process.Config) { cfg.Node.OnFatal = func(error) {} }) // by default, a removed node exits
 }
 
-func TestASplitThatIsSentTwiceSplitsOnce(t *testing.T) {
+func TestShardSplitSubmittedTwiceSplitsOnce(t *testing.T) {
 	run(t, func(_ *testing.T, c *site) {
 		plan := c.get("shard?id=1").submit("shard-split").has("keeps the slots 0 to 16383")
 		plan.submit("shard-split", "_name", "shard 1").has("split into shards 1 and 3.")
@@ -117,7 +117,7 @@ func TestASplitThatIsSentTwiceSplitsOnce(t *testing.T) {
 	})
 }
 
-func TestChartsShowTrafficAndSamplingWritesNothing(t *testing.T) {
+func TestChartsShowTrafficWithoutWritingToShards(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		time.Sleep(20 * time.Second)
 		shard, _ := c.nodes[0].Node.Group(1)
@@ -125,7 +125,7 @@ func TestChartsShowTrafficAndSamplingWritesNothing(t *testing.T) {
 
 		time.Sleep(30 * time.Second)
 		if n := shard.Applied().Index - before; n >= 6 {
-			t.Errorf("an idle shard got %d entries during 6 samples", n)
+			t.Errorf("an idle shard applied %d entries during 6 metric samples, want fewer than 6", n)
 		}
 
 		must(linkspb.NewLinksClient(c.conn).Create(t.Context(), &linkspb.CreateRequest{LongUrl: "https://example.com"}))
@@ -135,7 +135,7 @@ func TestChartsShowTrafficAndSamplingWritesNothing(t *testing.T) {
 	}, withMetricsHistory)
 }
 
-func TestDiagnosticsAndChangesOfTheClusterAreForAdmins(t *testing.T) {
+func TestDiagnosticsAndClusterActionsRequireAdmin(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		admin := c.as("admin:cluster")
 		other := c.as("write")
@@ -170,14 +170,15 @@ func TestDiagnosticsAndChangesOfTheClusterAreForAdmins(t *testing.T) {
 	})
 }
 
-// madeUpCluster serves the calls of the cluster's pages. The last node has a slow disk and the last shard gets a replica.
-type madeUpCluster struct {
+// fakeCluster is a gRPC connection that returns synthetic cluster status and metrics. The last node has a slow disk, and the last
+// shard is adding a replica.
+type fakeCluster struct {
 	grpc.ClientConnInterface
 	nodes, shards int
 	calls         atomic.Int32
 }
 
-func (m *madeUpCluster) status() *corepb.ClusterStatusResponse {
+func (m *fakeCluster) status() *corepb.ClusterStatusResponse {
 	s := &corepb.ClusterStatusResponse{Health: &corepb.ClusterHealth{Healthy: true, MayFail: 1}, Settings: &corepb.ClusterSettings{Replicas: 3}}
 	name := func(i int) string { return fmt.Sprint("n", i%m.nodes+1) }
 	for i := range m.nodes {
@@ -199,13 +200,13 @@ func (m *madeUpCluster) status() *corepb.ClusterStatusResponse {
 	return s
 }
 
-func (m *madeUpCluster) Invoke(_ context.Context, _ string, q, r any, _ ...grpc.CallOption) error {
+func (m *fakeCluster) Invoke(_ context.Context, _ string, req, resp any, _ ...grpc.CallOption) error {
 	m.calls.Add(1)
-	switch r := r.(type) {
+	switch r := resp.(type) {
 	case *corepb.ClusterStatusResponse:
 		proto.Merge(r, m.status())
 	case *monitorpb.QueryMetricsResponse:
-		for _, query := range q.(*monitorpb.QueryMetricsRequest).Queries {
+		for _, query := range req.(*monitorpb.QueryMetricsRequest).Queries {
 			result := &monitorpb.MetricResult{}
 			switch {
 			case strings.Contains(query.Metric, "backup_last_success"):
@@ -223,8 +224,8 @@ func (m *madeUpCluster) Invoke(_ context.Context, _ string, q, r any, _ ...grpc.
 	return nil
 }
 
-// mount serves the pages for m, with an x before their paths.
-func (m *madeUpCluster) mount(cfg *process.Config) {
+// mount adds copies of the cluster views that read from m. Their paths have the prefix "x".
+func (m *fakeCluster) mount(cfg *process.Config) {
 	for _, s := range []page.Section{cluster.Overview(), cluster.Section()} {
 		s.Actions = nil
 		for i, v := range s.Views {
@@ -237,16 +238,16 @@ func (m *madeUpCluster) mount(cfg *process.Config) {
 	}
 }
 
-func TestThePagesOfASmallCluster(t *testing.T) {
+func TestSmallClusterPagesMatchGolden(t *testing.T) {
 	run(t, func(_ *testing.T, c *site) {
 		c.get("x").has("3 h ago").golden("overview")
 		c.get("xshards").golden("shards")
 		c.get("xmoves").has("copying the data")
-	}, (&madeUpCluster{nodes: 4, shards: 2}).mount)
+	}, (&fakeCluster{nodes: 4, shards: 2}).mount)
 }
 
-func TestThePagesOfALargeClusterStaySmallAndShowProblemsFirst(t *testing.T) {
-	m := &madeUpCluster{nodes: 100, shards: 1000}
+func TestLargeClusterPagesStaySmallAndListProblemsFirst(t *testing.T) {
+	m := &fakeCluster{nodes: 100, shards: 1000}
 	run(t, func(t *testing.T, c *site) {
 		for path, want := range map[string]string{
 			"x": "the disk of n100 is slow", "xcluster": `<tbody><tr data-key="n100">`, "xshards": `<tbody><tr data-key="1000">`,
@@ -260,12 +261,12 @@ func TestThePagesOfALargeClusterStaySmallAndShowProblemsFirst(t *testing.T) {
 	}, m.mount)
 }
 
-func TestNodesThatShareAProcessCannotBeRemoved(t *testing.T) {
+func TestRemoveNodeFailsIfNodesShareProcess(t *testing.T) {
 	runNodes(t, 2, func(t *testing.T, c *site) {
 		c.awaitText("./", "All is well.")
 		_, err := corepb.NewClusterClient(c.conn).RemoveNode(t.Context(), &corepb.RemoveNodeRequest{Node: "n2", Force: true})
 		if err == nil || !strings.Contains(err.Error(), "share one process") {
-			t.Errorf("got error %v, want an error", err)
+			t.Errorf("RemoveNode returned %v, want an error that the nodes share one process", err)
 		}
 	}, func(cfg *process.Config) { cfg.Nodes = 2 })
 }

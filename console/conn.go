@@ -22,18 +22,19 @@ import (
 // conn is the in-process gRPC connection through which one HTTP request calls the node's services.
 type conn struct {
 	serve.Local
-	origin  metadata.MD
-	audited map[string]bool
+	origin  metadata.MD     // see originOf
+	audited map[string]bool // see auditedMethods
 	// recorded is set if any call was written to the audit log, and denied if any call was denied.
 	recorded, denied atomic.Bool
 	// idempotencyPrefix is the prefix of the calls' idempotency keys. If it is empty, the calls have no keys.
 	idempotencyPrefix string
 	mu                sync.Mutex
-	calls             map[string]int // by method
+	calls             map[string]int // calls so far, by method; numbers the idempotency keys
 	// warnings collects the warnings of successful calls.
 	warnings []string
 }
 
+// auditedMethods reports, by gRPC method name, whether calls are written to the audit log.
 func auditedMethods(t *serve.Table) map[string]bool {
 	audited := make(map[string]bool)
 	for _, s := range t.Services() {
@@ -46,7 +47,7 @@ func auditedMethods(t *serve.Table) map[string]bool {
 	return audited
 }
 
-// originOf returns the headers from which services build URLs.
+// originOf returns the host and scheme that the browser used, as gRPC metadata. Services build absolute URLs from them.
 func originOf(r *http.Request) metadata.MD {
 	scheme := r.Header.Get("X-Forwarded-Proto")
 	if r.TLS != nil {
@@ -55,15 +56,16 @@ func originOf(r *http.Request) metadata.MD {
 	return metadata.Pairs("x-forwarded-host", cmp.Or(r.Header.Get("X-Forwarded-Host"), r.Host), "x-forwarded-proto", scheme)
 }
 
-func (h *handler) request(w http.ResponseWriter, r *http.Request, values url.Values) (*page.Request, *conn) {
+// newRequest returns the page.Request for a view or an action, and the connection through which it calls services.
+func (h *handler) newRequest(w http.ResponseWriter, r *http.Request, values url.Values) (*page.Request, *conn) {
 	c := &conn{Local: serve.Local{Table: h.env.Table}, origin: originOf(r), audited: h.audited, calls: map[string]int{}}
 	return &page.Request{HTTP: r, Header: w.Header(), Conn: c, Principal: access.From(r.Context()), Now: time.Now(), Types: h.env.Types, Values: values}, c
 }
 
 // Invoke implements grpc.ClientConnInterface.
 func (c *conn) Invoke(ctx context.Context, method string, req, resp any, _ ...grpc.CallOption) error {
-	own, _ := metadata.FromOutgoingContext(ctx)
-	md := metadata.Join(own, c.origin)
+	callerMD, _ := metadata.FromOutgoingContext(ctx)
+	md := metadata.Join(callerMD, c.origin)
 
 	if c.idempotencyPrefix != "" {
 		c.mu.Lock()

@@ -32,7 +32,7 @@ const contentPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; 
 type Options struct {
 	// Path is where the console is served; see ValidPath. If it is empty, there is no console.
 	Path string
-	// Extra adds to Sections. It is for tests.
+	// Extra lists sections to serve in addition to Sections. It is for tests.
 	Extra []page.Section
 }
 
@@ -41,6 +41,7 @@ var validPath = regexp.MustCompile(`^(/[\w-][\w.-]*)+/$`)
 // ValidPath reports whether a path has the form /a/ or /a/b/, without characters that need escaping.
 func ValidPath(path string) bool { return validPath.MatchString(path) }
 
+// section is a page.Section with its parsed templates.
 type section struct {
 	page.Section
 	// templates parses the section's templates on first use. Parsing all sections at startup would cost megabytes of memory on
@@ -52,6 +53,7 @@ func parseLayout() (*template.Template, error) {
 	return template.New("").Funcs(page.Funcs()).ParseFS(embedded, "*.html")
 }
 
+// parse parses the section's templates together with the shared layout templates.
 func (s *section) parse() (*template.Template, error) {
 	layout, err := parseLayout() // the handler's own layout cannot be cloned once it has been executed
 	if err != nil || s.Templates == nil {
@@ -69,16 +71,19 @@ func (s *section) render(w io.Writer, name string, data any) error {
 	return templates.ExecuteTemplate(w, name, data)
 }
 
+// view is a page.View and the section that it belongs to.
 type view struct {
 	page.View
 	section *section
 }
 
+// action is a page.Action and the section that it belongs to.
 type action struct {
 	page.Action
 	section *section
 }
 
+// handler implements serve.Console. Its maps are keyed by path relative to the console, and are read-only after New.
 type handler struct {
 	env      serve.ConsoleEnv
 	path     string
@@ -89,12 +94,12 @@ type handler struct {
 	views    map[string]*view
 	actions  map[string]*action
 	assets   map[string]asset
-	audited  map[string]bool // by gRPC method
+	audited  map[string]bool // see auditedMethods
 
-	cache     cache
-	streams   streams
-	changes   atomic.Uint64 // of the catalog
-	stopWatch func()
+	cache          refreshCache
+	streams        streamCounts
+	catalogVersion atomic.Uint64 // counts the catalog changes that this node has seen
+	stopWatch      func()
 }
 
 // New returns the console of a node.
@@ -120,10 +125,11 @@ func New(env serve.ConsoleEnv, o Options) (_ serve.Console, err error) {
 		}
 	}
 
-	h.stopWatch = env.Node.WatchCatalog(func() { h.changes.Add(1) })
+	h.stopWatch = env.Node.WatchCatalog(func() { h.catalogVersion.Add(1) })
 	return h, nil
 }
 
+// add registers a section and the routes of its views and actions.
 func (h *handler) add(s *section) error {
 	s.templates = sync.OnceValues(s.parse)
 	for _, v := range s.Views {
@@ -155,11 +161,11 @@ func (h *handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Referrer-Policy", "same-origin")
 	w.Header().Set("Cross-Origin-Resource-Policy", "same-origin")
 
-	name, below := strings.CutPrefix(r.URL.Path, h.path)
+	name, hasPrefix := strings.CutPrefix(r.URL.Path, h.path)
 	switch a := h.actions[name]; {
-	case !below:
+	case !hasPrefix: // the console's path without its trailing slash
 		redirect(w, path.Base(h.path)+"/")
-	case strings.Contains(name, "/"): // the layout's links would not work here
+	case strings.Contains(name, "/"): // relative links would break in a subdirectory
 		http.NotFound(w, r)
 	case r.Method == http.MethodPost && a != nil:
 		if r, ok := h.identify(w, r, a.Public); ok {
@@ -173,6 +179,7 @@ func (h *handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
+// get serves a GET or HEAD request for an asset, the event stream or a view. name is the path relative to the console.
 func (h *handler) get(w http.ResponseWriter, r *http.Request, name string) {
 	if a, ok := h.assets[name]; ok {
 		a.serve(w, r)
@@ -194,7 +201,7 @@ func (h *handler) get(w http.ResponseWriter, r *http.Request, name string) {
 		h.refresh(w, r, v).send(w, r)
 	case v != nil:
 		h.show(w, r, v, r.URL.Query(), outcome{}).send(w, r)
-	case h.actions[name] != nil: // the address of a form's response was opened again
+	case h.actions[name] != nil: // the user opened an action's URL, for example from the browser history
 		redirect(w, h.actions[name].section.url())
 	default:
 		h.showError(w, r, serve.Errorf(serve.NotFound, "the console has no such page"))
@@ -208,14 +215,14 @@ func (h *handler) identify(w http.ResponseWriter, r *http.Request, public bool) 
 		return r, true
 	}
 
-	known, err := h.login.Identify(w, r)
+	authenticated, err := h.login.Identify(w, r)
 	switch {
 	case err == nil:
-		return known, true
+		return authenticated, true
 	case statusOf(err) != http.StatusUnauthorized || page.Background(r):
 		h.showError(w, r, err)
 	case r.Method == http.MethodPost:
-		_ = readForm(w, r, maxPublicForm) // without the form, the login leads to the first page
+		_ = readForm(w, r, maxPublicFormBytes) // on an error, the login redirects to the home page
 		redirect(w, page.URL("login", "next", page.Local(r.PostForm.Get(page.FieldBack))))
 	default:
 		next := cmp.Or(strings.TrimPrefix(r.URL.Path, h.path), "./") + "?" + r.URL.RawQuery
@@ -225,7 +232,8 @@ func (h *handler) identify(w http.ResponseWriter, r *http.Request, public bool) 
 	return nil, false
 }
 
-// redirect keeps the URL relative, unlike http.Redirect: a proxy may have changed the path.
+// redirect responds with 303 See Other. Unlike http.Redirect, it keeps the URL relative, because a proxy may have rewritten the
+// path.
 func redirect(w http.ResponseWriter, to string) {
 	w.Header().Set("Location", to)
 	w.WriteHeader(http.StatusSeeOther)

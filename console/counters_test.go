@@ -2,7 +2,7 @@ package console_test
 
 import "testing"
 
-func TestCountersAreChangedFoundAndDeleted(t *testing.T) {
+func TestCounterChangeSearchDelete(t *testing.T) {
 	run(t, func(_ *testing.T, c *site) {
 		list := c.get("counters").status(200).has("no counters yet")
 		list.submit("counter-change", "key", "stock", "number", "many").status(400).has(`value="many"`)

@@ -13,17 +13,17 @@ import (
 // upload sends bytes to a path of the API, and returns the id of the file from the response.
 func (c *site) upload(method, path, body string) string {
 	base, _, _ := strings.Cut(c.base, "/console")
-	r, err := c.client.Do(must(http.NewRequestWithContext(c.t.Context(), method, base+"/api/v1/"+path, strings.NewReader(body))))
+	resp, err := c.client.Do(must(http.NewRequestWithContext(c.t.Context(), method, base+"/api/v1/"+path, strings.NewReader(body))))
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	defer r.Body.Close()
+	defer resp.Body.Close()
 
 	var file struct {
 		ID string `json:"file_id"`
 	}
-	if err := json.NewDecoder(r.Body).Decode(&file); err != nil || r.StatusCode != http.StatusOK {
-		c.t.Fatalf("%s: got status %d and %v", path, r.StatusCode, err)
+	if err := json.NewDecoder(resp.Body).Decode(&file); err != nil || resp.StatusCode != http.StatusOK {
+		c.t.Fatalf("%s: got status %d and %v", path, resp.StatusCode, err)
 	}
 	return file.ID
 }

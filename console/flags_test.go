@@ -27,16 +27,17 @@ const (
 	flagRules = `,"targeting":{"if":[{"==":[{"var":"org"},9007199254740993]},"off",{"ends_with":[{"var":"email"},"@example.com"]},"on"]}`
 )
 
-// booleanFlag returns a definition with more fields, each after a comma.
-func booleanFlag(more string) string {
-	return `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"off"` + more + "}"
+// booleanFlag returns the definition of an on/off flag. extraFields is appended to its JSON object, and must be empty or start
+// with a comma.
+func booleanFlag(extraFields string) string {
+	return `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"off"` + extraFields + "}"
 }
 
 func (c *site) putFlag(env, key, definition string) {
 	must(flagspb.NewFlagsClient(c.conn).Put(c.t.Context(), &flagspb.PutRequest{Project: "shop", Env: env, Key: key, Definition: definition}))
 }
 
-// watchFlags opens a watch that reads only its first update, and whose buffer does not grow.
+// watchFlags simulates a stalled SDK: it opens a watch with a fixed flow-control window and reads only the first update.
 func (c *site) watchFlags(ctx context.Context) {
 	conn := must(grpc.NewClient("passthrough:///"+c.nodes[0].GRPCAddr(), grpc.WithContextDialer(c.net.Host("127.0.0.101").Dial),
 		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithStaticStreamWindowSize(64<<10)))
@@ -51,7 +52,7 @@ func (c *site) changeFlag(action string, pairs ...string) *reply {
 	return c.get("flag"+flagQuery).submit(action, pairs...).status(200).submit(action)
 }
 
-func TestFlagsSayWhyAUserGetsAValue(t *testing.T) {
+func TestFlagPageExplainsEvaluation(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		c.putFlag("prod", "cart", booleanFlag(`,"targeting":{"if":[{"var":"old"},"off","on"]}`))
 		c.putFlag("prod", "checkout", booleanFlag(flagRules+`,"prerequisites":[{"flag":"cart","variant":"on"}],
@@ -82,7 +83,7 @@ func TestFlagsSayWhyAUserGetsAValue(t *testing.T) {
 	})
 }
 
-func TestFlagRulesAreSentences(t *testing.T) {
+func TestFlagRulesRenderAsSentences(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		for rule, want := range map[string]string{
 			`{"fractional":[["on"],["off",3]]}`:                                          "on to 25%, off to 75%, split by targetingKey",
@@ -164,16 +165,16 @@ func TestFlagsRespectRolesAndApprovals(t *testing.T) {
 func TestFlagsNameNodesAndSDKsThatAreBehind(t *testing.T) {
 	runNodes(t, 3, func(t *testing.T, c *site) {
 		c.putFlag("prod", "checkout", booleanFlag(""))
-		ctx, leave := context.WithCancel(t.Context())
+		ctx, disconnect := context.WithCancel(t.Context())
 		c.watchFlags(ctx)
 		time.Sleep(5 * time.Second)
 		c.get("flag"+flagQuery).has("All nodes are current", "Connected SDKs: 1")
-		for i := range 4 { // more than the buffers of a stream that is not read
+		for i := range 4 { // enough to fill the buffers of the stalled watch
 			c.putFlag("prod", "large", booleanFlag(fmt.Sprintf(`,"description":"%d%s"`, i, strings.Repeat("x", 150<<10))))
 			time.Sleep(time.Second)
 		}
 		c.get("flag" + flagQuery).has("An SDK on node n1 has revision")
-		leave()
+		disconnect()
 		time.Sleep(time.Second)
 		c.get("flag"+flagQuery).has("1 left with old rules", "Connected SDKs: 0")
 
@@ -190,7 +191,7 @@ func TestFlagsNameNodesAndSDKsThatAreBehind(t *testing.T) {
 	})
 }
 
-func TestFlagNamesAreText(t *testing.T) {
+func TestFlagPagesEscapeNames(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		const name = "-<img src=x onerror=alert(1)>/../% "
 		c.putFlag("prod", name, strings.ReplaceAll(`{"state":"ENABLED","variants":{"N":"N"},"description":"N","owners":["N"],"targeting":{"if":[{"var":"targetingKey"},"N"]}}`, `"N"`, `"`+name+`"`))

@@ -31,7 +31,7 @@ const toyTemplate = `{{define "toy"}}[{{.Data}}]{{.Result}}
 <form method="post" action="toy-add">{{.Form}}<input name="url" value="{{.Input "toy-add" "url"}}"></form>
 {{template "button" .Button "Drop" "toy-drop" "name" "<b>/../%"}}{{end}}`
 
-// withToy adds a section for testing the frame. Its live pages show how many of them were loaded.
+// withToy adds a minimal section for testing routing, layout and refreshes. Its live pages show the number of loads so far.
 func withToy(cfg *process.Config) {
 	var loads atomic.Int64
 	count := func(r *page.Request) (any, error) {
@@ -58,6 +58,7 @@ func withToy(cfg *process.Config) {
 	}}
 }
 
+// toySlow loads a page with two optional parts that time out and one that panics.
 func toySlow(r *page.Request) (any, error) {
 	for _, name := range []string{"one", "two"} {
 		r.Go(name, func(ctx context.Context) error {
@@ -93,7 +94,7 @@ func toyActions() []page.Action {
 	}
 }
 
-func TestAPageShowsWhatCameInTime(t *testing.T) {
+func TestPageRendersPartialResultsOnTimeout(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		start := time.Now()
 		c.get("toy-slow").status(200).has("[the rest]", "one: no response", "two: no response", "three: internal error", `data-live="numbers"`)
@@ -103,7 +104,7 @@ func TestAPageShowsWhatCameInTime(t *testing.T) {
 	}, withToy)
 }
 
-func TestAFormSentTwiceActsOnce(t *testing.T) {
+func TestFormResubmissionIsIdempotent(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		first := c.get("toy")
 		for _, form := range []*reply{first, first, c.get("toy")} {
@@ -113,12 +114,12 @@ func TestAFormSentTwiceActsOnce(t *testing.T) {
 		lost := []string{"url", "https://example.com/", "lose", "yes"}
 		c.get("toy").submit("toy-add", lost...).status(504).submit("toy-add", lost...)
 		if got := must(linkspb.NewLinksClient(c.conn).Search(t.Context(), &linkspb.SearchRequest{})).Links; len(got) != 3 {
-			t.Errorf("three forms created %d links", len(got))
+			t.Errorf("three distinct forms created %d links, want 3", len(got))
 		}
 	}, withToy)
 }
 
-func TestOutcomesAreShownOnceOnThePageOfTheForm(t *testing.T) {
+func TestActionOutcomeIsShownOnceOnFormPage(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		form := c.get("toy?q=a%2Fb")
 		form.submit("toy-add", "url", "<img src=x>").status(400).has(`value="<img src=x>"`).lacks("<img", "data-live")
@@ -137,7 +138,7 @@ func TestOutcomesAreShownOnceOnThePageOfTheForm(t *testing.T) {
 	}, withToy)
 }
 
-func TestAnOutcomeIsValidOnAllNodesButOnlyForItsViewer(t *testing.T) {
+func TestFlashCookieIsValidOnAllNodesForItsViewerOnly(t *testing.T) {
 	runNodes(t, 3, func(_ *testing.T, c *site) {
 		ann := c.as("read")
 		bob := c.as("read")
@@ -152,10 +153,10 @@ func TestAnOutcomeIsValidOnAllNodesButOnlyForItsViewer(t *testing.T) {
 		for _, value := range []string{forged, forged + "." + signature} {
 			ann.with("Cookie", value).get("toy").status(200).lacks("Forged")
 		}
-	}, withToy, func(cfg *process.Config) { cfg.Node.JoinSecret = "" }) // the nodes get it when they join
+	}, withToy, func(cfg *process.Config) { cfg.Node.JoinSecret = "" }) // the nodes receive the secret when they join
 }
 
-func TestADangerousActionNeedsItsName(t *testing.T) {
+func TestDangerousActionRequiresTypedName(t *testing.T) {
 	run(t, func(_ *testing.T, c *site) {
 		plan := c.get("toy").submit("toy-drop").status(200).golden("plan")
 		c.post("toy-drop", "name", "x", "_confirmed", "1").status(400).lacks("Dropped")
@@ -183,11 +184,10 @@ func TestBadRequestsAreRejected(t *testing.T) {
 	}, withToy)
 }
 
-func TestRefreshesAreSharedOnlyWhereThatIsSafe(t *testing.T) {
+func TestRefreshCacheSharesOnlyEquivalentUnauditedPages(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		live := c.with("Holdfast-Live", "1")
 		ann := live.as("read:links")
-
 		bob := live.as("read:links")
 		eve := live.as("read:links:a*")
 		for _, viewer := range []*site{ann, bob, eve} {
@@ -227,7 +227,7 @@ func TestRefreshesAreSharedOnlyWhereThatIsSafe(t *testing.T) {
 	}, withToy)
 }
 
-func TestIdenticalRefreshesShareAnAuditRecord(t *testing.T) {
+func TestIdenticalRefreshesShareAuditRecord(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		live := c.with("Holdfast-Live", "1")
 		before := 0
@@ -262,22 +262,22 @@ func TestIdenticalRefreshesShareAnAuditRecord(t *testing.T) {
 	})
 }
 
-func TestTheStreamReportsChangesUntilTheCredentialEnds(t *testing.T) {
+func TestEventStreamReportsChangesUntilKeyIsRevoked(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		keys := keyspb.NewKeysClient(c.conn)
 		key := must(keys.CreateKey(t.Context(), &keyspb.CreateKeyRequest{Name: "viewer", Grants: []string{"read"}}))
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 		defer cancel()
 
-		q := must(http.NewRequestWithContext(ctx, http.MethodGet, c.base+"live", nil))
-		q.Header.Set("X-Api-Key", key.Secret)
-		r, err := c.client.Do(q)
+		req := must(http.NewRequestWithContext(ctx, http.MethodGet, c.base+"live", nil))
+		req.Header.Set("X-Api-Key", key.Secret)
+		resp, err := c.client.Do(req)
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer r.Body.Close()
+		defer resp.Body.Close()
 
-		stream := bufio.NewReader(r.Body)
+		stream := bufio.NewReader(resp.Body)
 		versionAfter := func(events int) (catalog int) {
 			for range events {
 				must(fmt.Fscanf(stream, "event: changed\ndata: {\"catalog\":%d,\"numbers\":%d}\n\n", &catalog, new(int)))
@@ -288,7 +288,7 @@ func TestTheStreamReportsChangesUntilTheCredentialEnds(t *testing.T) {
 		before := versionAfter(65) // longer than the server's timeouts
 		c.as("read")
 		if after := versionAfter(2); after <= before {
-			t.Errorf("the catalog has version %d after a change, and had %d", after, before)
+			t.Errorf("catalog version after a change = %d, want more than %d", after, before)
 		}
 
 		must(keys.RevokeKey(ctx, &keyspb.RevokeKeyRequest{Name: "viewer"}))
@@ -301,7 +301,7 @@ func TestTheStreamReportsChangesUntilTheCredentialEnds(t *testing.T) {
 	})
 }
 
-func TestSearchAsksOnlyTheViewersSections(t *testing.T) {
+func TestSearchSkipsSectionsViewerCannotRead(t *testing.T) {
 	run(t, func(_ *testing.T, c *site) {
 		c.get("search?q=TOY").status(200).has(`<li><a href="toy">`, `href="toy?name=TOY"`)
 		c.get("search?q=%3Cimg%3E").has("found <img>").lacks("<img")
@@ -312,18 +312,18 @@ func TestSearchAsksOnlyTheViewersSections(t *testing.T) {
 // pathProxy serves the console under /outside/.
 type pathProxy struct{ next http.RoundTripper }
 
-func (p pathProxy) RoundTrip(q *http.Request) (*http.Response, error) {
-	rest, ok := strings.CutPrefix(q.URL.Path, "/outside/")
+func (p pathProxy) RoundTrip(req *http.Request) (*http.Response, error) {
+	rest, ok := strings.CutPrefix(req.URL.Path, "/outside/")
 	if !ok {
 		return nil, errors.New("the link leaves the path of the proxy")
 	}
 
-	q = q.Clone(q.Context())
-	q.URL.Path = "/ops/holdfast/" + rest
-	return p.next.RoundTrip(q)
+	req = req.Clone(req.Context())
+	req.URL.Path = "/ops/holdfast/" + rest
+	return p.next.RoundTrip(req)
 }
 
-func TestTheConsoleWorksBelowAnyPath(t *testing.T) {
+func TestConsoleWorksUnderAnyPathPrefix(t *testing.T) {
 	run(t, func(_ *testing.T, c *site) {
 		c.get("/console/").status(404)
 		c.get("/ops/holdfast").status(200)
@@ -336,11 +336,11 @@ func TestTheConsoleWorksBelowAnyPath(t *testing.T) {
 	}, withToy, func(cfg *process.Config) { cfg.Console.Path = "/ops/holdfast/" })
 }
 
-func TestTheConsoleCanBeSwitchedOff(t *testing.T) {
+func TestEmptyPathDisablesConsole(t *testing.T) {
 	run(t, func(_ *testing.T, c *site) { c.get("/console/").status(404) }, func(cfg *process.Config) { cfg.Console.Path = "" })
 }
 
-func TestTheFirstViewIsSmall(t *testing.T) {
+func TestFirstPageLoadStaysWithinSizeBudget(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		time.Sleep(30 * time.Second) // until the charts have points
 		paths := []string{"./"}
@@ -367,7 +367,7 @@ func TestTheFirstViewIsSmall(t *testing.T) {
 	}
 }
 
-func TestEveryPageAndFormCopesWithoutInput(t *testing.T) {
+func TestEmptyInputCausesNoServerError(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		check := func(r *reply) {
 			if r.code >= 500 {

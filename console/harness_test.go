@@ -36,20 +36,20 @@ import (
 
 var update = flag.Bool("update", false, "write the golden files")
 
-// site is a browser without JavaScript, and the cluster that it looks at. Time is virtual.
+// site is a test cluster together with an HTTP client that acts as a browser without JavaScript. Time is virtual (synctest).
 type site struct {
 	t        *testing.T
 	net      *network.Network
 	nodes    []*process.Process // n1 at 127.0.0.1, n2 at 127.0.0.2, ...
-	hosts    []*network.Host    // of the nodes
-	conn     *grpc.ClientConn   // to n1; it may do everything
-	adminKey string             // only if the nodes need credentials
+	hosts    []*network.Host    // the simulated host of each node
+	conn     *grpc.ClientConn   // to n1, with admin rights
+	adminKey string             // set only if authentication is enabled
 	base     string             // the URL of n1's console
 	client   *http.Client
 	header   http.Header // sent with each request
 }
 
-// must returns v, for calls that prepare a test.
+// must returns v, or panics if err is not nil. It is for test setup.
 func must[T any](v T, err error) T {
 	if err != nil {
 		panic(err)
@@ -57,14 +57,15 @@ func must[T any](v T, err error) T {
 	return v
 }
 
-// run runs a test with one node. It needs no login unless an option sets Auth.
+// run runs a test against a one-node cluster. No login is needed unless an option sets Auth.
 func run(t *testing.T, test func(*testing.T, *site), options ...func(*process.Config)) {
 	runNodes(t, 1, test, options...)
 }
 
+// runNodes runs a test against a cluster with the given number of nodes. options modify the configuration of each node.
 func runNodes(t *testing.T, nodes int, test func(*testing.T, *site), options ...func(*process.Config)) {
 	synctest.Test(t, func(t *testing.T) {
-		t.Cleanup(func() { time.Sleep(time.Minute) }) // some goroutines of Raft end with a time-out
+		t.Cleanup(func() { time.Sleep(time.Minute) }) // some Raft goroutines exit only after a timeout
 		c := &site{t: t, net: network.New(1), header: http.Header{}}
 		for range nodes {
 			c.startNode(nodes, options)
@@ -125,12 +126,13 @@ func (c *site) startNode(replicas int, options []func(*process.Config)) {
 	c.base = "http://" + c.nodes[0].HTTPAddr() + cfg.Console.Path
 }
 
+// connect creates the HTTP client and the gRPC connection.
 func (c *site) connect() {
 	host := c.net.Host("127.0.0.100")
 	transport := &http.Transport{DialContext: func(ctx context.Context, _, addr string) (net.Conn, error) { return host.Dial(ctx, addr) }}
 	c.client = &http.Client{Transport: transport, Jar: must(cookiejar.New(nil))}
-	asAdmin := func(ctx context.Context, method string, q, r any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, o ...grpc.CallOption) error {
-		return invoke(metadata.AppendToOutgoingContext(ctx, "x-api-key", c.adminKey), method, q, r, cc, o...)
+	asAdmin := func(ctx context.Context, method string, req, resp any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, o ...grpc.CallOption) error {
+		return invoke(metadata.AppendToOutgoingContext(ctx, "x-api-key", c.adminKey), method, req, resp, cc, o...)
 	}
 
 	c.conn = must(grpc.NewClient("passthrough:///"+c.nodes[0].GRPCAddr(), grpc.WithContextDialer(host.Dial),
@@ -141,7 +143,7 @@ func (c *site) connect() {
 	})
 }
 
-// with returns the same browser with one more header.
+// with returns a copy of the browser that shares its cookies and sends one more header.
 func (c *site) with(name, value string) *site {
 	other := *c
 	other.header = c.header.Clone()
@@ -149,7 +151,7 @@ func (c *site) with(name, value string) *site {
 	return &other
 }
 
-// as returns another browser, which sends a new API key of a new person.
+// as returns a separate browser that authenticates with a new API key, which has the given grants and a new owner.
 func (c *site) as(grants ...string) *site {
 	name := "k" + strings.ToLower(rand.Text()[:8])
 	key := must(keyspb.NewKeysClient(c.conn).CreateKey(c.t.Context(), &keyspb.CreateKeyRequest{Name: name, Owner: name, Grants: grants}))
@@ -173,26 +175,26 @@ func (c *site) post(path string, pairs ...string) *reply {
 	return c.do(http.MethodPost, path, form.Encode())
 }
 
-// do follows redirects.
+// do sends a request and follows any redirects.
 func (c *site) do(method, path, form string) *reply {
 	c.t.Helper()
-	q := must(http.NewRequestWithContext(c.t.Context(), method, must(must(url.Parse(c.base)).Parse(path)).String(), strings.NewReader(form)))
-	q.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+	req := must(http.NewRequestWithContext(c.t.Context(), method, must(must(url.Parse(c.base)).Parse(path)).String(), strings.NewReader(form)))
+	req.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 
 	for name := range c.header {
-		q.Header.Set(name, c.header.Get(name))
+		req.Header.Set(name, c.header.Get(name))
 	}
 
-	q.Host = c.header.Get("Host")
-	r, err := c.client.Do(q)
+	req.Host = c.header.Get("Host")
+	resp, err := c.client.Do(req)
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	defer r.Body.Close()
-	return &reply{c, r.StatusCode, r.Header, strings.TrimPrefix(r.Request.URL.String(), c.base), string(must(io.ReadAll(r.Body)))}
+	defer resp.Body.Close()
+	return &reply{c, resp.StatusCode, resp.Header, strings.TrimPrefix(resp.Request.URL.String(), c.base), string(must(io.ReadAll(resp.Body)))}
 }
 
-// reply is a page.
+// reply is an HTTP response. Its assertion methods return the reply, so that they can be chained.
 type reply struct {
 	site   *site
 	code   int
@@ -216,6 +218,7 @@ func (r *reply) main() string {
 	return r.body
 }
 
+// status stops the test unless the response has the given HTTP status.
 func (r *reply) status(want int) *reply {
 	r.site.t.Helper()
 	if r.code != want {
@@ -246,8 +249,8 @@ func (r *reply) lacks(texts ...string) *reply {
 	return r
 }
 
-// submit sends the hidden fields of the first form for an action, and pairs of names and values. It also confirms
-// plans: a dangerous one needs "_name".
+// submit posts the page's first form for action, with pairs of names and values in addition to its hidden fields. On a
+// confirmation page it confirms the plan; a dangerous action also needs "_name".
 func (r *reply) submit(action string, pairs ...string) *reply {
 	r.site.t.Helper()
 	_, form, ok := strings.Cut(r.body, `method="post" action="`+action+`"`)
@@ -262,7 +265,7 @@ func (r *reply) submit(action string, pairs ...string) *reply {
 	return r.site.post(action, pairs...)
 }
 
-// golden compares the page with testdata/NAME.html, without times and without the matches of regular expressions.
+// golden compares the page with testdata/NAME.html, ignoring times, nonces and matches of the regular expressions in ignore.
 func (r *reply) golden(name string, ignore ...string) *reply {
 	r.site.t.Helper()
 	text := strings.ReplaceAll(varyingParts.ReplaceAllString(r.main(), "$1$2"), "<time<", "<time><")

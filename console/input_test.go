@@ -7,7 +7,7 @@ import (
 	linkspb "github.com/holdfastdb/holdfast/api/pb/links"
 )
 
-func TestAPastedShortURLFindsItsLink(t *testing.T) {
+func TestSearchFindsLinkByShortURL(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		c.post("link-create", "url", "https://example.com/plain", "alias", "docs").status(200)
 		c.post("domain-add", "name", "go.example.org").status(200)
@@ -33,7 +33,7 @@ func TestAPastedShortURLFindsItsLink(t *testing.T) {
 	})
 }
 
-func TestDurationsMayBeDays(t *testing.T) {
+func TestDurationInputsAcceptDays(t *testing.T) {
 	run(t, func(_ *testing.T, c *site) {
 		policy := c.get("session-policy?type=web")
 		policy.submit("session-policy-save", "refresh_timeout", "20d").status(200).has("--refresh-timeout=480h")
@@ -44,7 +44,7 @@ func TestDurationsMayBeDays(t *testing.T) {
 	})
 }
 
-func TestFiltersForAPartOfANameIgnoreCase(t *testing.T) {
+func TestSubstringFiltersIgnoreCase(t *testing.T) {
 	run(t, func(_ *testing.T, c *site) {
 		c.post("limit-create", "name", "api", "rate_limit", "1", "time_window", "60").status(200)
 		c.post("limit-assign", "policy", "api", "clients", "Mallory").status(200)
@@ -54,7 +54,7 @@ func TestFiltersForAPartOfANameIgnoreCase(t *testing.T) {
 	})
 }
 
-func TestSpacesAroundAUserIDArePointedOut(t *testing.T) {
+func TestSessionPageWarnsOfSpacesAroundUserID(t *testing.T) {
 	run(t, func(_ *testing.T, c *site) {
 		c.get("session-user?user=ann+").clickOn("try it without").has("Sessions of ann").lacks("with a space")
 	})

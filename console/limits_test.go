@@ -15,7 +15,7 @@ import (
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 )
 
-func TestALimitIsCreatedEditedAndDeleted(t *testing.T) {
+func TestLimitPolicyCreateEditDelete(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		c.get("limits").status(200).has("no policies yet")
 		c.get("limit-edit").submit("limit-create", "name", "api", "rate_limit", "4294967297").status(400).has(`value="4294967297"`)
@@ -26,7 +26,7 @@ func TestALimitIsCreatedEditedAndDeleted(t *testing.T) {
 		editor := c.get("limit-edit?policy=api").golden("limit-edit")
 		saved := editor.submit("limit-save", "rate_limit", "20", "burst_capacity", "10").has("- Rate: 10", "+ Rate: 20").submit("limit-save").status(200)
 		if p := must(limitspb.NewPoliciesClient(c.conn).GetPolicy(t.Context(), &limitspb.GetPolicyRequest{PolicyId: "api"})); p.BurstCapacity != 20 {
-			t.Errorf("got burst %d, want the new rate", p.BurstCapacity)
+			t.Errorf("BurstCapacity = %d, want the new rate, 20", p.BurstCapacity)
 		}
 		editor.submit("limit-save", "rate_limit", "30").status(409).has(`value="30"`).submit("limit-save", "rate_limit", "30").status(409)
 		saved.has("20 per 1m").submit("limit-set").has("10 per 1m") // undo
@@ -46,7 +46,7 @@ func TestALimitIsCreatedEditedAndDeleted(t *testing.T) {
 	})
 }
 
-func TestADeniedClientIsFoundAndReset(t *testing.T) {
+func TestDeniedClientIsListedAndCanBeReset(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		c.post("limit-create", "name", "api", "rate_limit", "1", "time_window", "86400", "resource", "/a/*").status(200)
 		c.post("limit-assign", "policy", "api", "clients", "*").status(200)
@@ -72,7 +72,7 @@ func TestADeniedClientIsFoundAndReset(t *testing.T) {
 	}, withMetricsHistory)
 }
 
-func TestAssignmentsOfALimitAreFilteredAcrossPages(t *testing.T) {
+func TestLimitAssignmentsAreFilteredAcrossPages(t *testing.T) {
 	run(t, func(_ *testing.T, c *site) {
 		c.post("limit-create", "name", "api", "rate_limit", "1", "time_window", "1")
 		var ids strings.Builder
@@ -87,7 +87,7 @@ func TestAssignmentsOfALimitAreFilteredAcrossPages(t *testing.T) {
 	})
 }
 
-func TestAnUploadedLogIsReplayedWithinBounds(t *testing.T) {
+func TestLogReplayEnforcesUploadLimits(t *testing.T) {
 	run(t, func(_ *testing.T, c *site) {
 		upload := func(c *site, name, log string) *reply {
 			var body bytes.Buffer

@@ -15,7 +15,7 @@ func (c *site) visitLink(code string) *reply {
 	return visitor.get("/" + code)
 }
 
-func TestLinksAreCreatedFoundStoppedAndDeleted(t *testing.T) {
+func TestLinkCreateSearchDisableDelete(t *testing.T) {
 	run(t, func(_ *testing.T, c *site) {
 		list := c.get("links").status(200).has("no links yet")
 		list.submit("link-create", "url", "ftp:x").status(400).has(`value="ftp:x"`)
@@ -39,7 +39,7 @@ func TestLinksAreCreatedFoundStoppedAndDeleted(t *testing.T) {
 	})
 }
 
-func TestALinkShowsItsClicksAndItsQRCode(t *testing.T) {
+func TestLinkPageShowsClicksAndQRCode(t *testing.T) {
 	run(t, func(_ *testing.T, c *site) {
 		c.post("link-create", "url", "https://example.com/", "alias", "docs")
 		for _, referrer := range []string{"https://news.example/a", "https://news.example/b", imageTag} {
@@ -57,7 +57,7 @@ func TestALinkShowsItsClicksAndItsQRCode(t *testing.T) {
 	}, withMetricsHistory)
 }
 
-func TestEditsOfALinkKeepWhatTheUserDidNotChange(t *testing.T) {
+func TestLinkEditPreservesUnchangedFields(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		const action, rule = "link-update", "device=ios,long_url=https://example.com/?a=1,2"
 		client := pb.NewLinksClient(c.conn)

@@ -16,37 +16,37 @@ import (
 const (
 	streamPath = "live"
 	maxStreams = 1000
-	// maxOwnStreams is the limit per principal, so that one principal cannot use up all streams.
-	maxOwnStreams = 250
-	// checkInterval is how often a stream checks the viewer's login.
-	checkInterval = 250 * time.Millisecond
-	writeTimeout  = 15 * time.Second
+	// maxStreamsPerPrincipal keeps one principal from using up all of a node's maxStreams event streams.
+	maxStreamsPerPrincipal = 250
+	// loginCheckInterval is how often a stream checks that the viewer's login is still valid.
+	loginCheckInterval = 250 * time.Millisecond
+	writeTimeout       = 15 * time.Second
 
 	maxCachedPages = 128
-	maxCachedBytes = 256 << 10 // of a page
+	maxCachedBytes = 256 << 10 // per page
 )
 
-// streams counts the open streams.
-type streams struct {
-	mu  sync.Mutex
-	all int
-	own map[string]int // by principal
+// streamCounts counts the open event streams.
+type streamCounts struct {
+	mu          sync.Mutex
+	total       int
+	byPrincipal map[string]int // by principal
 }
 
 // add adjusts the principal's stream count by n and returns the new per-principal and total counts.
-func (s *streams) add(principal string, n int) (own, all int) {
+func (s *streamCounts) add(principal string, n int) (ofPrincipal, total int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	if s.own == nil {
-		s.own = make(map[string]int)
+	if s.byPrincipal == nil {
+		s.byPrincipal = make(map[string]int)
 	}
 
-	s.all += n
-	if s.own[principal] += n; s.own[principal] == 0 {
-		delete(s.own, principal)
+	s.total += n
+	if s.byPrincipal[principal] += n; s.byPrincipal[principal] == 0 {
+		delete(s.byPrincipal, principal)
 	}
-	return s.own[principal], s.all
+	return s.byPrincipal[principal], s.total
 }
 
 // IsStream implements serve.Console.
@@ -60,30 +60,30 @@ func (h *handler) stream(w http.ResponseWriter, r *http.Request) {
 	viewer := access.From(r.Context()).Name
 	defer h.streams.add(viewer, -1)
 
-	if own, all := h.streams.add(viewer, 1); own > maxOwnStreams || all > maxStreams {
-		h.showError(w, r, serve.Errorf(serve.Overloaded, "a node serves %d viewers, and %d with the same credential: use another node", maxStreams, maxOwnStreams))
+	if ofPrincipal, total := h.streams.add(viewer, 1); ofPrincipal > maxStreamsPerPrincipal || total > maxStreams {
+		h.showError(w, r, serve.Errorf(serve.Overloaded, "a node serves %d viewers, and %d with the same credential: use another node", maxStreams, maxStreamsPerPrincipal))
 		return
 	}
 
 	w.Header().Set("Content-Type", "text/event-stream")
 	w.Header().Set("X-Accel-Buffering", "no") // for nginx
 	control := http.NewResponseController(w)
-	_ = control.SetReadDeadline(time.Time{}) // an error means that there is no deadline
+	_ = control.SetReadDeadline(time.Time{}) // fails only if the connection does not support deadlines
 
-	var sent int64
+	var lastSentUnix int64
 	for serve.CheckValid(r.Context()) == nil {
 		now := time.Now()
-		if now.Unix() != sent {
-			sent = now.Unix()
+		if now.Unix() != lastSentUnix {
+			lastSentUnix = now.Unix()
 			_ = control.SetWriteDeadline(now.Add(writeTimeout))
-			_, err := fmt.Fprintf(w, "event: changed\ndata: {%q:%d,%q:%d}\n\n", page.Catalog, h.changes.Load(), page.Numbers, sent)
+			_, err := fmt.Fprintf(w, "event: changed\ndata: {%q:%d,%q:%d}\n\n", page.Catalog, h.catalogVersion.Load(), page.Numbers, lastSentUnix)
 			if err != nil || control.Flush() != nil {
 				return
 			}
 		}
 
 		select {
-		case <-time.After(now.Truncate(checkInterval).Add(checkInterval).Sub(now)):
+		case <-time.After(now.Truncate(loginCheckInterval).Add(loginCheckInterval).Sub(now)):
 		case <-r.Context().Done():
 			return
 		case <-h.env.Draining:
@@ -104,13 +104,14 @@ func (h *handler) refresh(w http.ResponseWriter, r *http.Request, v *view) *resp
 		return load()
 	}
 
-	key := fmt.Sprintf("%d %q %q %q", h.changes.Load(), r.URL.RequestURI(), map[string][]string(originOf(r)), p.Grants)
+	// The key has everything that the response depends on, so that viewers never get a page that their grants do not allow.
+	key := fmt.Sprintf("%d %q %q %q", h.catalogVersion.Load(), r.URL.RequestURI(), map[string][]string(originOf(r)), p.Grants)
 	if !v.Shared {
 		key += fmt.Sprintf(" %q %q", p.Name, p.Person)
 	}
 
-	e, first := h.cache.entry(key)
-	if !first {
+	e, isNew := h.cache.getOrCreate(key)
+	if !isNew {
 		if <-e.loaded; e.response != nil {
 			return e.response
 		}
@@ -125,32 +126,33 @@ func (h *handler) refresh(w http.ResponseWriter, r *http.Request, v *view) *resp
 	return resp
 }
 
-// cache holds the refresh responses of the current second. Concurrent identical refreshes share one load (singleflight).
-type cache struct {
-	mu      sync.Mutex
-	second  int64
-	entries map[string]*entry
+// refreshCache holds the refresh responses of the current second. Concurrent identical refreshes share one load (singleflight).
+type refreshCache struct {
+	mu         sync.Mutex
+	unixSecond int64
+	entries    map[string]*cacheEntry
 }
 
-type entry struct {
-	loaded   chan struct{}
-	response *response // nil if each viewer must load the page
+// cacheEntry is the result of one page load, which may still be in progress.
+type cacheEntry struct {
+	loaded   chan struct{} // closed when the load has finished
+	response *response     // nil if the response cannot be shared
 }
 
-// entry returns the entry for a key. If first is true, the caller must load it.
-func (c *cache) entry(key string) (e *entry, first bool) {
+// getOrCreate returns the entry for a key. If isNew is true, the caller must load the page and then close e.loaded.
+func (c *refreshCache) getOrCreate(key string) (e *cacheEntry, isNew bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	if now := time.Now().Unix(); now != c.second {
-		c.second = now
-		c.entries = make(map[string]*entry)
+	if now := time.Now().Unix(); now != c.unixSecond {
+		c.unixSecond = now
+		c.entries = make(map[string]*cacheEntry)
 	}
 
 	if e = c.entries[key]; e != nil {
 		return e, false
 	}
-	if e = (&entry{loaded: make(chan struct{})}); len(c.entries) < maxCachedPages {
+	if e = (&cacheEntry{loaded: make(chan struct{})}); len(c.entries) < maxCachedPages {
 		c.entries[key] = e
 	}
 	return e, true

@@ -16,28 +16,30 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// maxMessage is the maximum size of a flash message in bytes, before base64 encoding. Proxies often allow only 4 KiB for all
+// maxMessageBytes is the maximum size of a flash message in bytes, before base64 encoding. Proxies often allow only 4 KiB for all
 // headers.
-const maxMessage = 2200
+const maxMessageBytes = 2200
 
 // flashMessages implements flash messages: a cookie carries the outcome of an action to the next page, which another node may serve. A
 // server on any port of the same host can set the cookie, so it is signed and bound to one viewer. Otherwise a forged outcome
 // could display any command and put any action behind the Undo button.
 type flashMessages struct {
 	node serve.Node
-	// fallback is a random secret that is used if the cluster has no join secret. Each node then accepts only its own messages.
-	fallback string
+	// fallbackSecret is a random secret that is used if the cluster has no join secret. Each node then accepts only its own messages.
+	fallbackSecret string
 }
 
-func (m flashMessages) key() []byte {
+// signingKey derives the HMAC key from the join secret, so that all nodes accept each other's messages.
+func (m flashMessages) signingKey() []byte {
 	var secret string
-	if m.node.Topology() != nil { // joining may set the secret
+	if m.node.Topology() != nil { // a node may receive the secret only when it joins
 		secret = m.node.JoinSecret()
 	}
-	key, _ := hkdf.Key(sha256.New, []byte(cmp.Or(secret, m.fallback)), nil, "holdfast console messages", sha256.Size) // the sizes are valid
+	key, _ := hkdf.Key(sha256.New, []byte(cmp.Or(secret, m.fallbackSecret)), nil, "holdfast console messages", sha256.Size) // the sizes are valid
 	return key
 }
 
+// messageCookie returns the flash cookie without a value.
 func messageCookie(r *http.Request) *http.Cookie {
 	c := &http.Cookie{Name: "holdfast-done", Path: "/", MaxAge: 30, HttpOnly: true, SameSite: http.SameSiteStrictMode}
 	if r.TLS != nil || r.Header.Get("X-Forwarded-Proto") == "https" {
@@ -47,29 +49,30 @@ func messageCookie(r *http.Request) *http.Cookie {
 	return c
 }
 
-// signed returns the cookie value for text, signed for the viewer of r.
-func (m flashMessages) signed(r *http.Request, text []byte) string {
+// sign returns the cookie value for text, signed for the viewer of r.
+func (m flashMessages) sign(r *http.Request, text []byte) string {
 	var viewer string // empty on public pages
 	if p := access.From(r.Context()); p != nil {
 		viewer = p.Name
 	}
 
-	mac := hmac.New(sha256.New, m.key())
+	mac := hmac.New(sha256.New, m.signingKey())
 	mac.Write(fmt.Appendf(nil, "%q%s", viewer, text))
 	return base64.RawURLEncoding.EncodeToString(text) + "." + base64.RawURLEncoding.EncodeToString(mac.Sum(nil))
 }
 
-// store stores as much of an outcome as fits into the cookie.
+// store sets the flash cookie. If the outcome is too large, it first drops the command and all but one warning, and then also
+// drops the undo form and truncates the message.
 func (m flashMessages) store(w http.ResponseWriter, r *http.Request, d page.Done) {
 	if d.Message == "" {
 		return
 	}
 
-	first := d.Warnings[:min(len(d.Warnings), 1)]
-	for _, part := range []page.Done{d, {Message: d.Message, Undo: d.Undo, Warnings: first}, {Message: fmt.Sprintf("%.300s", d.Message), Warnings: first}} {
-		if text, err := json.Marshal(part); err == nil && len(text) <= maxMessage {
+	firstWarning := d.Warnings[:min(len(d.Warnings), 1)]
+	for _, candidate := range []page.Done{d, {Message: d.Message, Undo: d.Undo, Warnings: firstWarning}, {Message: fmt.Sprintf("%.300s", d.Message), Warnings: firstWarning}} {
+		if text, err := json.Marshal(candidate); err == nil && len(text) <= maxMessageBytes {
 			c := messageCookie(r)
-			c.Value = m.signed(r, text)
+			c.Value = m.sign(r, text)
 			http.SetCookie(w, c)
 			return
 		}
@@ -88,7 +91,7 @@ func (m flashMessages) take(w http.ResponseWriter, r *http.Request) (d page.Done
 	http.SetCookie(w, c)
 	encoded, _, _ := strings.Cut(sent.Value, ".")
 	text, err := base64.RawURLEncoding.DecodeString(encoded)
-	if err != nil || !hmac.Equal([]byte(sent.Value), []byte(m.signed(r, text))) || json.Unmarshal(text, &d) != nil {
+	if err != nil || !hmac.Equal([]byte(sent.Value), []byte(m.sign(r, text))) || json.Unmarshal(text, &d) != nil {
 		return page.Done{}
 	}
 	return d

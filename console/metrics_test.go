@@ -9,7 +9,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
 )
 
-func TestAQueryIsDrawnAndAlertsAreListed(t *testing.T) {
+func TestMetricPagesShowQueryChartAndAlerts(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		c.get("metric-query").status(200).has("no metrics yet")
 		c.get("metric-alerts").status(200).has("no rules yet")

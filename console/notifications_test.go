@@ -7,7 +7,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 )
 
-func TestNotificationsAreFollowedCancelledAndErased(t *testing.T) {
+func TestNotificationTrackCancelErase(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		c.get("notifications").status(200).has("no templates yet")
 		api := pb.NewNotificationsClient(c.conn)

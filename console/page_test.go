@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/console/ui/page"
 )
 
-func TestValuesAreFormattedForPeople(t *testing.T) {
+func TestFormatHelpers(t *testing.T) {
 	deep := strings.Repeat("[", 5000) + strings.Repeat("]", 5000)
 	p := &page.Page{Request: &page.Request{Now: time.UnixMilli(181_000)}}
 	for _, test := range []struct{ got, want string }{
@@ -35,7 +35,7 @@ func TestValuesAreFormattedForPeople(t *testing.T) {
 	}
 }
 
-func TestURLsFromRequestsStayInTheConsole(t *testing.T) {
+func TestLocalRejectsURLsOutsideConsole(t *testing.T) {
 	for _, target := range []string{"//evil.example", "https://evil.example", `\\evil.example`, "javascript:x", "../api", "a/../..", "a?\n", ".//evil.example"} {
 		if got := page.Local(target); got != "./" {
 			t.Errorf("Local(%q) = %q, want ./", target, got)
@@ -43,7 +43,7 @@ func TestURLsFromRequestsStayInTheConsole(t *testing.T) {
 	}
 }
 
-func TestDiffShowsChangedLinesWithTheirSurroundings(t *testing.T) {
+func TestDiffShowsChangedLinesWithContext(t *testing.T) {
 	lines := func(letters string) string { return strings.Join(strings.Split(letters, ""), "\n") }
 	for _, test := range []struct{ before, after, want string }{
 		{"ab", "ab", ""},
@@ -63,7 +63,7 @@ func TestDiffShowsChangedLinesWithTheirSurroundings(t *testing.T) {
 	}
 }
 
-func TestChartsHaveTheirValuesAsText(t *testing.T) {
+func TestChartsIncludeValuesAsText(t *testing.T) {
 	var points []chart.Point
 	for i, v := range []float64{0, 1500, math.NaN(), 700, math.Inf(1)} {
 		points = append(points, chart.Point{At: time.Unix(int64(60*i), 0), Value: v})
@@ -75,7 +75,7 @@ func TestChartsHaveTheirValuesAsText(t *testing.T) {
 		chart.Bars{Title: "Bars", Bars: []chart.Bar{{Label: "<a>", URL: "a", Value: 4}, {Label: "b", Value: 1}, {Label: "c"}}}.HTML()))
 }
 
-func TestCommandsHaveNoControlCharacters(t *testing.T) {
+func TestCommandEscapesControlCharacters(t *testing.T) {
 	if got, want := page.Command("a\x15id\r"), `holdfast 'a'$'\x15''id'$'\x0d'''`; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/process"
 )
 
+// imageTag is an XSS payload. Pages must show it escaped.
 const imageTag = `<img src=x onerror=alert(1)>`
 
 // clickOn follows the first link whose text begins with a label.
@@ -51,7 +52,7 @@ func (c *site) queue(name string) *pb.Queue {
 	return must(pb.NewQueuesClient(c.conn).GetQueue(c.t.Context(), &pb.QueueRequest{Queue: name}))
 }
 
-func TestTwoClicksLeadFromTheQueuesToTheErrorOfATask(t *testing.T) {
+func TestDeadTasksCanBeInspectedRetriedAndDeleted(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		c.get("queues").status(200).has("no queues yet")
 		id := c.enqueueCopies(3, &pb.NewTask{Queue: "mail", Type: "welcome", Payload: []byte(`{"user":9007199254740993}`)})[0].TaskId
@@ -63,7 +64,7 @@ func TestTwoClicksLeadFromTheQueuesToTheErrorOfATask(t *testing.T) {
 		}
 		dead := c.get("queues").clickOn("3 dead").has("no such user").lacks("9007199254740993")
 		task := dead.clickOn(id).golden("task", ` after [\d.]+ \S?s`, `127[\d.:]+`).lacks("9007199254740993")
-		for range 60 { // as many reads as get a record each in a minute
+		for range 60 { // use up the number of reads per minute that get individual audit records
 			c.get(task.url)
 		}
 		task.clickOn("Show payload").has(`"user": 9007199254740993`).lacks("data-live")
@@ -94,7 +95,7 @@ func TestTwoClicksLeadFromTheQueuesToTheErrorOfATask(t *testing.T) {
 	})
 }
 
-func TestTasksAndQueuesArePagedInTheChosenOrder(t *testing.T) {
+func TestTaskAndQueueListsPaginateInSelectedOrder(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		var want []string
 		for _, result := range c.enqueueCopies(120, &pb.NewTask{Queue: "z"}) {
@@ -129,7 +130,7 @@ func TestTasksAndQueuesArePagedInTheChosenOrder(t *testing.T) {
 	})
 }
 
-func TestATaskShowsItsFamilyAndTheFirstFailure(t *testing.T) {
+func TestTaskPageShowsDependenciesAndRootFailure(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		w := must(pb.NewWorkflowsClient(c.conn).Submit(t.Context(), &pb.SubmitRequest{WorkflowId: "shop/17", Tasks: []*pb.NewTask{
 			{Queue: "shop/a", Name: "reserve"},
@@ -158,7 +159,7 @@ func TestATaskShowsItsFamilyAndTheFirstFailure(t *testing.T) {
 	})
 }
 
-func TestQueuePagesShowMarkupAsText(t *testing.T) {
+func TestQueuePagesEscapeMarkup(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		const name = "-" + imageTag + "/../%"
 		task := &pb.NewTask{Queue: name, Type: imageTag, Payload: []byte(imageTag)}
@@ -206,7 +207,7 @@ func TestQueuesArePausedAndConfigured(t *testing.T) {
 	}, withMetricsHistory)
 }
 
-func TestAnAdminEndsTheLeaseOfADeadWorker(t *testing.T) {
+func TestAdminCanEndTaskLease(t *testing.T) {
 	run(t, func(_ *testing.T, c *site) {
 		id := c.enqueue(&pb.NewTask{Queue: "mail"})
 		c.leaseTasks("mail", 1)
@@ -215,7 +216,7 @@ func TestAnAdminEndsTheLeaseOfADeadWorker(t *testing.T) {
 	})
 }
 
-func TestTheWarningsOfAnActionAreShown(t *testing.T) {
+func TestActionWarningsAreShown(t *testing.T) {
 	run(t, func(_ *testing.T, c *site) {
 		c.enqueue(&pb.NewTask{Queue: "mail"})
 		c.post("queue-pause", "queue", "mail", "type", "typo").has("Warning:", "has no tasks of the type")

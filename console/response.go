@@ -16,10 +16,11 @@ type response struct {
 	status     int
 	header     map[string]string
 	body       []byte
-	compressed func() []byte // nil unless the body is text
-	reusable   bool          // whether the cache may keep it
+	compressed func() []byte // returns the gzipped body; nil unless the body is text
+	reusable   bool          // whether refreshCache may serve it for other requests
 }
 
+// textResponse returns a UTF-8 response whose body is compressed on first use.
 func textResponse(status int, mediaType string, body []byte) *response {
 	return &response{
 		status: status, header: map[string]string{"Content-Type": mediaType + "; charset=utf-8", "Vary": "Accept-Encoding"}, body: body,
@@ -33,28 +34,28 @@ func textResponse(status int, mediaType string, body []byte) *response {
 	}
 }
 
-func (a *response) send(w http.ResponseWriter, r *http.Request) {
-	for name, value := range a.header {
+func (resp *response) send(w http.ResponseWriter, r *http.Request) {
+	for name, value := range resp.header {
 		w.Header().Set(name, value)
 	}
 
-	body := a.body
+	body := resp.body
 
 	// Do not compress cross-site responses: another site could infer a page's contents from its compressed size (BREACH).
-	foreign := strings.HasSuffix(r.Header.Get("Sec-Fetch-Site"), "-site")
-	if a.compressed != nil && !foreign && strings.Contains(r.Header.Get("Accept-Encoding"), "gzip") {
+	crossSite := strings.HasSuffix(r.Header.Get("Sec-Fetch-Site"), "-site")
+	if resp.compressed != nil && !crossSite && strings.Contains(r.Header.Get("Accept-Encoding"), "gzip") {
 		w.Header().Set("Content-Encoding", "gzip")
-		body = a.compressed()
+		body = resp.compressed()
 	}
 
-	w.WriteHeader(a.status)
+	w.WriteHeader(resp.status)
 	_, _ = w.Write(body)
 }
 
 // asset is the stylesheet or the script.
 type asset struct {
 	*response
-	version string
+	version string // a hash of the content, for cache busting
 }
 
 func loadAssets() (map[string]asset, error) {

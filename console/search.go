@@ -11,41 +11,42 @@ import (
 
 const (
 	maxSearchBytes = 512
-	maxHits        = 10 // of a section
+	maxHits        = 10 // per section
 )
 
 func (h *handler) searchSection() page.Section {
 	return page.Section{Views: []page.View{{Path: "search", Title: "Search", Template: "layout-search", Load: h.search}}}
 }
 
-// search finds pages by their titles, and asks all sections that the viewer may read.
+// search returns the pages whose titles match the query, followed by the hits of each section that the viewer may read. The
+// sections are searched concurrently.
 func (h *handler) search(r *page.Request) (any, error) {
 	text := r.Get("q")
 	if len(text) > maxSearchBytes {
 		return nil, page.Invalidf("the text has %d bytes, the maximum is %d", len(text), maxSearchBytes)
 	}
 
-	var pages []page.Hit
-	found := make([][]page.Hit, len(h.sections))
+	var results []page.Hit
+	hitsBySection := make([][]page.Hit, len(h.sections))
 	for i, s := range h.sections {
 		if !s.listedFor(r.Principal) {
 			continue
 		}
-		if pages = append(pages, s.pages(text)...); s.Search == nil || text == "" {
+		if results = append(results, s.matchingPages(text)...); s.Search == nil || text == "" {
 			continue
 		}
 
 		r.Go(s.Title, func(ctx context.Context) error {
-			own := &page.Request{HTTP: r.HTTP.WithContext(ctx), Conn: r.Conn, Principal: r.Principal, Now: r.Now, Types: r.Types, Values: r.Values}
-			hits, err := s.Search(own, text)
-			found[i] = hits[:min(len(hits), maxHits)]
+			sectionReq := &page.Request{HTTP: r.HTTP.WithContext(ctx), Conn: r.Conn, Principal: r.Principal, Now: r.Now, Types: r.Types, Values: r.Values}
+			hits, err := s.Search(sectionReq, text)
+			hitsBySection[i] = hits[:min(len(hits), maxHits)]
 
-			for _, part := range own.Missing() {
+			for _, part := range sectionReq.Missing() {
 				r.Miss(s.Title, part)
 			}
 
 			switch statusOf(err) {
-			case http.StatusBadRequest, http.StatusForbidden, http.StatusNotFound: // the text is not one of the viewer's names there
+			case http.StatusBadRequest, http.StatusForbidden, http.StatusNotFound: // no match that the viewer may see
 				return nil
 			}
 			return err
@@ -54,19 +55,19 @@ func (h *handler) search(r *page.Request) (any, error) {
 
 	err := r.Wait()
 	var guesses []page.Hit
-	for _, hit := range slices.Concat(found...) {
+	for _, hit := range slices.Concat(hitsBySection...) {
 		if hit.Guess {
 			guesses = append(guesses, hit)
 		} else {
-			pages = append(pages, hit)
+			results = append(results, hit)
 		}
 	}
 
-	return append(pages, guesses...), err
+	return append(results, guesses...), err
 }
 
-// pages returns the section and its tabs if their titles contain a text.
-func (s *section) pages(text string) (hits []page.Hit) {
+// matchingPages returns a hit for the section's first page and for each of its tabs whose title contains text, ignoring case.
+func (s *section) matchingPages(text string) (hits []page.Hit) {
 	for i, v := range s.Views {
 		title := s.Title
 		if i > 0 {

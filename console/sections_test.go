@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-func TestEveryDataTypeHasASection(t *testing.T) {
+func TestEveryDataTypeHasSection(t *testing.T) {
 	administration := []access.Area{access.Everything, access.Keys, access.Audit}
 	for _, typ := range all.Types {
 		covers := func(s page.Section) bool { return s.Area == typ.Area && len(s.Views) > 0 }

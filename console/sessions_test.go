@@ -18,14 +18,14 @@ import (
 	"github.com/holdfastdb/holdfast/node/process"
 )
 
-func TestASuspiciousSessionIsSeenOnAnyNodeAndEnded(t *testing.T) {
+func TestSuspiciousSessionIsVisibleOnAnyNodeAndRevocable(t *testing.T) {
 	runNodes(t, 3, func(t *testing.T, c *site) {
 		sessions := sessionspb.NewSessionsClient(c.conn)
-		q := &sessionspb.CreateSessionRequest{
+		req := &sessionspb.CreateSessionRequest{
 			UserId: imageTag, Ip: "192.0.2.7", Device: must(structpb.NewStruct(map[string]any{"os": imageTag, "fingerprint": "private-print"})),
 			Attributes: must(structpb.NewStruct(map[string]any{"mail": "private-mail"})),
 		}
-		s := must(sessions.Create(t.Context(), q))
+		s := must(sessions.Create(t.Context(), req))
 		validate := func(want string) {
 			t.Helper()
 			if got := must(sessions.Validate(t.Context(), &sessionspb.ValidateSessionRequest{Token: s.Token, Ip: "203.0.113.9"})).Reason; got != want {
@@ -60,12 +60,12 @@ func TestASuspiciousSessionIsSeenOnAnyNodeAndEnded(t *testing.T) {
 		c.get(sessionURL).submit("session-end").has("ended: revoked")
 		validate("ended")
 		c.post("session-step-up", "id", s.SessionId).status(404)
-		must(sessions.Create(t.Context(), q))
+		must(sessions.Create(t.Context(), req))
 		c.get(userURL).submit("session-end-user").lacks("<img").submit("session-end-user").has("Ended 1 session.", "no active session")
 	})
 }
 
-func TestSessionsAreCountedBeforeAFilterEndsThem(t *testing.T) {
+func TestSessionSweepShowsCountBeforeRevoking(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		for i := range 120 {
 			must(sessionspb.NewSessionsClient(c.conn).Create(t.Context(), &sessionspb.CreateSessionRequest{UserId: fmt.Sprint("u", i), Ip: fmt.Sprintf("10.0.%d.1", i%2)}))
@@ -84,19 +84,21 @@ func TestSessionsAreCountedBeforeAFilterEndsThem(t *testing.T) {
 	})
 }
 
-// slowScans makes a call of a sweep check one shard, and use up the time of its round.
+// slowScans is a connection on which each sweep call scans only one shard, and takes longer than one round of the sweep may.
 type slowScans struct{ grpc.ClientConnInterface }
 
-func (c slowScans) Invoke(ctx context.Context, method string, q, r any, _ ...grpc.CallOption) error {
+func (c slowScans) Invoke(ctx context.Context, method string, req, resp any, _ ...grpc.CallOption) error {
 	defer time.Sleep(6 * time.Second)
-	return c.ClientConnInterface.Invoke(almostDue{ctx}, method, q, r)
+	return c.ClientConnInterface.Invoke(nearDeadline{ctx}, method, req, resp)
 }
 
-type almostDue struct{ context.Context }
+// nearDeadline is a context that always reports a deadline one nanosecond away, without being canceled by it.
+type nearDeadline struct{ context.Context }
 
-func (almostDue) Deadline() (time.Time, bool) { return time.Now().Add(time.Nanosecond), true }
+func (nearDeadline) Deadline() (time.Time, bool) { return time.Now().Add(time.Nanosecond), true }
 
-func slowly[T any](f func(*page.Request) (T, error)) func(*page.Request) (T, error) {
+// withSlowScans makes the calls of f go through slowScans.
+func withSlowScans[T any](f func(*page.Request) (T, error)) func(*page.Request) (T, error) {
 	return func(r *page.Request) (T, error) {
 		r.Conn = slowScans{r.Conn}
 		return f(r)
@@ -107,11 +109,11 @@ func slowly[T any](f func(*page.Request) (T, error)) func(*page.Request) (T, err
 func withSlowSweep(cfg *process.Config) {
 	actions := section.Section().Actions
 	a := actions[slices.IndexFunc(actions, func(a page.Action) bool { return a.Path == "session-end-matching" })]
-	cfg.Console.Extra = []page.Section{{Actions: []page.Action{{Path: "slow-sweep", Plan: slowly(a.Plan), Do: slowly(a.Do)}}}}
+	cfg.Console.Extra = []page.Section{{Actions: []page.Action{{Path: "slow-sweep", Plan: withSlowScans(a.Plan), Do: withSlowScans(a.Do)}}}}
 	cfg.Node.Shards = 4
 }
 
-func TestALongSweepContinuesWithTheSameFilter(t *testing.T) {
+func TestSessionSweepKeepsFilterAcrossRounds(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		create := func(ip string) {
 			for i := range 20 {
@@ -122,7 +124,7 @@ func TestALongSweepContinuesWithTheSameFilter(t *testing.T) {
 		create("10.0.0.1")
 		create("10.0.1.1")
 		time.Sleep(5 * time.Second)
-		create("10.0.1.2") // too young for the count, but not for an age that each round computes again
+		create("10.0.1.2") // too new to match, unless later rounds wrongly recompute the cutoff time
 
 		round := c.post("slow-sweep", "ip_range", "10.0.1.0/24", "created_before", "2s").has("in the first 25% of all sessions, so about").
 			submit("slow-sweep", "_name", "end sessions")
@@ -137,7 +139,7 @@ func TestALongSweepContinuesWithTheSameFilter(t *testing.T) {
 	}, withSlowSweep)
 }
 
-func TestTwoEditorsOfASessionPolicyDoNotOverwriteEachOther(t *testing.T) {
+func TestConcurrentSessionPolicyEditsConflict(t *testing.T) {
 	run(t, func(_ *testing.T, c *site) {
 		const save = "session-policy-save"
 		editor := c.get("session-policy?type=web").status(200)

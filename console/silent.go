@@ -10,10 +10,10 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// A page that is still loading after probeAfter probes all nodes, with a timeout of probeFor.
+// A page that is still loading after probeDelay probes all nodes, and waits up to probeTimeout for them.
 const (
-	probeAfter = 150 * time.Millisecond
-	probeFor   = 300 * time.Millisecond
+	probeDelay   = 150 * time.Millisecond
+	probeTimeout = 300 * time.Millisecond
 )
 
 // watchUnresponsive records unresponsive nodes in r until stop is called, so that the page can list them. Gossip takes seconds to detect
@@ -32,25 +32,25 @@ func (h *handler) watchUnresponsive(r *page.Request) (stop func()) {
 		}
 	}
 
-	loading, cancel := context.WithCancel(r.Context())
-	var work sync.WaitGroup
-	work.Go(func() {
+	loadCtx, cancel := context.WithCancel(r.Context())
+	var wg sync.WaitGroup
+	wg.Go(func() {
 		select {
-		case <-loading.Done():
+		case <-loadCtx.Done():
 			return
-		case <-time.After(probeAfter):
+		case <-time.After(probeDelay):
 		}
 
-		ctx, cancel := context.WithTimeout(loading, probeFor)
+		ctx, cancel := context.WithTimeout(loadCtx, probeTimeout)
 		defer cancel()
 
-		if resp, _ := pb.NewMonitorClient(h.env.API).QueryMetrics(ctx, &pb.QueryMetricsRequest{}); loading.Err() == nil {
+		if resp, _ := pb.NewMonitorClient(h.env.API).QueryMetrics(ctx, &pb.QueryMetricsRequest{}); loadCtx.Err() == nil {
 			r.Silent(resp.GetSilent()...)
 		}
 	})
 
 	return func() {
 		cancel()
-		work.Wait()
+		wg.Wait()
 	}
 }

@@ -19,7 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/process"
 )
 
-func TestAHugeURLInAFormIsNotRepeated(t *testing.T) {
+func TestOversizedBackURLIsNotEchoed(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		r := c.as("read").post("queue-pause", "queue", "q", "_back", "cluster?x="+strings.Repeat("a", 100_000)).status(http.StatusForbidden)
 		if len(r.body) > 100_000 {
@@ -28,39 +28,39 @@ func TestAHugeURLInAFormIsNotRepeated(t *testing.T) {
 	})
 }
 
-func TestOneKeyCannotTakeAllStreams(t *testing.T) {
+func TestEventStreamsAreLimitedPerPrincipal(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
-		open := func(viewer *site, want int) (end func()) {
+		open := func(viewer *site, want int) (closeStream func()) {
 			t.Helper()
-			q := must(http.NewRequestWithContext(t.Context(), http.MethodGet, c.base+"live", nil))
-			q.Header = viewer.header
-			r, err := c.client.Do(q) //nolint:bodyclose // the caller closes it
+			req := must(http.NewRequestWithContext(t.Context(), http.MethodGet, c.base+"live", nil))
+			req.Header = viewer.header
+			resp, err := c.client.Do(req) //nolint:bodyclose // the caller closes it
 			if err != nil {
 				t.Fatal(err)
 			}
-			if r.StatusCode != want {
-				t.Errorf("got status %d, want %d", r.StatusCode, want)
+			if resp.StatusCode != want {
+				t.Errorf("got status %d, want %d", resp.StatusCode, want)
 			}
-			return func() { _ = r.Body.Close() }
+			return func() { _ = resp.Body.Close() }
 		}
 
 		tenant := c.as("read:links:shop")
 		operator := c.as("read")
 
-		for range 249 {
+		for range 249 { // one less than the limit per principal
 			t.Cleanup(open(tenant, http.StatusOK))
 		}
 
-		end := open(tenant, http.StatusOK)
+		closeStream := open(tenant, http.StatusOK)
 		open(tenant, http.StatusTooManyRequests)()
 		open(operator, http.StatusOK)()
-		end()
+		closeStream()
 		time.Sleep(2 * time.Second)
 		open(tenant, http.StatusOK)()
 	})
 }
 
-func TestWithoutAQuorumListsDoNotClaimToBeEmpty(t *testing.T) {
+func TestListsAreNotShownAsEmptyWithoutQuorum(t *testing.T) {
 	runNodes(t, 3, func(_ *testing.T, c *site) {
 		c.awaitText("./", "All is well.")
 		reader := c.as("read:queues")
@@ -78,16 +78,17 @@ func TestWithoutAQuorumListsDoNotClaimToBeEmpty(t *testing.T) {
 	})
 }
 
+// withoutMetrics is a connection on which QueryMetrics always fails.
 type withoutMetrics struct{ grpc.ClientConnInterface }
 
-func (c withoutMetrics) Invoke(ctx context.Context, method string, q, r any, _ ...grpc.CallOption) error {
+func (c withoutMetrics) Invoke(ctx context.Context, method string, req, resp any, _ ...grpc.CallOption) error {
 	if method == monitorpb.Monitor_QueryMetrics_FullMethodName {
 		return errors.New("no metrics")
 	}
-	return c.ClientConnInterface.Invoke(ctx, method, q, r)
+	return c.ClientConnInterface.Invoke(ctx, method, req, resp)
 }
 
-func TestWithoutMetricsTheOverviewDoesNotSayThatAllIsWell(t *testing.T) {
+func TestOverviewIsNotHealthyWithoutMetrics(t *testing.T) {
 	s := cluster.Overview()
 	load := s.Views[0].Load
 	s.Views[0].Path, s.Views[0].Load = "blind", func(r *page.Request) (any, error) {
@@ -101,9 +102,9 @@ func TestWithoutMetricsTheOverviewDoesNotSayThatAllIsWell(t *testing.T) {
 	}, func(cfg *process.Config) { cfg.Console.Extra = []page.Section{s} })
 }
 
-func TestTheChartOfAllQueuesCountsTheSmallOnes(t *testing.T) {
+func TestAllQueuesChartIncludesSmallQueues(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
-		for range 2 { // each round is between two samples
+		for range 2 { // each round falls between two metric samples, which are 5 s apart
 			time.Sleep(time.Until(time.Now().Truncate(5 * time.Second).Add(10100 * time.Millisecond)))
 			for i := range 120 {
 				must(queuespb.NewTasksClient(c.conn).Enqueue(t.Context(), &queuespb.NewTask{Queue: fmt.Sprint("q", i)}))

@@ -6,7 +6,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
 )
 
-func TestSuggestionsAreExplainedAndRulesChangeThem(t *testing.T) {
+func TestSuggestPagesExplainResultsAndApplyRules(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		for _, path := range []string{"suggest-try", "suggest-top", "suggest-rules"} {
 			c.get(path).status(200).has("no indexes yet")

@@ -22,26 +22,26 @@ import (
 // expensiveRefreshInterval is the minimum interval between refreshes of an expensive page.
 const expensiveRefreshInterval = 30 * time.Second
 
-// outcome is what an action adds to a page.
+// outcome is the result of an action, as shown on a page. posted is the submitted form, if its input should be shown again.
 type outcome struct {
 	done   page.Done
 	err    error
 	posted page.Form
 }
 
-// frame is the data that is passed to the layout template.
-type frame struct {
+// layoutData is the data that is passed to the layout template.
+type layoutData struct {
 	*page.Page
 	Body        template.HTML
 	Nav, Tabs   []link
 	Parent      *link
 	Done        page.Done
-	ActionError string // the error of an action
-	Failure     string // the error of the view
-	Pause       time.Duration
-	Changes     uint64 // of the catalog, before the page was loaded
-	CSS, JS     string // versions
-	OffersLogin bool
+	ActionError string        // the error of an action
+	Failure     string        // the error of the view
+	Pause       time.Duration // the minimum interval between refreshes
+	Changes     uint64        // the catalog version before the page was loaded
+	CSS, JS     string        // the versions of the assets
+	OffersLogin bool          // the viewer is anonymous
 }
 
 type link struct {
@@ -49,9 +49,11 @@ type link struct {
 	Current    bool
 }
 
+// statusOf returns the HTTP status for an error, or 200 for nil.
 func statusOf(err error) int { return runtime.HTTPStatusFromCode(status.Code(serve.StatusOf(err))) }
 
-func checkText(values url.Values) error {
+// checkUTF8 returns an error if any value is not valid UTF-8.
+func checkUTF8(values url.Values) error {
 	for _, list := range values {
 		for _, text := range list {
 			if !utf8.ValidString(text) {
@@ -64,35 +66,35 @@ func checkText(values url.Values) error {
 
 // show loads a view and renders it.
 func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query url.Values, o outcome) *response {
-	req, calls := h.request(w, r, query)
+	req, calls := h.newRequest(w, r, query)
 	req.Title = v.Title
 	req.Live = v.Live
-	f := &frame{Done: o.done, Changes: h.changes.Load(), ActionError: page.Message(o.err)}
+	f := &layoutData{Done: o.done, Changes: h.catalogVersion.Load(), ActionError: page.Message(o.err)}
 	f.Page = &page.Page{Request: req, Path: v.Path, Result: o.done.Show, Posted: o.posted, Once: rand.Text()}
 
-	if serve.KindOf(o.err) == serve.OutcomeUnknown { // sending the form again must not act twice
+	if serve.KindOf(o.err) == serve.OutcomeUnknown { // keep the idempotency keys, so that a retry cannot apply the action twice
 		f.Once = o.posted.Values.Get(page.FieldOnce)
 	}
 
-	err := checkText(query)
+	err := checkUTF8(query)
 	if err == nil && v.Load != nil {
 		stop := h.watchUnresponsive(req)
 		f.Data, err = v.Load(req)
-		_ = req.Wait() // Load may have returned early
+		_ = req.Wait() // Load may have returned without waiting for its calls
 		stop()
 	}
 
-	other := rawResponse(f.Data)
+	raw := rawResponse(f.Data)
 	switch {
 	case r.Method == http.MethodPost:
 		req.Live = "" // a refresh would lose the outcome
-	case other != nil && err == nil:
-		return other
+	case raw != nil && err == nil:
+		return raw
 	case !page.Background(r):
 		f.Done = h.messages.take(w, r)
 	}
 
-	if err == nil && other == nil && v.Template != "" {
+	if err == nil && raw == nil && v.Template != "" {
 		var body bytes.Buffer
 		if err = v.section.render(&body, v.Template, f.Page); err == nil {
 			f.Body = template.HTML(body.String()) // the output of html/template
@@ -106,13 +108,13 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 		f.Failure = text
 	}
 	if req.Live != "" && (len(req.Missing()) > 0 || statusOf(err) >= http.StatusTooManyRequests) {
-		req.Live = page.Numbers // try again, even if nothing changes
+		req.Live = page.Numbers // retry every second, even if the catalog does not change
 	}
-	if req.Expensive || calls.denied.Load() { // each denial gets an audit record
+	if req.Expensive || calls.denied.Load() { // each denied call writes an audit record, so refresh less often
 		f.Pause = expensiveRefreshInterval
 	}
 
-	resp := h.draw(f, v, statusOf(cmp.Or(o.err, err)))
+	resp := h.renderLayout(f, v, statusOf(cmp.Or(o.err, err)))
 	resp.reusable = resp.status == http.StatusOK && req.Live != "" && !calls.recorded.Load()
 	return resp
 }
@@ -132,9 +134,9 @@ func rawResponse(data any) *response {
 	return nil
 }
 
-// draw renders the layout around a page. Refreshes get only the main element, which does not contain the viewer's name.
-func (h *handler) draw(f *frame, v *view, code int) *response {
-	h.navigate(f, v)
+// renderLayout renders the layout around a page. Refreshes get only the main element, which does not contain the viewer's name.
+func (h *handler) renderLayout(f *layoutData, v *view, code int) *response {
+	h.addNavigation(f, v)
 	f.CSS = h.assets["console.css"].version
 	f.JS = h.assets["console.js"].version
 	f.OffersLogin = f.Principal != nil && f.Principal.Name == access.AnonymousName
@@ -157,6 +159,7 @@ func (h *handler) showError(w http.ResponseWriter, r *http.Request, err error) {
 	h.show(w, r, v, nil, outcome{err: err}).send(w, r)
 }
 
+// url returns the URL of the section's first view.
 func (s *section) url() string {
 	if len(s.Views) == 0 {
 		return page.URL("")
@@ -164,6 +167,7 @@ func (s *section) url() string {
 	return page.URL(s.Views[0].Path)
 }
 
+// listedFor reports whether the section appears in the navigation of p.
 func (s *section) listedFor(p *access.Principal) bool {
 	return p != nil && s.Title != "" && (s.Area == "" || p.MaySome(max(s.Role, access.Read), s.Area))
 }
@@ -178,8 +182,8 @@ func (h *handler) firstSection(r *http.Request) *section {
 	return nil
 }
 
-// navigate adds the navigation, tab and parent links to f.
-func (h *handler) navigate(f *frame, v *view) {
+// addNavigation adds the navigation, tab and parent links to f.
+func (h *handler) addNavigation(f *layoutData, v *view) {
 	for _, s := range h.sections {
 		if s.listedFor(f.Principal) {
 			f.Nav = append(f.Nav, link{s.Title, s.url(), s == v.section})

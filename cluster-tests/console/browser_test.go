@@ -56,16 +56,16 @@ type tab struct {
 	t    *testing.T
 	ctx  context.Context
 	base string // the URL of the console
-	// degraded accepts pages with missing parts.
-	degraded bool
+	// allowIncomplete makes settle accept pages with missing parts.
+	allowIncomplete bool
 
 	mu      sync.Mutex
-	reports []string
+	reports []string // exceptions and console errors
 }
 
 func newTab(parent context.Context, t *testing.T, base string, options ...chromedp.ContextOption) *tab {
 	b := &tab{t: t, base: base}
-	ctx, stop := chromedp.NewContext(parent, append(options, chromedp.WithListener(b.note))...)
+	ctx, stop := chromedp.NewContext(parent, append(options, chromedp.WithListener(b.recordEvent))...)
 	b.ctx = ctx
 	t.Cleanup(func() {
 		stop()
@@ -83,7 +83,8 @@ func newTab(parent context.Context, t *testing.T, base string, options ...chrome
 // sibling opens a tab with the same cookies, connections and shared worker.
 func (b *tab) sibling() *tab { return newTab(b.ctx, b.t, b.base) }
 
-func (b *tab) note(event any) {
+// recordEvent adds uncaught exceptions and console errors to b.reports.
+func (b *tab) recordEvent(event any) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 
@@ -104,6 +105,7 @@ func (b *tab) takeReports() (reports []string) {
 	return reports
 }
 
+// command wraps a DevTools protocol command as an action that discards the result.
 func command[P, R any](c cdp.Command[P, R], params P) chromedp.Action[chromedp.Void] {
 	return chromedp.Func(func(ctx context.Context, _ *chromedp.Target) error {
 		_, err := chromedp.Call(ctx, c, params)
@@ -111,6 +113,7 @@ func command[P, R any](c cdp.Command[P, R], params P) chromedp.Action[chromedp.V
 	})
 }
 
+// attempt runs an action in the tab with a timeout, and returns its error instead of failing the test.
 func attempt[T any](b *tab, action chromedp.Action[T]) (T, error) {
 	ctx, cancel := context.WithTimeout(b.ctx, timeout)
 	defer cancel()
@@ -176,11 +179,11 @@ const navigation = `performance.getEntriesByType('navigation')[0]`
 
 func (b *tab) status() int { return eval[int](b, navigation+`.responseStatus`) }
 
-// navigate calls leave and waits for the next page, whatever it shows.
-func (b *tab) navigate(leave func()) {
+// navigate calls trigger, which must start a navigation, and waits until the next page has loaded, even if it is an error page.
+func (b *tab) navigate(trigger func()) {
 	b.t.Helper()
 	b.run(`window.previous = true`)
-	leave()
+	trigger()
 	b.await(`!window.previous && document.readyState === 'complete'`)
 }
 
@@ -194,7 +197,7 @@ func (b *tab) goTo(url string) {
 func (b *tab) settle() {
 	b.t.Helper()
 	eventually(b.t, "wait for a complete page", func() error {
-		err := expect(!temporary(b.status()) && (b.degraded || eval[bool](b, `!$('#problems .warn')`)), "at %s", b)
+		err := expect(!isTransient(b.status()) && (b.allowIncomplete || eval[bool](b, `!$('#problems .warn')`)), "at %s", b)
 		if err != nil {
 			b.navigate(func() { b.do(command(page.Reload, page.ReloadParams{})) })
 		}
@@ -202,7 +205,7 @@ func (b *tab) settle() {
 	})
 }
 
-// open shows a page of the console.
+// open navigates to a URL relative to the console, and waits for a complete page.
 func (b *tab) open(url string) {
 	b.t.Helper()
 	b.goTo(b.base + url)

@@ -30,6 +30,7 @@ func check(t *testing.T, err error) {
 	}
 }
 
+// eventually retries try with backoff until it returns nil, and fails the test after timeout.
 func eventually(t *testing.T, what string, try func() error) {
 	t.Helper()
 	begin := time.Now()
@@ -49,8 +50,8 @@ func expect(ok bool, format string, args ...any) error {
 	return fmt.Errorf(format, args...)
 }
 
-// temporary reports whether a busy machine can cause an HTTP status.
-func temporary(status int) bool {
+// isTransient reports whether an HTTP status can be caused by a busy machine, so that the request should be retried.
+func isTransient(status int) bool {
 	return status == http.StatusTooManyRequests || status > http.StatusNotImplemented
 }
 
@@ -63,7 +64,7 @@ func run(t *testing.T, dir, program string, args ...string) {
 	}
 }
 
-// node is a process, with the addresses from its log.
+// node is a running server process, with the addresses parsed from its log.
 type node struct {
 	HTTP, Gossip string
 	process      *os.Process
@@ -72,7 +73,7 @@ type node struct {
 // cluster has three nodes that need credentials. Tests call n1, put a proxy before n2, and stop or kill n3.
 type cluster struct {
 	n1, n2, n3 *node
-	key        string // of the admin
+	key        string // the admin's API key
 }
 
 func startCluster(t *testing.T) *cluster {
@@ -145,37 +146,38 @@ type reply struct {
 
 // send sends one request to n1 as the admin, without following redirects. header contains alternating names and values.
 func (c *cluster) send(method, path, body string, header ...string) (reply, error) {
-	q, err := http.NewRequest(method, "http://"+c.n1.HTTP+path, strings.NewReader(body))
+	req, err := http.NewRequest(method, "http://"+c.n1.HTTP+path, strings.NewReader(body))
 	if err != nil {
 		return reply{}, err
 	}
 
-	q.Header.Set("Authorization", "Bearer "+c.key)
+	req.Header.Set("Authorization", "Bearer "+c.key)
 	for i := 0; i < len(header); i += 2 {
-		q.Header.Set(header[i], header[i+1])
+		req.Header.Set(header[i], header[i+1])
 	}
 
 	client := http.Client{Timeout: timeout, CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }}
-	r, err := client.Do(q)
+	resp, err := client.Do(req)
 	if err != nil {
 		return reply{}, err
 	}
-	defer r.Body.Close()
-	text, err := io.ReadAll(r.Body)
-	return reply{r.StatusCode, r.Header, text}, err
+	defer resp.Body.Close()
+	text, err := io.ReadAll(resp.Body)
+	return reply{resp.StatusCode, resp.Header, text}, err
 }
 
-// try retries a REST call such as "GET queues/mail" until it gets a final response.
-func (c *cluster) try(t *testing.T, route, body string) (r reply, repeated bool) {
+// try makes a REST call such as "GET queues/mail", and retries transient failures with the same idempotency key. retried reports
+// whether it took more than one attempt.
+func (c *cluster) try(t *testing.T, route, body string) (r reply, retried bool) {
 	t.Helper()
 	method, path, _ := strings.Cut(route, " ")
 
-	once := rand.Text()
+	idempotencyKey := rand.Text()
 	attempts := 0
 	eventually(t, route, func() (err error) {
 		attempts++
-		r, err = c.send(method, "/api/v1/"+path, body, "Idempotency-Key", once)
-		return errors.Join(err, expect(!temporary(r.status), "status %d: %s", r.status, r.body))
+		r, err = c.send(method, "/api/v1/"+path, body, "Idempotency-Key", idempotencyKey)
+		return errors.Join(err, expect(!isTransient(r.status), "status %d: %s", r.status, r.body))
 	})
 	return r, attempts > 1
 }
@@ -183,15 +185,16 @@ func (c *cluster) try(t *testing.T, route, body string) (r reply, repeated bool)
 // call makes a REST call that must succeed. Each %s in the body is replaced by the JSON encoding of an argument.
 func (c *cluster) call(t *testing.T, route, body string, values ...any) []byte {
 	t.Helper()
-	r, repeated := c.try(t, route, withJSON(body, values))
+	r, retried := c.try(t, route, withJSON(body, values))
 
 	// If a response was lost, the first attempt may already have created or deleted the target.
-	if done := repeated && (r.status == http.StatusConflict || r.status == http.StatusNotFound); r.status >= 300 && !done {
+	if alreadyApplied := retried && (r.status == http.StatusConflict || r.status == http.StatusNotFound); r.status >= 300 && !alreadyApplied {
 		t.Fatalf("%s: status %d: %s", route, r.status, r.body)
 	}
 	return r.body
 }
 
+// withJSON is fmt.Sprintf with each value JSON-encoded first.
 func withJSON(format string, values []any) string {
 	texts := make([]any, len(values))
 	for i, v := range values {

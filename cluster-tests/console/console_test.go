@@ -27,7 +27,7 @@ var (
 
 // starts lists the crawler's entry points: the home page, and the pages that are reachable only through a form.
 var starts = []string{
-	"", "login", "search?q=a", "search?q=ann", "search?q=" + url.QueryEscape(hostile),
+	"", "login", "search?q=a", "search?q=ann", "search?q=" + url.QueryEscape(xssPayload),
 	"flag?project=shop&key=checkout&user=carol", "flag-test-all?project=shop&user=carol", "session-search?type=web",
 }
 
@@ -36,7 +36,7 @@ type site struct {
 	*cluster
 	chromium context.Context
 	pages    []*document
-	paths    map[string]bool
+	paths    map[string]bool // the view paths that the crawler reached
 }
 
 func newSite(t *testing.T) *site {
@@ -52,9 +52,10 @@ func (s *site) incognitoTab(t *testing.T) *tab {
 	return newTab(s.chromium, t, s.console(), chromedp.WithNewBrowserContext())
 }
 
+// admin returns a new incognito tab that is logged in as the admin and shows url.
 func (s *site) admin(t *testing.T, url string) *tab { return s.incognitoTab(t).logIn(s.key, url) }
 
-// size returns large if -full is set.
+// size returns large if -full is set, and small otherwise.
 func size(small, large int) int {
 	if *full {
 		return large
@@ -62,8 +63,8 @@ func size(small, large int) int {
 	return small
 }
 
-// within enforces a time limit if -full is set.
-func within(t *testing.T, what string, took, limit time.Duration) {
+// checkDuration enforces a time limit if -full is set.
+func checkDuration(t *testing.T, what string, took, limit time.Duration) {
 	t.Helper()
 	if !*full {
 		return
@@ -146,13 +147,13 @@ func installAxe(t *testing.T) string {
 	return string(text)
 }
 
-// thinOut removes the rows that have the same elements as two earlier ones. They would take most of axe's time.
-const thinOut = `for (const list of $$('tbody, ol')) {
+// removeSimilarRows is a script that keeps only two rows of each structure. Similar rows would take most of axe's time.
+const removeSimilarRows = `for (const list of $$('tbody, ol')) {
 	const kinds = Map.groupBy(list.children, (row) => [row, ...row.querySelectorAll('*')].map((e) => e.tagName + e.classList).join());
 	for (const rows of kinds.values()) for (const row of rows.slice(2)) row.remove();
 }`
 
-// inspect returns the problems of the page in a narrow, dark window and in a wide, light one.
+// inspect returns the page's accessibility problems in a narrow, dark window and in a wide, light one.
 func (b *tab) inspect(axe string) (problems []string) {
 	audit := func(scheme string, width int64, only ...string) {
 		where := fmt.Sprint(width, " pixels, ", scheme)
@@ -160,7 +161,7 @@ func (b *tab) inspect(axe string) (problems []string) {
 			problems = append(problems, where+": overflow: the page is wider than the window")
 		}
 
-		if b.run(thinOut); axe != "" {
+		if b.run(removeSimilarRows); axe != "" {
 			problems = append(problems, eval[[]string](b, `axe.run({runOnly: %s, preload: false, selectors: false, resultTypes: ['violations']}).then((r) =>
 				r.violations.map((v) => [%s, v.id, v.nodes[0].html.slice(0, 200), v.nodes[0].failureSummary].join(': ')))`, only, where)...)
 		}
@@ -181,7 +182,7 @@ func (s *site) accessible(t *testing.T) {
 
 	got := strings.Join(b.inspect(axe), "\n")
 	if !strings.Contains(got, "overflow") || (axe != "" && (!strings.Contains(got, "dark: color-contrast") || !strings.Contains(got, "light: label"))) {
-		t.Errorf("a spoiled page has the problems %q, want overflow, color-contrast and label", got)
+		t.Errorf("a deliberately broken page has the problems %q, want overflow, color-contrast and label", got)
 	}
 
 	s.eachPage(b, size(1, 4), func(name string) {

@@ -24,7 +24,7 @@ type document struct {
 	forms      []form          // with the method POST
 	markup     map[string]bool // the kinds of elements
 	text       string
-	incomplete bool
+	incomplete bool // the page warns of missing parts
 }
 
 type form struct {
@@ -165,12 +165,12 @@ func (c *cluster) fetch(t *testing.T, at string) (r reply, d *document) {
 		if r, err = c.send("GET", "/console/"+at, ""); strings.HasPrefix(r.header.Get("Content-Type"), "text/html") {
 			d = parse(t, at, r.body)
 		}
-		return errors.Join(err, expect(!temporary(r.status) && !d.incomplete, "status %d: %.500s", r.status, d.text))
+		return errors.Join(err, expect(!isTransient(r.status) && !d.incomplete, "status %d: %.500s", r.status, d.text))
 	})
 	return r, d
 }
 
-// examples returns up to n pages of each view. Each adds as many kinds of elements as possible to the previous ones.
+// examples picks up to n pages of each view, greedily, so that they cover as many kinds of elements as possible.
 func examples(pages []*document, n int) (chosen []*document) {
 	views := map[string][]*document{}
 	for _, d := range pages {

@@ -9,7 +9,8 @@ import (
 	"github.com/chromedp/chromedp/kb"
 )
 
-// tabTo presses Tab until the focus is on an element, and opens the details around it. The focus must always be visible.
+// tabTo presses Tab until the element that matches selector has the focus, and opens any details element that hides it. It fails
+// the test if the focus is ever invisible.
 func (b *tab) tabTo(selector string) {
 	b.t.Helper()
 	for range 200 {
@@ -42,7 +43,7 @@ func (b *tab) paste(text string) {
 	b.do(command(input.InsertText, input.InsertTextParams{Text: text}))
 }
 
-// find opens the first hit of the search.
+// find searches for name in the command palette and opens the first hit.
 func (b *tab) find(name string) {
 	b.t.Helper()
 	eventually(b.t, "find "+name, func() error { // a busy node can leave out the hit
@@ -101,7 +102,7 @@ func (s *site) withoutJavaScript(t *testing.T) {
 	b.do(command(emulation.SetScriptExecutionDisabled, emulation.SetScriptExecutionDisabledParams{Value: true}))
 	b.logIn(s.key, "links")
 	if !eval[bool](b, `$('[data-opens=shortcuts]').hidden`) {
-		t.Fatal("the script of the page has run")
+		t.Fatal("the page's script ran although JavaScript is disabled")
 	}
 	b.submit("link-create", "url", "https://example.com/no-script", "alias", "not valid")
 	if got := eval[string](b, `$('[name=alias]').value`); b.status() != 400 || got != "not valid" {

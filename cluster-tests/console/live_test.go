@@ -44,7 +44,7 @@ func (s *site) tenTabs(t *testing.T) {
 		b.awaitText("seen-in-ten-tabs")
 	}
 
-	within(t, "showing a change in ten tabs", time.Since(begin), 1500*time.Millisecond)
+	checkDuration(t, "showing a change in ten tabs", time.Since(begin), 1500*time.Millisecond)
 }
 
 func (s *site) typing(t *testing.T) {
@@ -75,7 +75,7 @@ func (s *site) typing(t *testing.T) {
 }
 
 func (s *site) endOfLogin(t *testing.T) {
-	for name, end := range map[string]func(t *testing.T, first *tab){
+	for name, endLogin := range map[string]func(t *testing.T, first *tab){
 		"logout":      func(_ *testing.T, first *tab) { first.submit("logout") },
 		"revoked-key": func(t *testing.T, _ *tab) { s.call(t, "DELETE keys/revoked-key", "") },
 		"ended-elsewhere": func(t *testing.T, _ *tab) {
@@ -94,18 +94,18 @@ func (s *site) endOfLogin(t *testing.T) {
 			first.logIn(key, "search")
 
 			live := first.sibling()
-			still := first.sibling()
-			still.open("roles")
+			static := first.sibling()
+			static.open("roles")
 			live.open("domains")
 			live.awaitLive()
-			end(t, first)
+			endLogin(t, first)
 
 			begin := time.Now()
-			for _, b := range []*tab{live, still} {
+			for _, b := range []*tab{live, static} {
 				b.await(`$('form[action=login]')`)
 			}
 
-			within(t, "asking for a login", time.Since(begin), time.Second)
+			checkDuration(t, "asking for a login", time.Since(begin), time.Second)
 		})
 	}
 }

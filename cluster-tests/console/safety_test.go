@@ -14,20 +14,22 @@ import (
 	"github.com/holdfastdb/holdfast/console"
 )
 
-// The crawler has checked the markup of all pages. This test shows the malicious text to a browser, including in live updates.
+// markupStaysText shows the XSS payload to a real browser, including in live updates. The crawler has already checked the markup
+// of all pages.
 func (s *site) markupStaysText(t *testing.T) {
 	b := s.admin(t, "search")
+	// First check that the tab detects a violation of the Content Security Policy.
 	b.run(`$('h1').setAttribute('style', 'color: red')`)
 	eventually(t, "break the policy", func() error { return expect(len(b.takeReports()) > 0, "no report") })
 
 	shows := func() {
 		t.Helper()
-		b.awaitText(hostile)
+		b.awaitText(xssPayload)
 		if eval[bool](b, `!!$('[onerror], img[src=x]')`) {
 			t.Errorf("the text has become markup at %s", b)
 		}
 	}
-	pages := examples(slices.DeleteFunc(slices.Clone(s.pages), func(d *document) bool { return !strings.Contains(d.text, hostile) }), 1)
+	pages := examples(slices.DeleteFunc(slices.Clone(s.pages), func(d *document) bool { return !strings.Contains(d.text, xssPayload) }), 1)
 	for _, path := range []string{"session-user", "session", "flag", "task", "link"} {
 		i := slices.IndexFunc(pages, func(d *document) bool { return d.path() == path })
 		if i < 0 {
@@ -40,7 +42,7 @@ func (s *site) markupStaysText(t *testing.T) {
 	b.open("limit?policy=" + longName) // other policies show the text only for minutes after a denial
 	shows()
 	b.open("flag?project=shop&key=dark-mode")
-	s.call(t, "PUT flags/shop/dark-mode", plainFlag, "on", hostile)
+	s.call(t, "PUT flags/shop/dark-mode", plainFlag, "on", xssPayload)
 	shows()
 }
 
@@ -52,8 +54,8 @@ func (s *site) otherSites(t *testing.T) {
 			fmt.Fprintf(w, `<!doctype html><form method="post" action="%s"><button>Win a prize</button></form>`, target)
 		}
 	}))
-
 	defer attacker.Close()
+
 	evil := strings.NewReplacer("127.0.0.1", "evil.example")
 
 	// From another port of the same host, the browser even sends the cookie.
@@ -74,11 +76,11 @@ func (s *site) otherSites(t *testing.T) {
 	}
 }
 
-// harmless are the actions that change nothing, and that readers may use.
-var harmless = []string{"limit-try", "limit-replay"}
+// readOnlyActions are the actions that change nothing, and that readers may use.
+var readOnlyActions = []string{"limit-try", "limit-replay"}
 
-// typed holds what a user would type into each action's form.
-var typed = map[string]string{
+// formInput holds what a user would type into each action's form.
+var formInput = map[string]string{
 	"key-create":           "name=mine&grants=read",
 	"limit-create":         "name=mine&rate_limit=1&time_window=1",
 	"limit-save":           "rate_limit=77",
@@ -99,7 +101,7 @@ var typed = map[string]string{
 
 // filledForm returns the values of an admin's form for an action.
 func (s *site) filledForm(t *testing.T, action string) url.Values {
-	values, err := url.ParseQuery(typed[action])
+	values, err := url.ParseQuery(formInput[action])
 	check(t, err)
 
 	for _, d := range s.pages {
@@ -114,21 +116,22 @@ func (s *site) filledForm(t *testing.T, action string) url.Values {
 
 // post sends a form by hand, with the cookies of the tab.
 func (b *tab) post(action string, values url.Values) (status int, d *document) {
-	type answer struct {
+	type response struct {
 		Status int
 		Text   string
 	}
 
-	var a answer
+	var resp response
 	eventually(b.t, "send "+action, func() error {
-		a = eval[answer](b, `fetch(%s, {method: 'POST', body: new URLSearchParams(%s)}).then(async (r) => ({Status: r.status, Text: await r.text()}))`,
+		resp = eval[response](b, `fetch(%s, {method: 'POST', body: new URLSearchParams(%s)}).then(async (r) => ({Status: r.status, Text: await r.text()}))`,
 			action, values.Encode())
-		return expect(!temporary(a.Status), "status %d", a.Status)
+		return expect(!isTransient(resp.Status), "status %d", resp.Status)
 	})
-	return a.Status, parse(b.t, action, []byte(a.Text))
+	return resp.Status, parse(b.t, action, []byte(resp.Text))
 }
 
-// Each form is sent by a different user, so that the audit log shows which form was denied.
+// readerSendsForms checks that every action is denied to a reader. Each form is sent by a different user, so that the audit log
+// shows which form was denied.
 func (s *site) readerSendsForms(t *testing.T) {
 	b := s.incognitoTab(t)
 	b.open("login")
@@ -136,7 +139,7 @@ func (s *site) readerSendsForms(t *testing.T) {
 	var denied []string
 	for _, section := range console.Sections() {
 		for _, a := range section.Actions {
-			if slices.Contains(harmless, a.Path) {
+			if slices.Contains(readOnlyActions, a.Path) {
 				continue
 			}
 
@@ -154,7 +157,7 @@ func (s *site) readerSendsForms(t *testing.T) {
 			}
 
 			if status != http.StatusForbidden {
-				t.Errorf("%s with %v: status %d, want 403 (see typed and harmless): %.130s", a.Path, values.Encode(), status, strings.Join(strings.Fields(d.text), " "))
+				t.Errorf("%s with %v: status %d, want 403 (see formInput and readOnlyActions): %.130s", a.Path, values.Encode(), status, strings.Join(strings.Fields(d.text), " "))
 				continue
 			}
 			denied = append(denied, a.Path)

@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	// hostile is malicious text that is stored wherever the API accepts it.
-	hostile = `<img src=x onerror=alert(1)>`
+	// xssPayload is malicious text that is stored wherever the API accepts it.
+	xssPayload = `<img src=x onerror=alert(1)>`
 	// longName contains no line break opportunity.
 	longName = "quarterly_revenue_recognition_export_for_all_subsidiaries_v2"
 
@@ -46,7 +46,7 @@ func (c *cluster) seedLimits(t *testing.T) {
 		{"api-free", `"algorithm": "token_bucket", "rate_limit": 20, "time_window": 60, "description": "The free plan"`, "*"},
 		{"api-pro", `"algorithm": "token_bucket", "rate_limit": 6000, "time_window": 60, "priority": 10`, "acme"},
 		{"login", `"algorithm": "fixed_window", "rate_limit": 5, "time_window": 300, "resource": "/login"`, "*"},
-		{longName, `"algorithm": "token_bucket", "rate_limit": 2, "time_window": 3600, "shadow": true, "description": "` + hostile + `"`, hostile},
+		{longName, `"algorithm": "token_bucket", "rate_limit": 2, "time_window": 3600, "shadow": true, "description": "` + xssPayload + `"`, xssPayload},
 	} {
 		c.call(t, "POST policies", `{"name": %s, `+p.settings+`}`, p.name)
 		c.call(t, "PUT policies/"+p.name+"/clients", `{"client_ids": [%s]}`, p.client)
@@ -64,11 +64,11 @@ func (c *cluster) seedSessions(t *testing.T) {
 		{"ann", "mobile", "Pixel 9"},
 		{"ann", "web", "Safari on macOS"},
 		{"bob", "web", "Edge on Windows"},
-		{hostile, "web", hostile},
+		{xssPayload, "web", xssPayload},
 	} {
 		token := decode[struct{ Token string }](t, c.call(t, "POST sessions",
 			`{"user_id": %s, "type": %s, "ip": "192.0.2.7", "device": {"fingerprint": %[3]s, "name": %[3]s}, "attributes": {"plan": "pro", "note": %s}}`,
-			s.user, s.kind, s.device, hostile)).Token
+			s.user, s.kind, s.device, xssPayload)).Token
 
 		switch i {
 		case 0, 4:
@@ -80,7 +80,7 @@ func (c *cluster) seedSessions(t *testing.T) {
 }
 
 func (c *cluster) seedFlags(t *testing.T) {
-	for _, keys := range [][]string{{"ann"}, {"ann", "bob", hostile}} {
+	for _, keys := range [][]string{{"ann"}, {"ann", "bob", xssPayload}} {
 		c.call(t, "PUT segments/shop/testers", `{"keys": %s}`, keys)
 	}
 
@@ -101,8 +101,8 @@ func (c *cluster) seedFlags(t *testing.T) {
 		time.Now().AddDate(0, 0, -2).Truncate(time.Hour), time.Now().AddDate(0, 0, 5).Truncate(time.Hour))
 
 	c.call(t, "PUT flags/shop/"+longName, `{"reason": %[1]s, "state": "ENABLED", "variants": {"a": %[1]s, "off": ""},
-		"defaultVariant": "a", "description": %[1]s, "targeting": {"if": [{"==": [{"var": "name"}, %[1]s]}, "off"]}}`, hostile)
-	c.call(t, "PUT flags/shop/"+url.PathEscape(hostile), plainFlag, "off", "")
+		"defaultVariant": "a", "description": %[1]s, "targeting": {"if": [{"==": [{"var": "name"}, %[1]s]}, "off"]}}`, xssPayload)
+	c.call(t, "PUT flags/shop/"+url.PathEscape(xssPayload), plainFlag, "off", "")
 	c.call(t, "PUT flags/shop/recommendations", plainFlag, "on", "Products that others bought")
 	c.call(t, "POST flags/shop/recommendations/kill", `{"reason": "the model is slow"}`)
 	c.call(t, "PUT flag-webhooks/shop/chat", `{"url": "http://127.0.0.1:1/flags"}`)
@@ -120,13 +120,13 @@ func (c *cluster) seedFlags(t *testing.T) {
 func (c *cluster) seedCounters(t *testing.T) {
 	c.call(t, "PUT counters/stock/lamp", `{"value": "9007199254740993"}`)
 	c.call(t, "POST counters/"+longName+"/add", `{"ttl": 86400}`)
-	c.call(t, "POST counters/"+url.PathEscape(hostile)+"/add", `{"delta": -1}`)
+	c.call(t, "POST counters/"+url.PathEscape(xssPayload)+"/add", `{"delta": -1}`)
 }
 
 func (c *cluster) seedNotifications(t *testing.T) {
-	for _, id := range []string{"welcome", longName, hostile} {
-		c.call(t, "PUT templates/"+url.PathEscape(id), `{"channels": ["in_app", "email"], "content": [{"title": %s}], "variants": [{"name": "a"}, {"name": "b"}]}`, hostile)
-		c.call(t, "POST notifications/send", `{"template_id": %s, "user_ids": ["ann", %s]}`, id, hostile)
+	for _, id := range []string{"welcome", longName, xssPayload} {
+		c.call(t, "PUT templates/"+url.PathEscape(id), `{"channels": ["in_app", "email"], "content": [{"title": %s}], "variants": [{"name": "a"}, {"name": "b"}]}`, xssPayload)
+		c.call(t, "POST notifications/send", `{"template_id": %s, "user_ids": ["ann", %s]}`, id, xssPayload)
 		c.call(t, "POST notifications/send", `{"template_id": %s, "user_ids": ["ann"], "cron": "@yearly"}`, id)
 	}
 }
@@ -135,14 +135,14 @@ func (c *cluster) seedFiles(t *testing.T) {
 	var thumbnail strings.Builder
 	check(t, jpeg.Encode(&thumbnail, image.NewGray(image.Rect(0, 0, 64, 48)), nil))
 
-	for _, space := range []string{"photos", longName, hostile} {
+	for _, space := range []string{"photos", longName, xssPayload} {
 		path := "spaces/" + url.PathEscape(space)
 		c.call(t, "PUT "+path, `{"steps": ["text"]}`)
-		answer := c.call(t, "POST "+path+"/files?name="+url.QueryEscape(hostile)+"&owner="+url.QueryEscape(longName), "some text")
-		file := "files/" + decode[map[string]any](t, answer)["file_id"].(string)
+		resp := c.call(t, "POST "+path+"/files?name="+url.QueryEscape(xssPayload)+"&owner="+url.QueryEscape(longName), "some text")
+		file := "files/" + decode[map[string]any](t, resp)["file_id"].(string)
 		c.call(t, "PUT "+file+"/derived/thumbnail.jpg", strings.ReplaceAll(thumbnail.String(), "%", "%%"))
-		c.call(t, "PATCH "+file, `{"tags": ["paid"], "metadata": {"note": %s}}`, hostile)
-		c.call(t, "POST "+file+"/steps/text", `{"state": "failed", "reason": %s}`, hostile)
+		c.call(t, "PATCH "+file, `{"tags": ["paid"], "metadata": {"note": %s}}`, xssPayload)
+		c.call(t, "POST "+file+"/steps/text", `{"state": "failed", "reason": %s}`, xssPayload)
 	}
 }
 
@@ -150,16 +150,16 @@ func (c *cluster) seedActivity(t *testing.T) {
 	lines := []string{"no event"}
 	for i := range 40 {
 		at := time.Now().Add(-time.Duration(i*i) * 5 * time.Minute).Format(time.RFC3339)
-		user := []string{"ann", longName, hostile}[i%3]
+		user := []string{"ann", longName, xssPayload}[i%3]
 		lines = append(lines,
 			fmt.Sprintf(`{"type": "page", "anonymousId": "d%d", "timestamp": %q, "properties": {"path": "/pricing"}}`, i, at),
-			fmt.Sprintf(`{"type": "identify", "anonymousId": "d%d", "userId": %q, "timestamp": %q, "traits": {"note": %q}}`, i/2, user, at, hostile))
+			fmt.Sprintf(`{"type": "identify", "anonymousId": "d%d", "userId": %q, "timestamp": %q, "traits": {"note": %q}}`, i/2, user, at, xssPayload))
 	}
 
 	body, err := json.Marshal(map[string]any{"lines": lines})
 	check(t, err)
 
-	for _, project := range []string{"shop", longName, hostile} {
+	for _, project := range []string{"shop", longName, xssPayload} {
 		path := "activity/" + url.PathEscape(project)
 		c.call(t, "PUT "+path, `{"drop_properties": ["email"]}`)
 		c.call(t, "POST "+path+"/import", strings.ReplaceAll(string(body), "%", "%%"))
@@ -168,17 +168,17 @@ func (c *cluster) seedActivity(t *testing.T) {
 
 func (c *cluster) seedSuggest(t *testing.T) {
 	c.call(t, "PUT suggest/shop/settings", `{"profiles": [{"name": "usual"}, {"name": "calm", "trending": 0}]}`)
-	c.call(t, "POST suggest/shop/phrases", `{"phrases": [{"text": "MacBook Air", "weight": 90, "category": "laptops"}, {"text": "Macaroni"}, {"text": %s}]}`, hostile)
+	c.call(t, "POST suggest/shop/phrases", `{"phrases": [{"text": "MacBook Air", "weight": 90, "category": "laptops"}, {"text": "Macaroni"}, {"text": %s}]}`, xssPayload)
 	for i := range 30 {
-		c.call(t, "POST suggest/shop/events", `{"events": [{"type": "clicked", "text": "Macaroni", "user": "u%s", "position": 2}, {"type": "searched", "text": %s}]}`, i, hostile)
+		c.call(t, "POST suggest/shop/events", `{"events": [{"type": "clicked", "text": "Macaroni", "user": "u%s", "position": 2}, {"type": "searched", "text": %s}]}`, i, xssPayload)
 	}
-	c.call(t, "PUT suggest/shop/rules/launch", `{"action": "pin", "prefix": "mac", "text": %s}`, hostile)
+	c.call(t, "PUT suggest/shop/rules/launch", `{"action": "pin", "prefix": "mac", "text": %s}`, xssPayload)
 }
 
 func (c *cluster) seedMetrics(t *testing.T) {
 	var lines strings.Builder
 	for minute := range 60 {
-		for i, room := range []string{"kitchen", longName, hostile} {
+		for i, room := range []string{"kitchen", longName, xssPayload} {
 			fmt.Fprintf(&lines, "heat{room=%q} %d %d\n", room, 20+10*i+minute%7, time.Now().Add(-time.Duration(minute)*time.Minute).UnixMilli())
 		}
 	}
@@ -189,10 +189,10 @@ func (c *cluster) seedMetrics(t *testing.T) {
 }
 
 func (c *cluster) seedQueues(t *testing.T) {
-	c.work(t, "mail", "fail", `, "error": "550 mailbox unavailable: `+hostile+`", "permanent": true`)
-	c.work(t, "mail", "fail", `, "error": "dial tcp 192.0.2.25:587: i/o timeout", "retry_after": 3600`)
-	c.work(t, "mail", "complete", `, "result": {"message_id": 9007199254740993}`)
-	c.work(t, "mail", "extend", `, "lease_seconds": 3600`)
+	c.processTask(t, "mail", "fail", `, "error": "550 mailbox unavailable: `+xssPayload+`", "permanent": true`)
+	c.processTask(t, "mail", "fail", `, "error": "dial tcp 192.0.2.25:587: i/o timeout", "retry_after": 3600`)
+	c.processTask(t, "mail", "complete", `, "result": {"message_id": 9007199254740993}`)
+	c.processTask(t, "mail", "extend", `, "lease_seconds": 3600`)
 	c.call(t, "POST queues/mail/tasks:batch", `{"tasks": [{"type": "receipt", "priority": 1}, {"type": "welcome"}, {"type": "digest", "delay": 7200}]}`)
 	c.call(t, "POST queues/"+longName+"/tasks", `{"type": "export"}`)
 	c.call(t, "POST queues/"+longName+"/pause", `{}`)
@@ -200,15 +200,16 @@ func (c *cluster) seedQueues(t *testing.T) {
 		{"name": "pack", "queue": "warehouse"}, {"name": "ship", "queue": "warehouse", "depends_on": ["charge", "pack"]}]}`)
 
 	for _, name := range []string{"nightly-report", "cleanup"} {
-		c.call(t, "PUT schedules/"+name, `{"cron": "30 2 * * *", "zone": "Europe/Berlin", "queue": "reports", "payload": %s}`, hostile)
+		c.call(t, "PUT schedules/"+name, `{"cron": "30 2 * * *", "zone": "Europe/Berlin", "queue": "reports", "payload": %s}`, xssPayload)
 	}
 
 	c.call(t, "POST schedules/cleanup/pause", `{}`)
 }
 
-// work adds a task to a queue that has no ready tasks, leases it, and calls a verb with more fields.
-func (c *cluster) work(t *testing.T, queue, verb, fields string) {
-	c.call(t, "POST queues/"+queue+"/tasks", `{"type": "send", "payload": {"order": 9007199254740993, "name": %s}}`, hostile)
+// processTask enqueues a task in a queue that has no ready tasks, leases it, and calls verb (such as "fail") on it. fields is
+// appended to the JSON body of that call.
+func (c *cluster) processTask(t *testing.T, queue, verb, fields string) {
+	c.call(t, "POST queues/"+queue+"/tasks", `{"type": "send", "payload": {"order": 9007199254740993, "name": %s}}`, xssPayload)
 	leased := c.call(t, "POST queues/"+queue+"/lease", `{"worker_id": "worker-1", "lease_seconds": 3600}`)
 	for _, task := range decode[struct{ Tasks []map[string]any }](t, leased).Tasks {
 		c.call(t, fmt.Sprintf("POST tasks/%s/%s", task["task_id"], verb), `{"lease_token": %s`+fields+`}`, task["lease_token"])
@@ -229,7 +230,7 @@ func (c *cluster) addDeadTasks(t *testing.T, queue, taskType string, n int) {
 
 func (c *cluster) seedLinks(t *testing.T) {
 	c.call(t, "POST links", `{"alias": "sale", "long_url": "https://shop.example.com/sale", "title": "Spring sale", "tags": ["spring"], "user_id": "ann"}`)
-	c.call(t, "POST links", `{"alias": "report", "long_url": %s, "title": %[2]s, "user_id": %[2]s}`, "https://example.com/"+longName+"?q="+hostile, hostile)
+	c.call(t, "POST links", `{"alias": "report", "long_url": %s, "title": %[2]s, "user_id": %[2]s}`, "https://example.com/"+longName+"?q="+xssPayload, xssPayload)
 	c.call(t, "POST links", `{"alias": "winter", "long_url": "https://shop.example.com/winter", "active": false, "max_clicks": 1000}`)
 	c.call(t, "POST links", `{"alias": "prize", "long_url": "https://prize.example.net/"}`)
 	c.call(t, "POST links/prize/takedown", `{"reason": "phishing"}`)
@@ -245,20 +246,20 @@ func (c *cluster) seedAccess(t *testing.T) {
 
 // traffic makes some calls of each data type, for charts and rankings.
 func (c *cluster) traffic(t *testing.T, round int) {
-	for _, client := range []string{"acme", "crawler-7", "crawler-7", hostile} {
+	for _, client := range []string{"acme", "crawler-7", "crawler-7", xssPayload} {
 		c.try(t, "POST ratelimit/check", withJSON(`{"client_id": %s, "weight": 20}`, []any{client}))
 	}
 
 	c.call(t, "POST sessions", `{"user_id": %s, "type": "mobile"}`, fmt.Sprint("user-", round%5))
 	c.call(t, "POST flag-sets/shop/usage", `{"served": [{"key": "checkout", "variant": "on", "count": 120}, {"key": "checkout", "variant": "off", "count": 95}]}`)
-	c.work(t, "thumbnails", "complete", "")
+	c.processTask(t, "thumbnails", "complete", "")
 
 	agents := []string{
 		"Mozilla/5.0 (X11; Linux x86_64; rv:140.0) Gecko/20100101 Firefox/140.0",
 		"Mozilla/5.0 (iPhone; CPU iPhone OS 18_0 like Mac OS X) AppleWebKit/605.1.15 (KHTML, like Gecko) Version/18.0 Mobile/15E148 Safari/604.1",
 	}
 
-	for i, referrer := range []string{"https://news.example.org/today", hostile, "https://mail.example.net/" + hostile} {
+	for i, referrer := range []string{"https://news.example.org/today", xssPayload, "https://mail.example.net/" + xssPayload} {
 		_, err := c.send("GET", "/sale", "", "Referer", referrer, "User-Agent", agents[i%2])
 		check(t, err)
 	}

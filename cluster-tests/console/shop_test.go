@@ -23,7 +23,7 @@ func startProgram(t *testing.T, program string, args ...string) string {
 	return strings.TrimSpace(line)
 }
 
-func TestTheShopUsesEveryDataType(t *testing.T) {
+func TestExampleShopUsesEveryDataType(t *testing.T) {
 	chromium := startChromium(t)
 	dir := t.TempDir()
 	holdfast := filepath.Join(dir, "holdfast")

@@ -28,7 +28,7 @@ func (s *site) manyFlags(t *testing.T) {
 
 	b := s.admin(t, "search")
 	b.open("flag-set?project=large")
-	within(t, "the first page of flags", b.responseTime(), 100*time.Millisecond)
+	checkDuration(t, "the first page of flags", b.responseTime(), 100*time.Millisecond)
 	b.awaitText(key(0))
 
 	rows := eval[int](b, `$$('tbody tr').length`)
@@ -47,8 +47,8 @@ func (s *site) manyFlags(t *testing.T) {
 	}
 }
 
-// leadAll makes n3 the leader of all data shards. The cluster undoes that after a while.
-func (s *site) leadAll(t *testing.T) {
+// makeN3Leader transfers the leadership of all data shards to n3. The cluster rebalances the leaders after a while.
+func (s *site) makeN3Leader(t *testing.T) {
 	for _, shard := range []string{"1", "2"} {
 		eventually(t, "transfer shard "+shard, func() error {
 			r, _ := s.try(t, "POST cluster/shards/"+shard+"/transfer", `{"node": "n3"}`)
@@ -68,7 +68,7 @@ func (s *site) stoppedNode(t *testing.T) {
 		}
 	}
 
-	s.leadAll(t)
+	s.makeN3Leader(t)
 	check(t, s.n3.process.Signal(syscall.SIGSTOP))
 	defer s.awaitHealth(t)
 	defer func() { check(t, s.n3.process.Signal(syscall.SIGCONT)) }()
@@ -77,7 +77,7 @@ func (s *site) stoppedNode(t *testing.T) {
 		// Pages must stay fast even before the node is detected as unresponsive and its shards have new leaders.
 		eventually(t, "open "+url, func() error {
 			b.goTo(b.base + url)
-			within(t, url, b.responseTime(), 600*time.Millisecond)
+			checkDuration(t, url, b.responseTime(), 600*time.Millisecond)
 			return expect(b.status() == http.StatusOK && eval[bool](b, `$('#problems').textContent.includes('n3')`), "n3 is not named at %s", b)
 		})
 	}
@@ -94,10 +94,10 @@ func (s *site) retryAll(t *testing.T) {
 	})
 	b := s.admin(t, "tasks?queue=imports&state=dead&type=csv")
 	b.submit("job-start")
-	s.leadAll(t)
+	s.makeN3Leader(t)
 
 	// The leader dies as soon as the job has retried a task.
-	b.degraded = true
+	b.allowIncomplete = true
 	seen := make(chan queue, 1)
 	go func() {
 		var q queue
@@ -110,7 +110,7 @@ func (s *site) retryAll(t *testing.T) {
 		seen <- q
 	}()
 	b.submit("job-start")
-	// One job has changed all tasks.
+	// Wait until a single job reports that it has changed all n tasks.
 	b.await(`$('#content .badge.ok') && $$('.stats dd')[1].textContent === (%s).toLocaleString('en')`, n)
 	if q := <-seen; *full && q.Depth.Ready == n {
 		t.Error("the job was done before the node was killed")

@@ -1,5 +1,5 @@
 // Live updates, search and keyboard shortcuts. Every page works without this script.
-// The file is also the shared worker, so that the first view needs only one script.
+// The same file also runs as the shared worker, so that the first page load needs only one script.
 
 const background = { 'Holdfast-Live': '1' };
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
@@ -34,7 +34,7 @@ async function listen(report, stop = new AbortController().signal) {
   }
 }
 
-// events replaces EventSource, which cannot send a header and hides the status.
+// events parses server-sent events. EventSource is not used because it cannot send headers or expose the HTTP status.
 async function* events(response) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = '';
@@ -85,12 +85,13 @@ async function load(url) {
 
 const fields = 'input, textarea, select';
 const editedForm = 'form[method=post][data-edited]';
-// A form in use stays as a whole, so that its hidden version still belongs to the values that the user saw.
-// The field _once stays, so that a second click after an update does not act again.
+// A refresh skips any form that is being edited, so that its hidden revision still matches the values that the user saw.
+// It also keeps the _once nonce, so that a second click after a refresh does not repeat the action.
 const untouched = `[name=_once], [data-keep], [data-edited], form:has(:is(${fields}):focus)`;
 const userAttributes = ['open', 'tabindex'];
 
-// keyOf says which nodes correspond. It avoids properties such as id and action: a form's fields hide them.
+// keyOf returns the key by which old and new DOM nodes are matched. It reads attributes rather than properties such as
+// id and action, because form fields with those names shadow the properties.
 function keyOf(node) {
   if (!(node instanceof Element)) return node.nodeName;
   const name = ['data-key', 'id', 'action', 'name'].map((a) => node.getAttribute(a)).find(Boolean);
@@ -98,7 +99,7 @@ function keyOf(node) {
   return `${node.nodeName} ${name ?? heading() ?? node.classList[0]}`;
 }
 
-// morph makes a node look like next, and keeps as many of its descendants as it can.
+// morph updates node in place to match next, reusing as many of its descendants as possible.
 function morph(node, next) {
   if (!(node instanceof Element)) {
     if (node.data !== next.data) node.data = next.data;
@@ -125,18 +126,19 @@ function morphChildren(parent, next) {
   }
   let place = parent.firstChild;
   for (const node of children) {
-    // A node that moves loses the focus, so the others move around it.
+    // Moving a node would blur it, so the focused node stays in place and its siblings move around it.
     if (node === place || node.contains(document.activeElement)) place = node.nextSibling;
     else parent.insertBefore(node, place);
   }
 }
 
-// reachTables lets the keyboard scroll wide tables that have no links.
+// reachTables makes wide tables without links focusable, so that they can be scrolled with the keyboard.
 function reachTables() {
   for (const box of $$('.scroll:not(:has(a, button))')) box.tabIndex = 0;
 }
 
-// askForLogin lets the server decide what the viewer may still see, unless that would lose input or a new secret.
+// askForLogin reloads the page after the login has ended, so that the server can redirect to the login form. If a reload
+// would discard unsaved input or a newly created secret, it shows a notice instead.
 function askForLogin() {
   if ($(`${editedForm}, .secret`)) $('#ended').hidden = false;
   else location.replace(location.pathname + location.search);
@@ -145,7 +147,7 @@ function askForLogin() {
 function startLive() {
   const main = $('#main');
   const button = $('#live-switch');
-  const oldest = 30000; // even if nothing changes, relative times do
+  const oldest = 30000; // maximum page age in ms: relative times go stale even if the data does not change
   let shown = Number(main.dataset.version);
   let loadedAt = Date.now();
   let submittedAt = 0;
@@ -195,7 +197,7 @@ function startLive() {
 
 // Search and keyboard shortcuts
 
-// step moves the focus to a neighbor of the item that has it.
+// step moves the focus to the next (by = 1) or previous (by = -1) item.
 function step(items, by) {
   const at = items.findIndex((item) => item.contains(document.activeElement));
   const item = items[Math.max(at + by, 0)];
@@ -235,7 +237,7 @@ function startSearch() {
   });
 }
 
-// answerAsYouType fills the element that a form names with the response, after each change.
+// answerAsYouType submits a form in the background on every input, and updates the element named by data-as-you-type.
 function answerAsYouType(form) {
   const selector = `#${form.dataset.asYouType}`;
   const url = () => `${form.getAttribute('action')}?${new URLSearchParams(new FormData(form))}`;
@@ -289,7 +291,7 @@ function startKeys() {
   }
 }
 
-// copy copies the text before a button. Where the browser forbids that, it selects the text.
+// copy puts the text of the element before button on the clipboard. If the browser forbids that, it selects the text.
 async function copy(button) {
   const code = button.previousElementSibling;
   try {

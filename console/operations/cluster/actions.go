@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/console/ui/page"
 )
 
-// maxSteps is the number of steps that a plan lists.
+// maxSteps is the maximum number of placement steps that a confirmation page lists.
 const maxSteps = 20
 
 func actions() []page.Action {
@@ -21,8 +21,8 @@ func actions() []page.Action {
 	}
 }
 
-// change describes a call that causes replicas to move.
-type change struct {
+// placementChange is the result of a call, or of its dry run, that causes replicas to move.
+type placementChange struct {
 	page.Plan
 	steps   *pb.PlacementPlan
 	message string
@@ -30,7 +30,7 @@ type change struct {
 }
 
 // placementAction returns an action for a placement change. Its confirmation page shows a dry run of the call.
-func placementAction(path string, call func(r *page.Request, dryRun bool) (change, error)) page.Action {
+func placementAction(path string, call func(r *page.Request, dryRun bool) (placementChange, error)) page.Action {
 	return page.Action{
 		Path: path,
 		Plan: func(r *page.Request) (page.Plan, error) {
@@ -50,7 +50,7 @@ func describeSteps(steps []*pb.PlacementStep) (list []string) {
 		return []string{"No replica of a shard has to move."}
 	}
 
-	for _, s := range first(steps, maxSteps) {
+	for _, s := range firstN(steps, maxSteps) {
 		list = append(list, fmt.Sprintf("Shard %d: %s a replica on %s (%s).", s.Shard, s.Action, s.Node, s.Reason))
 	}
 
@@ -60,7 +60,7 @@ func describeSteps(steps []*pb.PlacementStep) (list []string) {
 	return list
 }
 
-func drain(r *page.Request, dryRun bool) (c change, err error) {
+func drain(r *page.Request, dryRun bool) (c placementChange, err error) {
 	name := r.Get("node")
 	c.Plan = page.Plan{
 		Title: "Drain " + name, Button: "Drain", Name: name, Command: page.Command("cluster", "drain", name),
@@ -73,7 +73,7 @@ func drain(r *page.Request, dryRun bool) (c change, err error) {
 	return c, err
 }
 
-func undrain(r *page.Request, dryRun bool) (c change, err error) {
+func undrain(r *page.Request, dryRun bool) (c placementChange, err error) {
 	name := r.Get("node")
 	c.Plan = page.Plan{Title: "Undrain " + name, Button: "Undrain", Command: page.Command("cluster", "undrain", name)}
 	c.message = name + " takes replicas again."
@@ -81,7 +81,7 @@ func undrain(r *page.Request, dryRun bool) (c change, err error) {
 	return c, err
 }
 
-func remove(r *page.Request, dryRun bool) (c change, err error) {
+func remove(r *page.Request, dryRun bool) (c placementChange, err error) {
 	name := r.Get("node")
 	force := r.Get("force") != ""
 
@@ -99,8 +99,8 @@ func remove(r *page.Request, dryRun bool) (c change, err error) {
 	return c, err
 }
 
-func setReplicas(r *page.Request, dryRun bool) (c change, err error) {
-	n, err := number(r, "replicas")
+func setReplicas(r *page.Request, dryRun bool) (c placementChange, err error) {
+	n, err := requiredUint(r, "replicas")
 	if err != nil {
 		return c, err
 	}
@@ -112,9 +112,9 @@ func setReplicas(r *page.Request, dryRun bool) (c change, err error) {
 	return c, err
 }
 
-// number parses a required numeric form value. Unlike Request.Uint, it rejects an empty value, so that a missing shard is not
+// requiredUint parses a required numeric form value. Unlike Request.Uint, it rejects an empty value, so that a missing shard is not
 // mistaken for shard 0, the catalog.
-func number(r *page.Request, name string) (uint32, error) {
+func requiredUint(r *page.Request, name string) (uint32, error) {
 	n, err := strconv.ParseUint(r.Get(name), 10, 32)
 	if err != nil {
 		return 0, page.Invalidf("%s must be a whole number, 0 or more", name)
@@ -127,7 +127,7 @@ func transferCommand(r *page.Request) string {
 }
 
 func planTransfer(r *page.Request) (page.Plan, error) {
-	id, err := number(r, "shard")
+	id, err := requiredUint(r, "shard")
 	return page.Plan{
 		Title: fmt.Sprintf("Make %s the leader of %s", r.Get("node"), shardName(id)), Button: "Transfer", Command: transferCommand(r),
 		Steps: []string{
@@ -138,21 +138,22 @@ func planTransfer(r *page.Request) (page.Plan, error) {
 }
 
 func transfer(r *page.Request) (page.Done, error) {
-	id, err := number(r, "shard")
+	id, err := requiredUint(r, "shard")
 	if err == nil {
 		_, err = pb.NewClusterClient(r.Conn).TransferLeader(r.Context(), &pb.TransferLeaderRequest{Shard: id, Node: r.Get("node")})
 	}
 	return page.Done{Message: fmt.Sprintf("%s leads %s.", r.Get("node"), shardName(id)), Command: transferCommand(r)}, err
 }
 
-// callSplit passes the last slot that the user saw, so that submitting the form twice splits the shard only once.
+// callSplit calls SplitShard. It passes the shard's last slot as the user saw it, so that submitting the form twice splits the
+// shard only once.
 func callSplit(ctx context.Context, r *page.Request, dryRun bool) (*pb.SplitShardResponse, error) {
-	id, err := number(r, "shard")
+	id, err := requiredUint(r, "shard")
 	if err != nil {
 		return nil, err
 	}
 
-	last, err := number(r, "last_slot")
+	last, err := requiredUint(r, "last_slot")
 	if err != nil {
 		return nil, err
 	}

@@ -1,4 +1,4 @@
-// Package cluster has the console's overview, and its pages for nodes and shards.
+// Package cluster implements the console's overview and its pages for nodes and shards.
 package cluster
 
 import (
@@ -27,6 +27,7 @@ const (
 	maxEvents   = 1000 // the most that the service returns
 )
 
+// section returns a section whose views all refresh every second and share their refreshes among viewers.
 func section(title string, views ...page.View) page.Section {
 	for i := range views {
 		views[i].Live = page.Numbers
@@ -35,7 +36,7 @@ func section(title string, views ...page.View) page.Section {
 	return page.Section{Title: title, Area: access.Cluster, Templates: templates, Funcs: template.FuncMap{"seconds": graph.Seconds}, Views: views}
 }
 
-// Overview returns the section of the first page.
+// Overview returns the section for the console's home page.
 func Overview() page.Section {
 	return section("Overview", page.View{Title: "Overview", Template: "overview", Load: overview})
 }
@@ -56,6 +57,7 @@ func Section() page.Section {
 	return s
 }
 
+// search finds nodes by name or ID, and shards by number.
 func search(r *page.Request, text string) (hits []page.Hit, err error) {
 	m, err := pb.NewDataClient(r.Conn).ClusterMap(r.Context(), &pb.ClusterMapRequest{})
 	text = strings.ToLower(text)
@@ -70,19 +72,20 @@ func search(r *page.Request, text string) (hits []page.Hit, err error) {
 			hits = append(hits, page.Hit{Kind: "shard", Title: shardName(s.Shard), URL: page.URL("shard", "id", s.Shard)})
 		}
 	}
-	return first(hits, summarySize), err
+	return firstN(hits, summarySize), err
 }
 
-func first[T any](list []T, n int) []T { return list[:min(len(list), n)] }
+// firstN returns at most the first n elements of list.
+func firstN[T any](list []T, n int) []T { return list[:min(len(list), n)] }
 
-// pageOf returns the rows from the offset in the parameter "cursor", and the next cursor.
+// pageOf returns the page of list that starts at the offset in the "cursor" parameter, and the cursor of the next page, if any.
 func pageOf[T any](r *page.Request, list []T) (rows []T, next string) {
 	from, _ := strconv.Atoi(r.Get("cursor")) // an invalid cursor leads to the first page
 	from = min(max(from, 0), len(list))
 	if from+pageSize < len(list) {
 		next = strconv.Itoa(from + pageSize)
 	}
-	return first(list[from:], pageSize), next
+	return firstN(list[from:], pageSize), next
 }
 
 // loadEvents loads the newest events in the background.

@@ -17,7 +17,7 @@ type nodeList struct {
 	Next string
 }
 
-// column is a column by which nodes can be sorted. The highest rank comes first.
+// column is a sortable column of the node table. Nodes with the highest rank come first.
 type column struct {
 	Key, Title, Order string
 	rank              func(*node) float64
@@ -36,8 +36,8 @@ var columns = []column{
 // Columns returns the numeric columns of the table.
 func (*nodeList) Columns() []column { return columns }
 
-// sorted orders nodes by a column. By default, nodes with problems come first.
-func sorted(nodes []*node, key string) []*node {
+// sortNodes returns the nodes sorted by the column with the given key. For any other key, nodes with problems come first.
+func sortNodes(nodes []*node, key string) []*node {
 	rank := func(n *node) float64 {
 		switch {
 		case n.Down():
@@ -54,6 +54,7 @@ func sorted(nodes []*node, key string) []*node {
 	return slices.SortedStableFunc(slices.Values(nodes), func(a, b *node) int { return cmp.Compare(rank(b), rank(a)) })
 }
 
+// machineCharts returns the disk and CPU charts. where holds label filters such as "node=n1".
 func machineCharts(where ...string) []graph.Chart {
 	return []graph.Chart{
 		{Title: "Disk sync, p99", Format: graph.Seconds, Query: &graph.Query{Metric: metricSync, By: "node", Where: where, Quantile: 0.99}},
@@ -69,7 +70,7 @@ func listNodes(r *page.Request) (any, error) {
 		return nil, err
 	}
 
-	d.Rows, d.Next = pageOf(r, slices.DeleteFunc(sorted(d.Nodes, r.Get("sort")), func(n *node) bool {
+	d.Rows, d.Next = pageOf(r, slices.DeleteFunc(sortNodes(d.Nodes, r.Get("sort")), func(n *node) bool {
 		return !r.Matches(strings.Join([]string{n.Name, n.Zone, n.State, n.Version}, " "))
 	}))
 	return &d, nil
@@ -81,10 +82,10 @@ func showNode(r *page.Request) (_ any, err error) {
 		Node *node
 	}
 
-	own := "node=" + r.Get("name")
-	d.Charts = graph.Draw(r, slices.Concat(machineCharts(own), trafficCharts(r, own), []graph.Chart{
-		{Title: "Memory", Format: graph.Bytes, Query: &graph.Query{Metric: metricMemory, By: "node", Where: []string{own}}},
-		{Title: "Disk free", Format: graph.Bytes, Query: &graph.Query{Metric: metricFree, By: "node", Where: []string{own}}},
+	nodeFilter := "node=" + r.Get("name")
+	d.Charts = graph.Draw(r, slices.Concat(machineCharts(nodeFilter), trafficCharts(r, nodeFilter), []graph.Chart{
+		{Title: "Memory", Format: graph.Bytes, Query: &graph.Query{Metric: metricMemory, By: "node", Where: []string{nodeFilter}}},
+		{Title: "Disk free", Format: graph.Bytes, Query: &graph.Query{Metric: metricFree, By: "node", Where: []string{nodeFilter}}},
 	})...)
 
 	d.loadMetrics(r)
@@ -98,6 +99,6 @@ func showNode(r *page.Request) (_ any, err error) {
 	}
 
 	d.keepEvents(func(e *pb.ClusterEvent) bool { return e.NodeId == d.Node.NodeId })
-	r.Title, d.Events = "Node "+d.Node.Name, first(d.Events, summarySize)
+	r.Title, d.Events = "Node "+d.Node.Name, firstN(d.Events, summarySize)
 	return &d, nil
 }

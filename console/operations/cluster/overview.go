@@ -11,13 +11,13 @@ import (
 	"github.com/holdfastdb/holdfast/console/ui/page"
 )
 
-// A disk is slow if its p99 exceeds slowSync, as in the alert rules, or if its median exceeds notableSync and is
-// outlierFactor times the median of a typical node. Times are in seconds.
+// Thresholds for health issues. A disk is slow if its p99 sync latency exceeds slowSyncSeconds, as in the alert rules. It is also
+// slow if its median latency exceeds both minOutlierSyncSeconds and outlierFactor times the median across nodes.
 const (
-	slowSync      = 0.1
-	notableSync   = 0.01
-	outlierFactor = 4
-	maxClockError = 0.5
+	slowSyncSeconds       = 0.1
+	minOutlierSyncSeconds = 0.01
+	outlierFactor         = 4
+	maxClockErrorSeconds  = 0.5
 )
 
 func overview(r *page.Request) (any, error) {
@@ -43,10 +43,11 @@ func overview(r *page.Request) (any, error) {
 		}
 	}
 
-	d.ShardCount, d.Rows = len(d.Shards)-1, first(sorted(d.Nodes, r.Get("sort")), summarySize)
+	d.ShardCount, d.Rows = len(d.Shards)-1, firstN(sortNodes(d.Nodes, r.Get("sort")), summarySize)
 	return &d, nil
 }
 
+// trafficCharts returns the request rate and latency charts of the data types. where holds additional label filters.
 func trafficCharts(r *page.Request, where ...string) []graph.Chart {
 	for _, area := range r.Types.DataAreas() {
 		where = append(where, "area="+string(area))
@@ -58,6 +59,7 @@ func trafficCharts(r *page.Request, where ...string) []graph.Chart {
 	}
 }
 
+// findSlowDisks sets SlowDisk on each node.
 func (s *state) findSlowDisks() {
 	var medians []float64
 	for _, n := range s.Nodes {
@@ -68,7 +70,7 @@ func (s *state) findSlowDisks() {
 
 	slices.Sort(medians)
 	for _, n := range s.Nodes {
-		n.SlowDisk = n.Sync > slowSync || (n.MedianSync > notableSync && n.MedianSync > outlierFactor*medians[(len(medians)-1)/2])
+		n.SlowDisk = n.Sync > slowSyncSeconds || (n.MedianSync > minOutlierSyncSeconds && n.MedianSync > outlierFactor*medians[(len(medians)-1)/2])
 	}
 }
 
@@ -79,23 +81,23 @@ type verdict struct {
 	More            int // issues that are not listed
 }
 
-// healthIssue is one health issue with its advice. Node is optional.
+// healthIssue is a problem with advice on how to fix it. Node is empty if the issue does not come from one node's metrics.
 type healthIssue struct{ Text, Node string }
 
-// Verdict combines the cluster's own advice with what the metrics show.
+// Verdict combines the advice from the cluster's health check with the issues found in the nodes' metrics.
 func (s *state) Verdict(r *page.Request) verdict {
 	var all []healthIssue
 	for _, text := range s.Status.Health.Advice {
 		all = append(all, healthIssue{Text: text})
 	}
 
-	for _, n := range sorted(s.Nodes, "sync") {
+	for _, n := range sortNodes(s.Nodes, "sync") {
 		for _, text := range n.Issues() {
 			all = append(all, healthIssue{text, n.Name})
 		}
 	}
 
-	v := verdict{Class: "warn", Issues: first(all, summarySize), More: max(len(all)-summarySize, 0)}
+	v := verdict{Class: "warn", Issues: firstN(all, summarySize), More: max(len(all)-summarySize, 0)}
 	switch h := s.Status.Health; {
 	case h.State == "unavailable":
 		v.Class = "bad"
@@ -117,7 +119,7 @@ func (s *state) Verdict(r *page.Request) verdict {
 	return v
 }
 
-// Issues returns advice that follows from the node's metrics.
+// Issues returns a sentence of advice for each problem that the node's metrics show.
 func (n *node) Issues() (list []string) {
 	if n.SlowDisk {
 		took := graph.Seconds(n.Sync) + " at p99"
@@ -130,7 +132,7 @@ func (n *node) Issues() (list []string) {
 	if n.Overloaded > 0 {
 		list = append(list, n.Name+" is overloaded and rejects requests: check its disk and CPU, or add nodes")
 	}
-	if off := math.Abs(n.Clock); off > maxClockError {
+	if off := math.Abs(n.Clock); off > maxClockErrorSeconds {
 		list = append(list, fmt.Sprintf("the clock of %s is off by %s: check its time synchronization", n.Name, graph.Seconds(off)))
 	}
 	if n.BackupFailure > n.Backup {
@@ -148,7 +150,7 @@ type backup struct {
 
 // Backup returns the newest scheduled backup, or nil if no responding node has a backup schedule.
 func (s *state) Backup() *backup {
-	n := slices.MaxFunc(s.Nodes, func(a, b *node) int { return cmp.Compare(a.Backup, b.Backup) }) // NaN is the least
+	n := slices.MaxFunc(s.Nodes, func(a, b *node) int { return cmp.Compare(a.Backup, b.Backup) }) // NaN sorts first
 	switch {
 	case math.IsNaN(n.Backup):
 		return nil

@@ -18,8 +18,9 @@ const maxColumns = 9
 func listShards(r *page.Request) (any, error) {
 	var d struct {
 		state
-		Rows              []*shard
-		Columns           []*node
+		Rows    []*shard
+		Columns []*node
+		// Matches counts the shards that pass the filter, and Troubled those among them that have a problem.
 		Matches, Troubled int
 		Next              string
 	}
@@ -30,24 +31,24 @@ func listShards(r *page.Request) (any, error) {
 		d.Columns = d.Nodes
 	}
 
-	for _, x := range d.Shards {
-		if node := r.Get("node"); node == "" || x.On(node) != nil {
-			d.Rows = append(d.Rows, x)
-			if d.Matches++; x.Problem != "" {
+	for _, sh := range d.Shards {
+		if node := r.Get("node"); node == "" || sh.On(node) != nil {
+			d.Rows = append(d.Rows, sh)
+			if d.Matches++; sh.Problem != "" {
 				d.Troubled++
 			}
 		}
 	}
 
 	order := r.Get("sort")
-	rank := func(x *shard) float64 {
+	rank := func(sh *shard) float64 {
 		switch order {
 		case "size":
-			return x.Size
+			return sh.Size
 		case "lag":
-			return x.Lag
+			return sh.Lag
 		}
-		return float64(slices.Index([]string{"info", "warn", "bad"}, x.Class))
+		return float64(slices.Index([]string{"info", "warn", "bad"}, sh.Class))
 	}
 
 	slices.SortStableFunc(d.Rows, func(a, b *shard) int { return cmp.Compare(rank(b), rank(a)) })
@@ -76,14 +77,14 @@ func showShard(r *page.Request) (_ any, err error) {
 		return &d, nil
 	}
 
-	for _, x := range d.Shards {
-		if x.Parent == d.Shard.ID {
-			d.Children = append(d.Children, x.ID)
+	for _, sh := range d.Shards {
+		if sh.Parent == d.Shard.ID {
+			d.Children = append(d.Children, sh.ID)
 		}
 	}
 
 	d.keepEvents(func(e *pb.ClusterEvent) bool { return e.Shard == d.Shard.ID })
-	r.Title, d.Events = fmt.Sprint("Shard ", d.Shard.ID), first(d.Events, summarySize)
+	r.Title, d.Events = fmt.Sprint("Shard ", d.Shard.ID), firstN(d.Events, summarySize)
 	return &d, nil
 }
 
@@ -91,7 +92,7 @@ func showShard(r *page.Request) (_ any, err error) {
 type move struct {
 	Shard   *shard
 	Replica *replica         // nil for a split
-	Event   *pb.ClusterEvent // the last one with a reason, or nil
+	Event   *pb.ClusterEvent // the newest event that explains the move, or nil
 }
 
 func listMoves(r *page.Request) (any, error) {
@@ -113,27 +114,27 @@ func listMoves(r *page.Request) (any, error) {
 		return nil, err
 	}
 
-	add := func(x *shard, c *replica, nodeID string) {
-		m := move{Shard: x, Replica: c}
-		if i := slices.IndexFunc(d.Events, func(e *pb.ClusterEvent) bool { return e.Shard == x.ID && e.NodeId == nodeID && e.Reason != "" }); i >= 0 {
+	add := func(sh *shard, rep *replica, nodeID string) {
+		m := move{Shard: sh, Replica: rep}
+		if i := slices.IndexFunc(d.Events, func(e *pb.ClusterEvent) bool { return e.Shard == sh.ID && e.NodeId == nodeID && e.Reason != "" }); i >= 0 {
 			m.Event = d.Events[i]
 		}
 		d.Moves = append(d.Moves, m)
 	}
 
-	for _, x := range d.Shards[1:] { // most nodes are permanent learners of the catalog
-		if x.Splitting {
-			add(x, nil, "")
+	for _, sh := range d.Shards[1:] { // most nodes are permanent learners of the catalog
+		if sh.Splitting {
+			add(sh, nil, "")
 		}
 
-		for _, c := range x.Replicas {
-			if c.Role != "voter" {
-				add(x, c, c.NodeId)
+		for _, rep := range sh.Replicas {
+			if rep.Role != "voter" {
+				add(sh, rep, rep.NodeId)
 			}
 		}
 	}
 
-	d.Moves = first(d.Moves, pageSize)
+	d.Moves = firstN(d.Moves, pageSize)
 	d.Steps, d.Next = pageOf(r, d.Plan.Steps)
 	return &d, nil
 }

@@ -18,8 +18,8 @@ import (
 const (
 	// statusTimeout is how long a page waits for the status of other nodes.
 	statusTimeout = page.Patience - 100*time.Millisecond
-	// maxLag is the number of entries above which a voter no longer counts for the cluster's health.
-	maxLag = 1000
+	// maxLagEntries is the number of log entries by which a voter may lag and still count as healthy.
+	maxLagEntries = 1000
 )
 
 // state is the snapshot of the cluster from which one page is rendered.
@@ -30,16 +30,17 @@ type state struct {
 	Events []*pb.ClusterEvent
 	Charts *graph.Charts
 
-	metrics []*monitorpb.MetricResult // one for each of measures
+	metrics []*monitorpb.MetricResult // one result for each element of nodeMetrics
 }
 
+// node is a node's status, with totals over its replicas and its recent metrics.
 type node struct {
 	*pb.NodeInfo
-	Replicas, Leads int // without the catalog
-	Size, Lag       float64
+	Replicas, Leads int     // the shards that the node hosts and leads, excluding the catalog
+	Size, Lag       float64 // the total bytes of its replicas, and their largest lag in entries
 	SlowDisk        bool
 
-	// These are NaN if they were not measured.
+	// These come from nodeMetrics, and are NaN if they were not measured.
 	Sync, MedianSync, Requests, CPU, Memory, Free, Clock, Overloaded, Diverged, Backup, BackupFailure float64
 }
 
@@ -50,16 +51,16 @@ type shard struct {
 	*pb.ShardStatus
 	ID        uint32
 	Replicas  []*replica
-	Leader    *replica // nil without one
-	Size, Lag float64  // the largest of its replicas
-	// Problem is empty if the shard needs no attention. Class is its color.
+	Leader    *replica // nil if the shard has no leader
+	Size, Lag float64  // the maximum over its replicas, in bytes and log entries
+	// Problem is empty if the shard needs no attention. Class is the CSS class of its badge.
 	Problem, Class string
 }
 
 type replica struct {
 	*pb.ReplicaStatus
 	Node string
-	// Label sums up role and state, and Class is its color.
+	// Label summarizes the replica's role and state. Class is the CSS class of its badge.
 	Label, Class string
 }
 
@@ -70,7 +71,7 @@ func shardName(id uint32) string {
 	return fmt.Sprint("shard ", id)
 }
 
-// load asks for the status, and waits for all parts of the page.
+// load fetches the cluster status, waits for all other calls of the page, and fills in Nodes and Shards.
 func (s *state) load(r *page.Request) error {
 	r.Need(func(ctx context.Context) (err error) {
 		ctx, cancel := context.WithTimeout(ctx, statusTimeout)
@@ -104,68 +105,69 @@ func (s *state) load(r *page.Request) error {
 	return nil
 }
 
+// addShard appends a shard to s.Shards, classifies its health, and adds its replicas to the totals of their nodes.
 func (s *state) addShard(status *pb.ShardStatus, nodes map[string]*node) {
-	x := &shard{ShardStatus: status, ID: status.Info.Shard}
-	var voters, live uint32
+	sh := &shard{ShardStatus: status, ID: status.Info.Shard}
+	var voters, healthyVoters uint32
 	for _, r := range status.Replicas {
 		n := nodes[r.NodeId]
-		if n == nil { // it was removed
+		if n == nil { // the node was removed from the cluster
 			n = &node{NodeInfo: &pb.NodeInfo{Name: r.NodeId}}
 		}
 
-		c := &replica{ReplicaStatus: r, Node: n.Name, Label: r.State}
+		rep := &replica{ReplicaStatus: r, Node: n.Name, Label: r.State}
 		switch {
 		case r.NodeId == status.Info.Leader:
-			x.Leader = c
-			c.Class = "info"
+			sh.Leader = rep
+			rep.Class = "info"
 		case r.Role != "voter":
-			c.Label = r.Role
+			rep.Label = r.Role
 		case r.State == "unreachable":
-			c.Label = "silent"
-			c.Class = "bad"
-		case r.State != "follower" || r.GetLag() > maxLag:
-			c.Class = "warn"
+			rep.Label = "silent"
+			rep.Class = "bad"
+		case r.State != "follower" || r.GetLag() > maxLagEntries:
+			rep.Class = "warn"
 		}
 
 		if r.Role == "voter" {
 			voters++
-			if c == x.Leader || c.Class == "" {
-				live++
+			if rep == sh.Leader || rep.Class == "" {
+				healthyVoters++
 			}
 		}
 
-		x.Replicas, x.Size, x.Lag = append(x.Replicas, c), max(x.Size, r.GetSizeBytes()), max(x.Lag, r.GetLag())
+		sh.Replicas, sh.Size, sh.Lag = append(sh.Replicas, rep), max(sh.Size, r.GetSizeBytes()), max(sh.Lag, r.GetLag())
 		n.Size, n.Lag = n.Size+r.GetSizeBytes(), max(n.Lag, r.GetLag())
 
-		if x.ID != serve.CatalogGroup {
+		if sh.ID != serve.CatalogGroup {
 			n.Replicas++
-			if c == x.Leader {
+			if rep == sh.Leader {
 				n.Leads++
 			}
 		}
 	}
 
-	want := voters
-	if x.ID != serve.CatalogGroup {
-		want = max(voters, s.Status.Settings.GetReplicas())
+	wantVoters := voters
+	if sh.ID != serve.CatalogGroup {
+		wantVoters = max(voters, s.Status.Settings.GetReplicas())
 	}
 
 	switch {
-	case x.Leader == nil:
-		x.Problem = "no leader"
-		x.Class = "bad"
-	case live < want:
-		x.Problem = fmt.Sprintf("%d of %d voters", live, want)
-		x.Class = "warn"
-	case x.Splitting:
-		x.Problem = "splitting"
-		x.Class = "info"
-	case x.ID != serve.CatalogGroup && int(voters) < len(x.Replicas):
-		x.Problem = "moving"
-		x.Class = "info"
+	case sh.Leader == nil:
+		sh.Problem = "no leader"
+		sh.Class = "bad"
+	case healthyVoters < wantVoters:
+		sh.Problem = fmt.Sprintf("%d of %d voters", healthyVoters, wantVoters)
+		sh.Class = "warn"
+	case sh.Splitting:
+		sh.Problem = "splitting"
+		sh.Class = "info"
+	case sh.ID != serve.CatalogGroup && int(voters) < len(sh.Replicas):
+		sh.Problem = "moving"
+		sh.Class = "info"
 	}
 
-	s.Shards = append(s.Shards, x)
+	s.Shards = append(s.Shards, sh)
 }
 
 func (s *state) node(nameOrID string) (*node, error) {
@@ -176,16 +178,16 @@ func (s *state) node(nameOrID string) (*node, error) {
 }
 
 func (s *state) shard(id string) (*shard, error) {
-	if i := slices.IndexFunc(s.Shards, func(x *shard) bool { return fmt.Sprint(x.ID) == id }); i >= 0 {
+	if i := slices.IndexFunc(s.Shards, func(sh *shard) bool { return fmt.Sprint(sh.ID) == id }); i >= 0 {
 		return s.Shards[i], nil
 	}
 	return nil, serve.Errorf(serve.NotFound, "no shard %.80q", id)
 }
 
 // On returns the shard's replica on a node, or nil.
-func (x *shard) On(node string) *replica {
-	if i := slices.IndexFunc(x.Replicas, func(r *replica) bool { return r.Node == node }); i >= 0 {
-		return x.Replicas[i]
+func (sh *shard) On(node string) *replica {
+	if i := slices.IndexFunc(sh.Replicas, func(r *replica) bool { return r.Node == node }); i >= 0 {
+		return sh.Replicas[i]
 	}
 	return nil
 }
@@ -200,9 +202,9 @@ const (
 	metricFree     = "holdfast_disk_free_bytes"
 )
 
-// measures lists the per-node metrics. Each is averaged over the given number of seconds. If seconds is 0, the latest sample is
+// nodeMetrics lists the per-node metrics. Each is averaged over the given number of seconds. If seconds is 0, the latest sample is
 // used.
-var measures = []struct {
+var nodeMetrics = []struct {
 	metric   string
 	where    []string
 	quantile float64
@@ -222,10 +224,10 @@ var measures = []struct {
 	{"holdfast_backup_last_failure_timestamp_seconds", nil, 0, 0, func(n *node) *float64 { return &n.BackupFailure }},
 }
 
-// loadMetrics loads the measures of all nodes in the background.
+// loadMetrics queries nodeMetrics for all nodes in the background.
 func (s *state) loadMetrics(r *page.Request) {
-	queries := make([]*graph.Query, len(measures))
-	for i, m := range measures {
+	queries := make([]*graph.Query, len(nodeMetrics))
+	for i, m := range nodeMetrics {
 		queries[i] = &graph.Query{Metric: m.metric, Where: m.where, Quantile: m.quantile, Seconds: cmp.Or(m.seconds, 15), By: "node", Points: 1, Limit: 1000}
 	}
 
@@ -235,11 +237,12 @@ func (s *state) loadMetrics(r *page.Request) {
 	})
 }
 
+// applyMetrics copies the results of loadMetrics into the fields of the nodes.
 func (s *state) applyMetrics() {
 	byName := make(map[string]*node)
 	for _, n := range s.Nodes {
 		byName[n.Name] = n
-		for _, m := range measures {
+		for _, m := range nodeMetrics {
 			*m.field(n) = math.NaN()
 		}
 	}
@@ -247,11 +250,11 @@ func (s *state) applyMetrics() {
 	for i, result := range s.metrics {
 		for _, series := range result.Series {
 			value := series.Latest
-			if measures[i].seconds > 0 {
+			if nodeMetrics[i].seconds > 0 {
 				value = series.Values[0]
 			}
 			if n := byName[series.Name]; n != nil {
-				*measures[i].field(n) = value
+				*nodeMetrics[i].field(n) = value
 			}
 		}
 	}

@@ -23,11 +23,11 @@ var templates embed.FS
 
 const (
 	maxCalls = 100
-	// maxListed limits the values of a setting, and the nodes of a value.
+	// maxListed limits how many values are listed per setting, and how many nodes per value.
 	maxListed = 5
 )
 
-// Section returns the section.
+// Section returns the diagnostics section, which is listed only for cluster admins.
 func Section() page.Section {
 	return page.Section{
 		Title: "Diagnostics", Area: access.Cluster, Role: access.Admin, Templates: templates,
@@ -42,9 +42,10 @@ func Section() page.Section {
 	}
 }
 
+// reports is the data of all diagnostics pages: one report from each node that responded.
 type reports struct {
-	All    []*pb.NodeReport
-	chosen []*pb.NodeReport // by the parameter "node"
+	All      []*pb.NodeReport
+	selected []*pb.NodeReport // those that match the "node" parameter
 }
 
 func load(r *page.Request) (any, error) {
@@ -53,7 +54,7 @@ func load(r *page.Request) (any, error) {
 		resp, err := pb.NewMonitorClient(r.Conn).Inspect(ctx, &pb.InspectRequest{})
 		r.Silent(resp.GetSilent()...)
 		d.All = resp.GetNodes()
-		d.chosen = slices.DeleteFunc(slices.Clone(d.All), func(n *pb.NodeReport) bool { return cmp.Or(r.Get("node"), n.Name) != n.Name })
+		d.selected = slices.DeleteFunc(slices.Clone(d.All), func(n *pb.NodeReport) bool { return cmp.Or(r.Get("node"), n.Name) != n.Name })
 		return err
 	})
 	return d, r.Wait()
@@ -64,9 +65,9 @@ type call struct {
 	Node string
 }
 
-// Calls returns the newest or the slowest calls of the operations that contain text.
+// Calls returns the slow calls whose area or operation contains text, newest first unless order is "slowest".
 func (d *reports) Calls(text, order string) (calls []call) {
-	for _, n := range d.chosen {
+	for _, n := range d.selected {
 		for _, c := range n.SlowCalls {
 			if strings.Contains(strings.ToLower(c.Area+" "+c.Operation), strings.ToLower(text)) {
 				calls = append(calls, call{c, n.Name})
@@ -98,8 +99,8 @@ type settingRow struct {
 func (d *reports) Settings(text string) (rows []settingRow) {
 	nodes := make(map[setting][]string)
 	values := make(map[string][]setting)
-	given := make(map[string]int)
-	for _, n := range d.chosen {
+	isSet := make(map[string]int) // 1 if any node sets it explicitly; an int so that it can be a sort key
+	for _, n := range d.selected {
 		for _, s := range n.Settings {
 			key := setting{s.Name, s.Value, s.Origin}
 			if nodes[key] == nil && strings.Contains("--"+s.Name, strings.ToLower(text)) {
@@ -108,23 +109,24 @@ func (d *reports) Settings(text string) (rows []settingRow) {
 
 			nodes[key] = append(nodes[key], n.Name)
 			if s.Origin != "default" {
-				given[s.Name] = 1
+				isSet[s.Name] = 1
 			}
 		}
 	}
 
 	for _, list := range values {
 		for _, s := range list[:min(len(list), maxListed)] {
-			rows = append(rows, settingRow{setting: s, Nodes: d.listed(nodes[s])})
+			rows = append(rows, settingRow{setting: s, Nodes: d.formatNodes(nodes[s])})
 		}
 		rows[len(rows)-1].More = max(len(list)-maxListed, 0)
 	}
 
-	slices.SortStableFunc(rows, func(a, b settingRow) int { return cmp.Or(given[b.Name]-given[a.Name], cmp.Compare(a.Name, b.Name)) })
+	slices.SortStableFunc(rows, func(a, b settingRow) int { return cmp.Or(isSet[b.Name]-isSet[a.Name], cmp.Compare(a.Name, b.Name)) })
 	return rows
 }
 
-func (d *reports) listed(nodes []string) string {
+// formatNodes returns "all" or an abbreviated list of the node names.
+func (d *reports) formatNodes(nodes []string) string {
 	switch {
 	case len(nodes) == len(d.All):
 		return "all"
@@ -139,16 +141,17 @@ func (d *reports) Mixed() bool {
 	return slices.ContainsFunc(d.All, func(n *pb.NodeReport) bool { return n.Version != d.All[0].Version })
 }
 
-// download is an action, so that a link on another site cannot start a recording.
+// download records a profile and returns it as a file. It is an action (POST), so that a link on another site cannot start a
+// recording.
 func download(r *page.Request) (page.Done, error) {
 	node := r.Get("node")
 	kind := r.Get("kind")
-	ending := "pprof"
+	extension := "pprof"
 	if kind == "trace" || kind == "flight" {
-		ending = "trace"
+		extension = "trace"
 	}
 
 	p, err := pb.NewMonitorClient(r.Conn).Profile(r.Context(), &pb.ProfileRequest{Node: node, Kind: kind})
-	name := fmt.Sprintf("holdfast-%s-%s-%s.%s", node, kind, r.Now.UTC().Format("20060102-150405"), ending)
+	name := fmt.Sprintf("holdfast-%s-%s-%s.%s", node, kind, r.Now.UTC().Format("20060102-150405"), extension)
 	return page.Done{Show: page.File{Name: name, Data: p.GetData()}}, err
 }

@@ -18,7 +18,7 @@ var templates embed.FS
 
 const pageSize = 50
 
-// Section returns the section.
+// Section returns the console section for activity events.
 func Section() page.Section {
 	return page.Section{
 		Title: "Activity", Area: activity.Area, Templates: templates, Search: search,

@@ -16,20 +16,20 @@ import (
 )
 
 const (
-	// maxGroups is the number of lines that a reader can tell apart.
+	// maxGroups limits the groups that a page draws, because more lines are hard to tell apart.
 	maxGroups = 6
-	// A trend with more than maxDrawnGroups has only bars for them.
-	maxDrawnGroups, maxBars = 50, 20
+	// A trend with more than maxGroupsForLines groups is drawn as one total line. Its bar chart shows the largest maxBars groups.
+	maxGroupsForLines, maxBars = 50, 20
 	// maxPoints keeps a single old event from making the page huge.
 	maxPoints = 1000
 )
 
 const day = 24 * time.Hour
 
-// period is a choice in the forms.
+// period is a time range that the query forms offer.
 type period struct {
 	Value, Title string
-	// length is 0 for all time.
+	// length is the size of the range, or 0 for all time. step is the bucket size, and interval is its name in the API.
 	length, step time.Duration
 	interval     string
 }
@@ -66,7 +66,7 @@ func newQuery(r *page.Request, kind string) (*view, *pb.ActivityQuestion) {
 	if where := r.Get("where"); where != "" {
 		var err error
 		req.Filters, err = protocol.ParseFilters(strings.Split(where, ";"))
-		v.note(err)
+		v.recordProblem(err)
 	}
 
 	isAboutBots := slices.ContainsFunc(req.Filters, func(f *pb.ActivityFilter) bool { return f.Field == "bot" })
@@ -74,7 +74,8 @@ func newQuery(r *page.Request, kind string) (*view, *pb.ActivityQuestion) {
 	return v, req
 }
 
-func (v *view) note(err error) {
+// recordProblem stores err in v.Problem, unless err is nil or an earlier problem has been recorded.
+func (v *view) recordProblem(err error) {
 	if err != nil && v.Problem == "" {
 		v.Problem = page.Message(err)
 	}
@@ -88,26 +89,26 @@ func (v *view) run(r *page.Request, req *pb.ActivityQuestion) (*pb.ActivityAnswe
 
 	// A query may take longer than the timeout of page.Load.
 	resp, err := api(r).Query(r.Context(), req)
-	v.note(err)
+	v.recordProblem(err)
 	return resp, nil
 }
 
 func showTrend(r *page.Request) (any, error) {
 	r.Title = "Trend of " + r.Text("project")
-	v, q := newQuery(r, pb.Trend)
-	q.Event = r.Get("event")
-	groups, err := v.largestGroups(r, q)
+	v, req := newQuery(r, pb.Trend)
+	req.Event = r.Get("event")
+	groups, err := v.largestGroups(r, req)
 	if err != nil || v.Problem != "" {
 		return v, err
 	}
 
-	if len(groups) > maxDrawnGroups { // their rows for each interval would be too many
-		q.GroupBy = ""
+	if len(groups) > maxGroupsForLines { // one row per group and interval would make the result too large
+		req.GroupBy = ""
 		groups = []string{""}
 	}
 
-	q.Interval = v.Period.interval
-	resp, err := v.run(r, q)
+	req.Interval = v.Period.interval
+	resp, err := v.run(r, req)
 	if resp == nil {
 		return v, err
 	}
@@ -119,9 +120,9 @@ func showTrend(r *page.Request) (any, error) {
 		title string
 		of    func(*pb.ActivityTrendRow) uint32
 	}{{"Events", (*pb.ActivityTrendRow).GetEvents}, {"People", (*pb.ActivityTrendRow).GetPeople}, {"Sessions", (*pb.ActivityTrendRow).GetSessions}} {
-		lines := chart.Lines{Title: measure.title + " by " + q.Interval}
+		lines := chart.Lines{Title: measure.title + " by " + req.Interval}
 		for _, group := range groups[:min(len(groups), maxGroups)] {
-			lines.Series = append(lines.Series, chart.Series{Name: groupName(q, group), Points: v.points(r.Now, q, resp.Trend, group, measure.of)})
+			lines.Series = append(lines.Series, chart.Series{Name: groupName(req, group), Points: v.points(r.Now, req, resp.Trend, group, measure.of)})
 		}
 		v.Lines = append(v.Lines, lines)
 	}
@@ -129,7 +130,7 @@ func showTrend(r *page.Request) (any, error) {
 	return v, nil
 }
 
-// largestGroups returns the groups of a trend by their number of events, and draws these as bars.
+// largestGroups returns the groups of a trend, sorted by descending event count, and adds a bar chart of the counts to v.
 func (v *view) largestGroups(r *page.Request, req *pb.ActivityQuestion) (groups []string, _ error) {
 	if req.GroupBy == "" {
 		return []string{""}, nil
@@ -158,11 +159,11 @@ func groupName(req *pb.ActivityQuestion, group string) string {
 }
 
 // points returns the chart points of a group, filling in 0 for intervals that the result omits.
-func (v *view) points(now time.Time, req *pb.ActivityQuestion, rows []*pb.ActivityTrendRow, group string, of func(*pb.ActivityTrendRow) uint32) (points []chart.Point) {
+func (v *view) points(now time.Time, req *pb.ActivityQuestion, rows []*pb.ActivityTrendRow, group string, valueOf func(*pb.ActivityTrendRow) uint32) (points []chart.Point) {
 	values := make(map[int64]uint32)
 	for _, row := range rows {
 		if row.Group == group {
-			values[row.Time.Seconds] = of(row)
+			values[row.Time.Seconds] = valueOf(row)
 		}
 	}
 
@@ -185,24 +186,24 @@ func (v *view) points(now time.Time, req *pb.ActivityQuestion, rows []*pb.Activi
 
 func showFunnel(r *page.Request) (any, error) {
 	r.Title = "Funnel of " + r.Text("project")
-	v, q := newQuery(r, pb.Funnel)
+	v, req := newQuery(r, pb.Funnel)
 	window, err := page.ParseDuration(cmp.Or(r.Get("window"), "24h"))
-	v.note(err)
+	v.recordProblem(err)
 
-	if q.WindowSeconds = window.Seconds(); window <= 0 {
-		v.note(page.Invalidf("the window must be longer than 0"))
+	if req.WindowSeconds = window.Seconds(); window <= 0 {
+		v.recordProblem(page.Invalidf("the window must be longer than 0"))
 	}
 
 	var names []string
 	for line := range strings.Lines(cmp.Or(r.Get("steps"), "page\nidentify")) {
 		if line = strings.TrimSpace(line); line != "" {
 			step, err := protocol.ParseStep(line)
-			v.note(err)
-			names, q.Steps = append(names, line), append(q.Steps, step)
+			v.recordProblem(err)
+			names, req.Steps = append(names, line), append(req.Steps, step)
 		}
 	}
 
-	resp, err := v.run(r, q)
+	resp, err := v.run(r, req)
 	if resp == nil {
 		return v, err
 	}
@@ -210,7 +211,7 @@ func showFunnel(r *page.Request) (any, error) {
 	slices.SortStableFunc(resp.Funnel, func(a, b *pb.ActivityFunnelRow) int { return cmp.Compare(b.People[0], a.People[0]) })
 	for _, row := range resp.Funnel[:min(len(resp.Funnel), maxGroups)] {
 		first := float64(max(row.People[0], 1))
-		bars := chart.Bars{Title: "People: " + groupName(q, row.Group), Format: func(people float64) string {
+		bars := chart.Bars{Title: "People: " + groupName(req, row.Group), Format: func(people float64) string {
 			return page.Number(people) + " (" + page.Percent(people/first) + ")"
 		}}
 

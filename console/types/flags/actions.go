@@ -8,8 +8,9 @@ import (
 	"github.com/holdfastdb/holdfast/console/ui/page"
 )
 
-// kill has no confirmation step and no revision check: in an incident it must work immediately, despite concurrent changes.
-func kill(r *page.Request, p place) (page.Done, error) {
+// kill forces a flag to serve one variant. It has no confirmation step and no revision check, because in an incident it must work
+// immediately, despite concurrent changes.
+func kill(r *page.Request, p itemRef) (page.Done, error) {
 	req := &pb.KillRequest{Project: p.Project, Env: p.Env, Key: p.Key, Variant: r.Text("variant"), Reason: r.Get("reason")}
 	it, err := pb.NewFlagsClient(r.Conn).Kill(r.Context(), req)
 	return page.Done{
@@ -18,63 +19,63 @@ func kill(r *page.Request, p place) (page.Done, error) {
 	}, err
 }
 
-func planLift(_ *page.Request, p place) (page.Plan, error) {
+func planLift(_ *page.Request, p itemRef) (page.Plan, error) {
 	return page.Plan{
 		Title: fmt.Sprintf("Lift the kill of %s in %s", p.Key, p.Set()), Steps: []string{"The definition of the flag decides again."},
 		Command: p.Command("kill --lift"), Button: "Lift the kill",
 	}, nil
 }
 
-func lift(r *page.Request, p place) (page.Done, error) {
-	revision, err := number(r, "revision")
+func lift(r *page.Request, p itemRef) (page.Done, error) {
+	revision, err := uint32Param(r, "revision")
 	if err == nil {
 		_, err = pb.NewFlagsClient(r.Conn).Kill(r.Context(), &pb.KillRequest{Project: p.Project, Env: p.Env, Key: p.Key, Lift: true, Revision: &revision})
 	}
 	return page.Done{Message: "Lifted the kill of " + p.Key + ".", Command: p.Command("kill --lift")}, err
 }
 
-func planRevert(r *page.Request, p place) (page.Plan, error) {
-	to, err := number(r, "to")
+func planRevert(r *page.Request, p itemRef) (page.Plan, error) {
+	to, err := uint32Param(r, "to")
 	if to == 0 {
 		return page.Plan{}, cmp.Or(err, page.Invalidf("the revision to go back to is missing"))
 	}
 
 	current, err := p.get(r.Context(), r, 0)
-	earlier, lost := p.get(r.Context(), r, to)
+	earlier, earlierErr := p.get(r.Context(), r, to)
 	return page.Plan{
-		Title: fmt.Sprintf("Revert %s in %s to revision %d", p.Key, p.Set(), to), Steps: effect(current), Button: "Revert",
+		Title: fmt.Sprintf("Revert %s in %s to revision %d", p.Key, p.Set(), to), Steps: describeEffect(current), Button: "Revert",
 		Before: pretty(current.GetDefinition()), After: pretty(earlier.GetDefinition()),
 		Command: p.Command("revert", "to-revision", fmt.Sprint(to)), Values: p.Fields("revision", current.GetRevision()),
-	}, cmp.Or(unlessNotFound(err), lost)
+	}, cmp.Or(unlessNotFound(err), earlierErr)
 }
 
-func revert(r *page.Request, p place) (page.Done, error) {
-	to, badTo := number(r, "to")
-	revision, err := number(r, "revision")
-	if err := cmp.Or(badTo, err); err != nil {
+func revert(r *page.Request, p itemRef) (page.Done, error) {
+	to, toErr := uint32Param(r, "to")
+	revision, err := uint32Param(r, "revision")
+	if err := cmp.Or(toErr, err); err != nil {
 		return page.Done{}, err
 	}
 
 	c := pb.NewFlagsClient(r.Conn)
-	it, err := choose(p, c.Revert, c.RevertSegment)(r.Context(), &pb.RevertRequest{Project: p.Project, Env: p.Env, Key: p.Key, ToRevision: to, Revision: &revision})
-	return written(p, "Reverted", revision, it.GetRevision(), p.Command("revert", "to-revision", fmt.Sprint(to))), err
+	it, err := byKind(p, c.Revert, c.RevertSegment)(r.Context(), &pb.RevertRequest{Project: p.Project, Env: p.Env, Key: p.Key, ToRevision: to, Revision: &revision})
+	return writeOutcome(p, "Reverted", revision, it.GetRevision(), p.Command("revert", "to-revision", fmt.Sprint(to))), err
 }
 
-func planRemove(_ *page.Request, p place) (page.Plan, error) {
+func planRemove(_ *page.Request, p itemRef) (page.Plan, error) {
 	return page.Plan{
 		Title: fmt.Sprintf("Delete %s in %s", p.Key, p.Set()), Command: p.Command("delete"), Button: "Delete", Name: p.Key,
 		Steps: []string{
-			choose(p, "Clients get the default in their own code, which may switch the feature on.", "This fails if a rule still uses the segment."),
+			byKind(p, "Clients get the default in their own code, which may switch the feature on.", "This fails if a rule still uses the segment."),
 			"You can bring it back from its history.",
 		},
 	}, nil
 }
 
-func remove(r *page.Request, p place) (page.Done, error) {
+func remove(r *page.Request, p itemRef) (page.Done, error) {
 	c := pb.NewFlagsClient(r.Conn)
-	revision, err := number(r, "revision")
+	revision, err := uint32Param(r, "revision")
 	if err == nil {
-		_, err = choose(p, c.Delete, c.DeleteSegment)(r.Context(), &pb.DeleteRequest{Project: p.Project, Env: p.Env, Key: p.Key, Revision: &revision})
+		_, err = byKind(p, c.Delete, c.DeleteSegment)(r.Context(), &pb.DeleteRequest{Project: p.Project, Env: p.Env, Key: p.Key, Revision: &revision})
 	}
 
 	return page.Done{

@@ -16,6 +16,7 @@ import (
 // maxRules is the number of targeting rules that are shown as sentences.
 const maxRules = 100
 
+// object is a decoded JSON object.
 type object = map[string]any
 
 // as returns v as a T, or the zero value if it is something else.
@@ -24,7 +25,7 @@ func as[T any](v any) T {
 	return t
 }
 
-// parse reads a valid definition. It returns nil for an empty one.
+// parse decodes a flag or segment definition that has already been validated. It returns nil for an empty string.
 func parse(definition string) object {
 	v, _ := jsonvalue.Parse([]byte(definition), len(definition))
 	return as[object](v)
@@ -52,7 +53,7 @@ func (it *item) Default() string { return as[string](it.Def["defaultVariant"]) }
 // Disabled reports whether the flag's state is DISABLED. Clients then use their own default, unless the flag is killed.
 func (it *item) Disabled() bool { return it.Def["state"] == "DISABLED" }
 
-// Variants returns the values as JSON, by name.
+// Variants returns the JSON value of each variant, by variant name.
 func (it *item) Variants() map[string]string {
 	values := map[string]string{}
 	for name, v := range as[object](it.Def["variants"]) {
@@ -61,10 +62,10 @@ func (it *item) Variants() map[string]string {
 	return values
 }
 
-// Type returns the type that all variants have.
+// Type returns the JSON type of the flag's variants, which all have the same type.
 func (it *item) Type() (name string) {
 	for _, v := range as[object](it.Def["variants"]) {
-		_, name, _ = strings.Cut(logic.TypeOf(v), " ") // without the article
+		_, name, _ = strings.Cut(logic.TypeOf(v), " ") // strip the leading "a" or "an"
 	}
 	return name
 }
@@ -83,7 +84,7 @@ func (it *item) Summary() string {
 	switch {
 	case it.Kind == string(eval.Segment):
 		if count(len(as[[]any](it.Def["keys"])), "key"); it.Def["rule"] != nil {
-			parts = append(parts, condition(it.Def["rule"]))
+			parts = append(parts, describeCondition(it.Def["rule"]))
 		}
 		return cmp.Or(strings.Join(parts, ", or "), "no keys")
 	case it.KilledVariant != "":
@@ -102,7 +103,8 @@ func (it *item) Summary() string {
 	return "by " + strings.Join(parts, ", ")
 }
 
-// branches returns a flag's targeting as the arguments of an if: pairs of condition and result, and maybe an else.
+// branches returns a flag's targeting as the arguments of a JsonLogic "if": pairs of condition and result, optionally followed by
+// an else result.
 func branches(flag object) []any {
 	op, argument, ok := logic.Operation(flag["targeting"])
 	if args, isList := argument.([]any); isList && (op == "if" || op == "?:") {
@@ -130,23 +132,24 @@ func setBranches(flag object, args []any) {
 	}
 }
 
-// rule is a step of an evaluation. Kind and Position are as in ExplainResponse.
+// rule is one step in the evaluation of a flag, as shown to the user. Kind and Position correspond to DecidedBy and Position in
+// pb.ExplainResponse.
 type rule struct {
 	Kind     string
 	Position int
 	When     string
 	Serve    string
-	Up, Down int // the positions to which it can move, or 0
+	Up, Down int // the target positions of the move buttons, or 0 if the rule cannot move that way
 }
 
-// Rules returns the steps of a flag in their order.
+// Rules returns the flag's evaluation steps in order: prerequisites, targeting rules, rollout and default.
 func (it *item) Rules() (rules []rule) {
 	for i, p := range as[[]any](it.Def["prerequisites"]) {
 		when := fmt.Sprintf("Unless flag %s serves %s", as[object](p)["flag"], as[object](p)["variant"])
 		rules = append(rules, rule{Kind: "prerequisite", Position: i + 1, When: when, Serve: "the off variant"})
 	}
 
-	rest := func() string {
+	fallbackLabel := func() string {
 		if len(rules) == 0 {
 			return "For all clients"
 		}
@@ -161,9 +164,9 @@ func (it *item) Rules() (rules []rule) {
 			break
 		}
 
-		r := rule{Kind: "rule", Position: position, When: rest(), Serve: result(pair[len(pair)-1])}
+		r := rule{Kind: "rule", Position: position, When: fallbackLabel(), Serve: describeResult(pair[len(pair)-1])}
 		if len(pair) == 2 {
-			r.When = "If " + condition(pair[0])
+			r.When = "If " + describeCondition(pair[0])
 			r.Up = position - 1
 		}
 
@@ -174,9 +177,9 @@ func (it *item) Rules() (rules []rule) {
 	}
 
 	if rollout := as[object](it.Def["rollout"]); rollout != nil {
-		rules = append(rules, rule{Kind: "rollout", When: schedule(rollout), Serve: as[string](rollout["variant"]) + ", else the default"})
+		rules = append(rules, rule{Kind: "rollout", When: describeRollout(rollout), Serve: as[string](rollout["variant"]) + ", else the default"})
 	}
-	return append(rules, rule{Kind: "default", When: rest(), Serve: cmp.Or(it.Default(), clientDefault)})
+	return append(rules, rule{Kind: "default", When: fallbackLabel(), Serve: cmp.Or(it.Default(), clientDefault)})
 }
 
 // pretty indents a definition, but keeps short values on one line, so that a rule is read and compared as a whole.
@@ -187,11 +190,12 @@ func pretty(definition string) string {
 	return indent(parse(definition), "\n")
 }
 
+// indent formats v as indented JSON. newline is a line break followed by the current indentation.
 func indent(v any, newline string) string {
-	const width, deepest = 52, 16
+	const maxInlineBytes, maxIndent = 52, 16
 	flat := jsonvalue.Format(v)
 	inner := newline + "  "
-	if (len(flat) <= width && newline != "\n") || len(newline) > deepest {
+	if (len(flat) <= maxInlineBytes && newline != "\n") || len(newline) > maxIndent {
 		return flat
 	}
 

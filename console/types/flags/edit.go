@@ -17,21 +17,23 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
+// Initial definitions of a new flag and a new segment.
 const (
 	newFlag    = `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"off"}`
 	newSegment = `{"attribute":"targetingKey","keys":[]}`
 )
 
+// editor is the data of the page that edits a definition as JSON.
 type editor struct {
-	place
+	itemRef
 	Text     string
 	Revision uint32
-	// Overtaken is set if the item changed while the user edited it.
+	// Overtaken is the current item if it was changed concurrently while the user was editing, and nil otherwise.
 	Overtaken *pb.Item
 }
 
-func showEditor(r *page.Request, p place) (any, error) {
-	d := &editor{place: p, Text: pretty(choose(p, newFlag, newSegment))}
+func showEditor(r *page.Request, p itemRef) (any, error) {
+	d := &editor{itemRef: p, Text: pretty(byKind(p, newFlag, newSegment))}
 	if r.Title = fmt.Sprintf("New %s in %s", p.Kind(), p.Set()); p.Key == "" {
 		return d, nil
 	}
@@ -54,7 +56,7 @@ func showEditor(r *page.Request, p place) (any, error) {
 
 var errorLine = regexp.MustCompile(`": line (\d+), column \d+: `)
 
-// quoteLine appends to an error the text of the line of the definition that the error refers to.
+// quoteLine adds the offending line of the definition to err, if err has a line number.
 func quoteLine(err error, definition string) error {
 	if m := errorLine.FindStringSubmatch(page.Message(err)); m != nil {
 		n, _ := strconv.Atoi(m[1])
@@ -67,7 +69,7 @@ func quoteLine(err error, definition string) error {
 	return err
 }
 
-// A rewrite makes a definition from a form and the previous definition, which is empty for a new item.
+// A rewrite computes the new definition from the submitted form and the previous definition, which is empty for a new item.
 type rewrite func(r *page.Request, before string) (string, error)
 
 // draft is an unsaved change. It is based on the revision that the user saw, so submitting a form twice makes the same
@@ -75,11 +77,11 @@ type rewrite func(r *page.Request, before string) (string, error)
 type draft struct {
 	revision        uint32
 	before          *pb.Item
-	text, canonical string
+	text, canonical string // the new definition as entered, and normalized
 }
 
-func newDraft(r *page.Request, p place, change rewrite) (d draft, err error) {
-	if d.revision, err = number(r, "revision"); d.revision != 0 {
+func newDraft(r *page.Request, p itemRef, change rewrite) (d draft, err error) {
+	if d.revision, err = uint32Param(r, "revision"); d.revision != 0 {
 		d.before, err = p.get(r.Context(), r, d.revision)
 	}
 	if err != nil {
@@ -98,42 +100,44 @@ func newDraft(r *page.Request, p place, change rewrite) (d draft, err error) {
 	return d, nil
 }
 
-func (d draft) command(r *page.Request, p place) string {
-	const longest = 4 << 10
+// command returns the equivalent CLI command. A large definition is replaced by a placeholder.
+func (d draft) command(r *page.Request, p itemRef) string {
+	const maxDefinitionBytes = 4 << 10
 	definition := d.canonical
-	if len(definition) > longest {
+	if len(definition) > maxDefinitionBytes {
 		definition = "FILE"
 	}
 	return p.commandWith("put", []string{definition}, "revision", fmt.Sprint(d.revision), "reason", r.Get("reason"))
 }
 
-// saving returns an action that previews the diff of a rewrite and, once that is confirmed, saves it.
-func saving(path string, change rewrite) page.Action {
-	plan := func(r *page.Request, p place) (page.Plan, error) {
+// saveAction returns an action that previews the diff of a rewrite and, once that is confirmed, saves it.
+func saveAction(path string, change rewrite) page.Action {
+	plan := func(r *page.Request, p itemRef) (page.Plan, error) {
 		d, err := newDraft(r, p, change)
 		return page.Plan{
-			Title: fmt.Sprintf("Save %s in %s", p.Key, p.Set()), Steps: effect(d.before), Button: "Save",
+			Title: fmt.Sprintf("Save %s in %s", p.Key, p.Set()), Steps: describeEffect(d.before), Button: "Save",
 			Before: pretty(d.before.GetDefinition()), After: pretty(d.canonical), Command: d.command(r, p),
 		}, err
 	}
-	return page.Action{Path: path, Plan: placed(plan), Do: placed(func(r *page.Request, p place) (page.Done, error) { return save(r, p, change) })}
+	return page.Action{Path: path, Plan: withRef(plan), Do: withRef(func(r *page.Request, p itemRef) (page.Done, error) { return save(r, p, change) })}
 }
 
-func effect(before *pb.Item) []string {
+// describeEffect returns the text that tells the user how saving will affect clients.
+func describeEffect(before *pb.Item) []string {
 	if before.GetKilledVariant() != "" {
 		return []string{"The flag stays killed: clients get " + before.KilledVariant + " until the kill is lifted."}
 	}
 	return []string{"Clients get the change at once. If it affects a protected flag, it waits for approval."}
 }
 
-func save(r *page.Request, p place, change rewrite) (page.Done, error) {
+func save(r *page.Request, p itemRef, change rewrite) (page.Done, error) {
 	d, err := newDraft(r, p, change)
 	if err != nil {
 		return page.Done{}, err
 	}
 
 	c := pb.NewFlagsClient(r.Conn)
-	it, err := choose(p, c.Put, c.PutSegment)(r.Context(), &pb.PutRequest{
+	it, err := byKind(p, c.Put, c.PutSegment)(r.Context(), &pb.PutRequest{
 		Project: p.Project, Env: p.Env, Key: p.Key, Definition: d.text, Revision: &d.revision, Reason: r.Get("reason"),
 	})
 	switch kind := serve.KindOf(err); {
@@ -145,11 +149,12 @@ func save(r *page.Request, p place, change rewrite) (page.Done, error) {
 		return page.Done{}, quoteLine(err, d.text)
 	}
 
-	return written(p, "Saved", d.revision, it.Revision, d.command(r, p)), nil
+	return writeOutcome(p, "Saved", d.revision, it.Revision, d.command(r, p)), nil
 }
 
-// written returns the outcome of a write that led from one revision to another.
-func written(p place, verb string, from, to uint32, command string) page.Done {
+// writeOutcome returns the outcome of a write that replaced revision from with revision to. It has an undo form if there is a previous
+// revision.
+func writeOutcome(p itemRef, verb string, from, to uint32, command string) page.Done {
 	done := page.Done{Message: fmt.Sprintf("%s %s as revision %d.", verb, p.Key, to), Command: command, To: p.URL("flag")}
 	if from == to {
 		done.Message = "Nothing has changed: the definition is the same."
@@ -159,7 +164,7 @@ func written(p place, verb string, from, to uint32, command string) page.Done {
 	return done
 }
 
-func create(r *page.Request, p place) (page.Done, error) {
+func create(r *page.Request, p itemRef) (page.Done, error) {
 	p.Key = strings.TrimSpace(p.Key)
 	return save(r, p, func(r *page.Request, _ string) (string, error) {
 		flag := parse(newFlag)
@@ -171,10 +176,11 @@ func create(r *page.Request, p place) (page.Done, error) {
 	})
 }
 
-func entered(r *page.Request, _ string) (string, error) { return r.Text("definition"), nil }
+// enteredDefinition is the rewrite that replaces the definition with the text from the editor.
+func enteredDefinition(r *page.Request, _ string) (string, error) { return r.Text("definition"), nil }
 
-// editing returns a rewrite that changes the fields of an existing flag.
-func editing(change func(r *page.Request, flag object) error) rewrite {
+// editFlag returns a rewrite that changes the fields of an existing flag.
+func editFlag(change func(r *page.Request, flag object) error) rewrite {
 	return func(r *page.Request, before string) (string, error) {
 		flag := parse(before)
 		if flag == nil {
@@ -195,6 +201,7 @@ func setState(r *page.Request, flag object) error {
 	return nil
 }
 
+// addRule inserts a targeting rule before the existing ones.
 func addRule(r *page.Request, flag object) error {
 	op := r.Get("op")
 	text := r.Get("value")
@@ -205,6 +212,7 @@ func addRule(r *page.Request, flag object) error {
 		value = append([]string{}, commaSeparated(text)...)
 	case op != "$ref" && wordsFor(op) == "":
 		return page.Invalidf("choose one of the comparisons")
+	// Except for starts_with and ends_with, compare with a JSON constant if the text is one, and otherwise with a string.
 	case !strings.HasSuffix(op, "_with"):
 		if constant, err := jsonvalue.Parse([]byte(text), 0); err == nil {
 			value = constant
@@ -220,7 +228,7 @@ func addRule(r *page.Request, flag object) error {
 	return nil
 }
 
-// ruleIndex returns the index of the rule whose position is in a field.
+// ruleIndex converts the 1-based rule position in a form field to a 0-based index. rules is the number of valid positions.
 func ruleIndex(r *page.Request, field string, rules int) (int, error) {
 	n, err := r.Int(field)
 	if err != nil || n < 1 || n > int64(rules) {
@@ -231,10 +239,9 @@ func ruleIndex(r *page.Request, field string, rules int) (int, error) {
 
 func moveRule(r *page.Request, flag object) error {
 	args := branches(flag)
-	from, badFrom := ruleIndex(r, "rule", len(args)/2) // the else stays last
-
-	to, badTo := ruleIndex(r, "to", len(args)/2)
-	if err := cmp.Or(badFrom, badTo); err != nil {
+	from, fromErr := ruleIndex(r, "rule", len(args)/2) // the else stays last
+	to, toErr := ruleIndex(r, "to", len(args)/2)
+	if err := cmp.Or(fromErr, toErr); err != nil {
 		return err
 	}
 

@@ -1,4 +1,5 @@
-// Package flags is the console's section for feature flags.
+// Package flags is the console's section for feature flags. A set holds the flags and segments of one project and environment. An
+// item is a flag or a segment.
 package flags
 
 import (
@@ -22,10 +23,10 @@ var templates embed.FS
 
 const pageSize = 50
 
-// Section returns the section.
+// Section returns the console section for feature flags.
 func Section() page.Section {
-	view := func(path string, live page.Topic, load func(*page.Request, place) (any, error)) page.View {
-		return page.View{Path: path, Title: "Flags", Template: path, Live: live, Shared: true, Load: placed(load)}
+	view := func(path string, live page.Topic, load func(*page.Request, itemRef) (any, error)) page.View {
+		return page.View{Path: path, Title: "Flags", Template: path, Live: live, Shared: true, Load: withRef(load)}
 	}
 
 	return page.Section{
@@ -44,70 +45,71 @@ func Section() page.Section {
 			view("flag-usage", "", showUsage),
 		},
 		Actions: []page.Action{
-			{Path: "flag-create", Do: placed(create)},
-			saving("flag-save", entered),
-			saving("flag-default", editing(setDefault)),
-			saving("flag-state", editing(setState)),
-			saving("flag-rule-add", editing(addRule)),
-			saving("flag-rule-move", editing(moveRule)),
-			saving("flag-rule-remove", editing(removeRule)),
-			{Path: "flag-kill", Do: placed(kill)},
-			{Path: "flag-lift", Plan: placed(planLift), Do: placed(lift)},
-			{Path: "flag-revert", Plan: placed(planRevert), Do: placed(revert)},
-			{Path: "flag-delete", Plan: placed(planRemove), Do: placed(remove)},
-			{Path: "flag-experiment-start", Do: placed(startExperiment)},
-			{Path: "flag-experiment-stop", Do: placed(stopExperiment)},
+			{Path: "flag-create", Do: withRef(create)},
+			saveAction("flag-save", enteredDefinition),
+			saveAction("flag-default", editFlag(setDefault)),
+			saveAction("flag-state", editFlag(setState)),
+			saveAction("flag-rule-add", editFlag(addRule)),
+			saveAction("flag-rule-move", editFlag(moveRule)),
+			saveAction("flag-rule-remove", editFlag(removeRule)),
+			{Path: "flag-kill", Do: withRef(kill)},
+			{Path: "flag-lift", Plan: withRef(planLift), Do: withRef(lift)},
+			{Path: "flag-revert", Plan: withRef(planRevert), Do: withRef(revert)},
+			{Path: "flag-delete", Plan: withRef(planRemove), Do: withRef(remove)},
+			{Path: "flag-experiment-start", Do: withRef(startExperiment)},
+			{Path: "flag-experiment-stop", Do: withRef(stopExperiment)},
 		},
 	}
 }
 
-// place is the set, flag or segment that a request names.
-type place struct {
+// itemRef identifies the set, flag or segment that a request refers to.
+type itemRef struct {
 	Project, Env string
 	Key          string // empty for a set
-	Segment      bool
+	Segment      bool   // the item is a segment, not a flag
 }
 
-func placed[T any](f func(*page.Request, place) (T, error)) func(*page.Request) (T, error) {
+// withRef adapts a handler that takes an itemRef, which it reads from the request's parameters.
+func withRef[T any](f func(*page.Request, itemRef) (T, error)) func(*page.Request) (T, error) {
 	return func(r *page.Request) (T, error) {
-		return f(r, place{cmp.Or(r.Get("project"), "default"), cmp.Or(r.Get("env"), "default"), r.Text("key"), r.Get("kind") == "segment"})
+		return f(r, itemRef{cmp.Or(r.Get("project"), "default"), cmp.Or(r.Get("env"), "default"), r.Text("key"), r.Get("kind") == "segment"})
 	}
 }
 
-// choose returns flag or segment, depending on the kind of item that p names.
-func choose[T any](p place, flag, segment T) T {
+// byKind returns its argument segment if p refers to a segment, and its argument flag otherwise.
+func byKind[T any](p itemRef, flag, segment T) T {
 	if p.Segment {
 		return segment
 	}
 	return flag
 }
 
-// Set returns the name of the set in grants.
-func (p place) Set() string { return p.Project + "/" + p.Env }
+// Set returns the name of the set as grants spell it: "project/env".
+func (p itemRef) Set() string { return p.Project + "/" + p.Env }
 
-// Kind returns flag or segment.
-func (p place) Kind() eval.Kind { return choose(p, eval.Flag, eval.Segment) }
+// Kind returns eval.Flag or eval.Segment.
+func (p itemRef) Kind() eval.Kind { return byKind(p, eval.Flag, eval.Segment) }
 
-// URL returns the URL of a view of the place. The pairs add or replace parameters.
-func (p place) URL(path string, pairs ...any) string {
-	return page.URL(path, append([]any{"project", p.Project, "env", p.Env, "key", p.Key, "kind", choose(p, "", "segment")}, pairs...)...)
+// URL returns the URL of the view at path for p. pairs are alternating names and values that add or replace parameters.
+func (p itemRef) URL(path string, pairs ...any) string {
+	return page.URL(path, append([]any{"project", p.Project, "env", p.Env, "key", p.Key, "kind", byKind(p, "", "segment")}, pairs...)...)
 }
 
-// Fields is like URL, for the hidden fields of a form.
-func (p place) Fields(pairs ...any) url.Values {
+// Fields returns the parameters that identify p, plus pairs, as the hidden fields of a form.
+func (p itemRef) Fields(pairs ...any) url.Values {
 	_, query, _ := strings.Cut(p.URL("", pairs...), "?")
 	values, _ := url.ParseQuery(query) // it was just encoded
 	return values
 }
 
-// Command returns a command line for the place. options are pairs of names and values; empty values are left out.
-func (p place) Command(verb string, options ...string) string {
+// Command returns a CLI command for p. options are alternating flag names and values; flags with empty values are omitted.
+func (p itemRef) Command(verb string, options ...string) string {
 	return p.commandWith(verb, nil, options...)
 }
 
-// commandWith is like Command, with arguments after the key.
-func (p place) commandWith(verb string, args []string, options ...string) string {
-	words := strings.Fields(choose(p, "flag ", "flag segment ") + verb)
+// commandWith returns a CLI command as Command does, with the positional arguments args after the key.
+func (p itemRef) commandWith(verb string, args []string, options ...string) string {
+	words := strings.Fields(byKind(p, "flag ", "flag segment ") + verb)
 	named := []string{"--project", p.Project, "--env", p.Env}
 	for pair := range slices.Chunk(options, 2) {
 		if pair[1] != "" {
@@ -125,19 +127,20 @@ func (p place) commandWith(verb string, args []string, options ...string) string
 }
 
 // get returns the item at a revision; 0 means the newest.
-func (p place) get(ctx context.Context, r *page.Request, revision uint32) (*pb.Item, error) {
+func (p itemRef) get(ctx context.Context, r *page.Request, revision uint32) (*pb.Item, error) {
 	c := pb.NewFlagsClient(r.Conn)
-	return choose(p, c.Get, c.GetSegment)(ctx, &pb.GetRequest{Project: p.Project, Env: p.Env, Key: p.Key, AtRevision: revision})
+	return byKind(p, c.Get, c.GetSegment)(ctx, &pb.GetRequest{Project: p.Project, Env: p.Env, Key: p.Key, AtRevision: revision})
 }
 
-func (p place) list(ctx context.Context, r *page.Request, req *pb.ListRequest) (*pb.ListResponse, error) {
+func (p itemRef) list(ctx context.Context, r *page.Request, req *pb.ListRequest) (*pb.ListResponse, error) {
 	c := pb.NewFlagsClient(r.Conn)
 	req.Project = p.Project
 	req.Env = p.Env
-	return choose(p, c.List, c.ListSegments)(ctx, req)
+	return byKind(p, c.List, c.ListSegments)(ctx, req)
 }
 
-func number(r *page.Request, name string) (uint32, error) {
+// uint32Param parses a numeric parameter. It returns 0 if the parameter is empty.
+func uint32Param(r *page.Request, name string) (uint32, error) {
 	n, err := r.Uint(name)
 	if n > math.MaxUint32 {
 		return 0, page.Invalidf("%s is too large", name)

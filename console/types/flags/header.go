@@ -14,19 +14,19 @@ import (
 // maxEnvs is the number of environments that a page offers and compares.
 const maxEnvs = 12
 
-// header is what the pages of a set or an item have in common.
+// header is the data shown at the top of every page of a set or an item.
 type header struct {
-	place
+	itemRef
 	Envs     []string
-	MoreEnvs bool
+	MoreEnvs bool // the project has more than maxEnvs environments
 	// Pending has the approval requests that name this set or flag. Nearby has the set's other requests, which may affect
 	// the item too, because a request names only one of the protected flags that it changes.
 	Pending, Nearby []*approvalspb.Approval
 }
 
-// load fills the header in the background. It calls each, if not nil, for every environment of the project.
-func (h *header) load(r *page.Request, p place, each func(env string)) {
-	if h.place, r.Title = p, p.Key; p.Key == "" {
+// load fills the header in the background. It calls forEachEnv, if not nil, for every environment of the project.
+func (h *header) load(r *page.Request, p itemRef, forEachEnv func(env string)) {
+	if h.itemRef, r.Title = p, p.Key; p.Key == "" {
 		r.Title = p.Set()
 	}
 
@@ -40,9 +40,9 @@ func (h *header) load(r *page.Request, p place, each func(env string)) {
 			h.Envs = append(h.Envs, p.Env)
 		}
 
-		if each != nil {
+		if forEachEnv != nil {
 			for _, env := range h.Envs {
-				each(env)
+				forEachEnv(env)
 			}
 		}
 		return err
@@ -70,7 +70,7 @@ type tab struct {
 // Tabs returns the links between the pages of a set or an item.
 func (h *header) Tabs(current string) (tabs []tab) {
 	add := func(title, path string, segment bool) {
-		tabs = append(tabs, tab{title, place{h.Project, h.Env, h.Key, segment}.URL(path), path == current && segment == h.Segment})
+		tabs = append(tabs, tab{title, itemRef{h.Project, h.Env, h.Key, segment}.URL(path), path == current && segment == h.Segment})
 	}
 
 	if h.Key == "" {
@@ -83,7 +83,7 @@ func (h *header) Tabs(current string) (tabs []tab) {
 		return tabs
 	}
 
-	add(choose(h.place, "Flag", "Segment"), "flag", h.Segment)
+	add(byKind(h.itemRef, "Flag", "Segment"), "flag", h.Segment)
 	add("History", "flag-history", h.Segment)
 	if !h.Segment {
 		add("Usage and experiment", "flag-usage", false)
@@ -94,13 +94,13 @@ func (h *header) Tabs(current string) (tabs []tab) {
 // delivery describes which nodes and SDKs lack the newest revision of a set.
 type delivery struct {
 	*pb.ListCopiesResponse
-	Watching uint32
+	Watching uint32 // connected SDKs, over all nodes
 	Problems []string
 	// Left is the number of listed watchers that disconnected with an older revision and do not seem to have reconnected.
 	Left int
 }
 
-func loadDelivery(ctx context.Context, r *page.Request, p place) (*delivery, error) {
+func loadDelivery(ctx context.Context, r *page.Request, p itemRef) (*delivery, error) {
 	copies, err := pb.NewFlagsClient(r.Conn).ListCopies(ctx, &pb.ListCopiesRequest{Project: p.Project, Env: p.Env})
 	if err != nil {
 		return nil, err
@@ -138,9 +138,9 @@ func loadDelivery(ctx context.Context, r *page.Request, p place) (*delivery, err
 // LeftBehind reports whether a watch closed with an old revision, and its client has not reconnected from the same host.
 func (d *delivery) LeftBehind(w *pb.Watcher) bool {
 	host := func(w *pb.Watcher) string { return w.Address[:strings.LastIndex(w.Address, ":")+1] }
-	successor := func(x *pb.Watcher) bool {
+	isReconnect := func(x *pb.Watcher) bool {
 		return x.Client == w.Client && host(x) == host(w) && x.StartedAt.AsTime().After(w.StartedAt.AsTime())
 	}
 	return w.EndedAt != nil && w.Revision < d.Revision &&
-		!slices.ContainsFunc(d.Nodes, func(n *pb.NodeCopy) bool { return slices.ContainsFunc(n.Watchers, successor) })
+		!slices.ContainsFunc(d.Nodes, func(n *pb.NodeCopy) bool { return slices.ContainsFunc(n.Watchers, isReconnect) })
 }

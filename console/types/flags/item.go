@@ -15,22 +15,22 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// trial is the input of the form that tests flags.
-type trial struct {
+// testInput is the input of the form that tests flags.
+type testInput struct {
 	Context string // empty if the form was not sent
 	Time    string // RFC 3339, or empty for now
-	Problem string
+	Problem string // why the input is invalid, if it is
 	at      *timestamppb.Timestamp
 }
 
-func readTrial(r *page.Request) (t trial) {
+func readTestInput(r *page.Request) (t testInput) {
 	if !r.Values.Has("user") && !r.Values.Has("context") {
 		return t
 	}
 
 	attributes, err := eval.ParseContext([]byte(r.Text("context")))
 	if err != nil {
-		return trial{Problem: "Attributes: " + err.Error()}
+		return testInput{Problem: "Attributes: " + err.Error()}
 	}
 
 	if user := r.Get("user"); user != "" {
@@ -40,7 +40,7 @@ func readTrial(r *page.Request) (t trial) {
 	if text := r.Get("at"); text != "" {
 		at, err := time.Parse("2006-01-02T15:04", text)
 		if err != nil {
-			return trial{Problem: "The time must have the form 2030-01-31T09:00."}
+			return testInput{Problem: "The time must have the form 2030-01-31T09:00."}
 		}
 		t.at, t.Time = timestamppb.New(at), at.Format(time.RFC3339)
 	}
@@ -69,26 +69,26 @@ func cause(x *pb.ExplainResponse) string {
 	return "the evaluation fails with " + x.ErrorCode
 }
 
-// outcome is the result of a test in one environment.
-type outcome struct {
+// envResult is the result of a test in one environment.
+type envResult struct {
 	Env      string
 	Result   *pb.ExplainResponse
-	Absent   bool
+	Absent   bool // the flag does not exist in Env
 	Delivery *delivery
 }
 
 type itemPage struct {
 	header
 	Item     *item
-	Trial    trial
-	Here     outcome
-	Outcomes []*outcome // of all environments
+	Trial    testInput
+	Here     envResult    // in the page's own environment
+	Outcomes []*envResult // in all environments, if the test form was submitted
 }
 
-func showItem(r *page.Request, p place) (any, error) {
-	d := &itemPage{Here: outcome{Env: p.Env}}
+func showItem(r *page.Request, p itemRef) (any, error) {
+	d := &itemPage{Here: envResult{Env: p.Env}}
 	if !p.Segment {
-		d.Trial = readTrial(r)
+		d.Trial = readTestInput(r)
 		d.Here.load(r, p, d.Trial)
 	}
 
@@ -99,7 +99,7 @@ func showItem(r *page.Request, p place) (any, error) {
 
 		o := &d.Here
 		if env != p.Env {
-			o = &outcome{Env: env}
+			o = &envResult{Env: env}
 			o.load(r, p, d.Trial)
 		}
 
@@ -128,7 +128,8 @@ func unlessNotFound(err error) error {
 	return err
 }
 
-func (o *outcome) load(r *page.Request, p place, t trial) {
+// load fetches, in the background, the delivery status of o.Env and, if the test form was submitted, the flag's evaluation there.
+func (o *envResult) load(r *page.Request, p itemRef, t testInput) {
 	p.Env = o.Env
 	r.Go("the nodes and SDKs of "+p.Env, func(ctx context.Context) (err error) {
 		o.Delivery, err = loadDelivery(ctx, r, p)
@@ -144,21 +145,22 @@ func (o *outcome) load(r *page.Request, p place, t trial) {
 	}
 }
 
-// Decided reports whether a rule decided the test.
+// Decided reports whether r determined the test result in the page's environment.
 func (d *itemPage) Decided(r rule) bool {
 	x := d.Here.Result
 	return x.GetDecidedBy() == r.Kind && int(x.GetPosition()) == r.Position
 }
 
-func testAll(r *page.Request, p place) (any, error) {
+// testAll evaluates all flags of a set for the input of the test form.
+func testAll(r *page.Request, p itemRef) (any, error) {
 	var d struct {
 		header
-		Trial trial
+		Trial testInput
 		Found *pb.ExplainAllResponse
 	}
 
 	d.load(r, p, nil)
-	if d.Trial = readTrial(r); d.Trial.Context != "" {
+	if d.Trial = readTestInput(r); d.Trial.Context != "" {
 		r.Need(func(ctx context.Context) (err error) {
 			d.Found, err = pb.NewFlagsClient(r.Conn).ExplainAll(ctx, &pb.ExplainAllRequest{
 				Project: p.Project, Env: p.Env, Context: d.Trial.Context, At: d.Trial.at, Text: r.Get("q"), PageSize: 2 * pageSize, PageToken: r.Get("cursor"),
@@ -170,9 +172,9 @@ func testAll(r *page.Request, p place) (any, error) {
 	return &d, r.Wait()
 }
 
-func showHistory(r *page.Request, p place) (any, error) {
+func showHistory(r *page.Request, p itemRef) (any, error) {
 	return loadListing(r, p, func(ctx context.Context) (*pb.HistoryResponse, error) {
 		c := pb.NewFlagsClient(r.Conn)
-		return choose(p, c.History, c.SegmentHistory)(ctx, &pb.HistoryRequest{Project: p.Project, Env: p.Env, Key: p.Key, PageSize: 20, PageToken: r.Get("cursor")})
+		return byKind(p, c.History, c.SegmentHistory)(ctx, &pb.HistoryRequest{Project: p.Project, Env: p.Env, Key: p.Key, PageSize: 20, PageToken: r.Get("cursor")})
 	})
 }

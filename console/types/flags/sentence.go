@@ -23,7 +23,7 @@ var comparisons = []comparison{
 	{"===", "is exactly"}, {"!==", "is not exactly"},
 }
 
-// wordsFor returns "" if op is not a comparison.
+// wordsFor returns the English phrase for a comparison operator, or "" if op is not a comparison.
 func wordsFor(op string) string {
 	if i := slices.IndexFunc(comparisons, func(c comparison) bool { return c.Op == op }); i >= 0 {
 		return comparisons[i].Words
@@ -31,6 +31,7 @@ func wordsFor(op string) string {
 	return ""
 }
 
+// abridge truncates text to 500 characters.
 func abridge(text string) string {
 	if short := fmt.Sprintf("%.500s", text); short != text {
 		return short + "…"
@@ -38,7 +39,7 @@ func abridge(text string) string {
 	return text
 }
 
-// operation returns an empty op for a constant.
+// operation splits a JsonLogic expression into its operator and arguments. op is empty for a constant.
 func operation(v any) (op string, args []any) {
 	op, argument, ok := logic.Operation(v)
 	if !ok {
@@ -51,57 +52,61 @@ func operation(v any) (op string, args []any) {
 	return op, args
 }
 
-func join(values []any, separator string, words func(any) string) string {
-	const most = 12
+// join describes each value with describe and joins the results. Long lists are abbreviated.
+func join(values []any, separator string, describe func(any) string) string {
+	const maxListed = 12
 	var parts []string
-	for _, v := range values[:min(len(values), most)] {
-		parts = append(parts, words(v))
+	for _, v := range values[:min(len(values), maxListed)] {
+		parts = append(parts, describe(v))
 	}
 
-	if len(values) > most {
-		parts = append(parts, fmt.Sprint(len(values)-most, " more"))
+	if len(values) > maxListed {
+		parts = append(parts, fmt.Sprint(len(values)-maxListed, " more"))
 	}
 	return abridge(strings.Join(parts, separator))
 }
 
-func operand(v any) string {
+// describeOperand returns the name of a plain variable, and JSON for any other expression.
+func describeOperand(v any) string {
 	if op, args := operation(v); op == "var" && len(args) == 1 && as[string](args[0]) != "" {
 		return abridge(as[string](args[0]))
 	}
 	return abridge(jsonvalue.Format(v))
 }
 
-func condition(v any) string {
+// describeCondition renders a JsonLogic condition as an English clause.
+func describeCondition(v any) string {
 	switch op, args := operation(v); {
 	case len(args) == 0:
 	case op == "and" || op == "or":
 		return join(args, " "+op+" ", func(part any) string {
 			if inner, _ := operation(part); inner == "and" || inner == "or" {
-				return "(" + condition(part) + ")"
+				return "(" + describeCondition(part) + ")"
 			}
-			return condition(part)
+			return describeCondition(part)
 		})
 	case op == "!":
-		return "not (" + condition(args[0]) + ")"
+		return "not (" + describeCondition(args[0]) + ")"
 	case op == "$ref":
 		return "the client is in segment " + as[string](args[0])
 	case op == "var":
-		return operand(v) + " counts as true"
+		return describeOperand(v) + " counts as true"
 	case op == "sem_ver" && len(args) == 3:
-		return fmt.Sprintf("version %s %s %s", operand(args[0]), strings.Trim(operand(args[1]), `"`), operand(args[2]))
+		return fmt.Sprintf("version %s %s %s", describeOperand(args[0]), strings.Trim(describeOperand(args[1]), `"`), describeOperand(args[2]))
 	case len(args) != 2:
 	case op == "in" && len(as[[]any](args[1])) > 0:
-		return operand(args[0]) + " is one of " + join(as[[]any](args[1]), ", ", operand)
+		return describeOperand(args[0]) + " is one of " + join(as[[]any](args[1]), ", ", describeOperand)
 	case op == "in":
-		return operand(args[1]) + " contains " + operand(args[0])
+		return describeOperand(args[1]) + " contains " + describeOperand(args[0])
 	case wordsFor(op) != "":
-		return operand(args[0]) + " " + wordsFor(op) + " " + operand(args[1])
+		return describeOperand(args[0]) + " " + wordsFor(op) + " " + describeOperand(args[1])
 	}
 
-	return operand(v)
+	return describeOperand(v)
 }
 
-func result(v any) string {
+// describeResult renders the result of a targeting rule: a variant, a percentage split or a nested condition.
+func describeResult(v any) string {
 	if name, ok := logic.Name(v); ok {
 		return name
 	}
@@ -110,23 +115,24 @@ func result(v any) string {
 	case v == nil:
 		return "what the rollout or the default says"
 	case op == "fractional" && len(args) > 0:
-		if text, ok := split(args); ok {
+		if text, ok := describeSplit(args); ok {
 			return text
 		}
 	case op == "if" && len(args) == 2:
-		return abridge(fmt.Sprintf("(%s if %s)", result(args[1]), condition(args[0])))
+		return abridge(fmt.Sprintf("(%s if %s)", describeResult(args[1]), describeCondition(args[0])))
 	case op == "if" && len(args) == 3:
-		return abridge(fmt.Sprintf("(%s if %s, else %s)", result(args[1]), condition(args[0]), result(args[2])))
+		return abridge(fmt.Sprintf("(%s if %s, else %s)", describeResult(args[1]), describeCondition(args[0]), describeResult(args[2])))
 	}
 
-	return "the result of " + operand(v)
+	return "the result of " + describeOperand(v)
 }
 
-// split describes the arguments of fractional. ok is false unless all weights are constants.
-func split(shares []any) (text string, ok bool) {
+// describeSplit renders the arguments of the "fractional" operator as percentages. ok is false unless all weights are constants
+// with a positive sum.
+func describeSplit(shares []any) (text string, ok bool) {
 	by := logic.TargetingKey
 	if _, isShare := shares[0].([]any); !isShare {
-		by = operand(shares[0])
+		by = describeOperand(shares[0])
 		shares = shares[1:]
 	}
 
@@ -139,11 +145,11 @@ func split(shares []any) (text string, ok bool) {
 	}
 
 	return join(shares, ", ", func(share any) string {
-		return result(as[[]any](share)[0]) + " to " + strconv.FormatFloat(100*weight(share)/total, 'g', 5, 64) + "%"
+		return describeResult(as[[]any](share)[0]) + " to " + strconv.FormatFloat(100*weight(share)/total, 'g', 5, 64) + "%"
 	}) + ", split by " + by, total > 0
 }
 
-// weight returns a negative number unless a share has a constant weight.
+// weight returns the weight of a [variant, weight] argument of "fractional". It defaults to 1, and is -1 if it is not a constant.
 func weight(share any) float64 {
 	switch parts := as[[]any](share); len(parts) {
 	case 1:
@@ -156,11 +162,12 @@ func weight(share any) float64 {
 	return -1
 }
 
-func schedule(rollout object) string {
+// describeRollout renders a scheduled rollout as a condition.
+func describeRollout(rollout object) string {
 	by := logic.TargetingKey
 	how := "in steps"
 	if v := rollout["bucketBy"]; v != nil && v != "" {
-		by = strings.Trim(operand(v), `"`)
+		by = strings.Trim(describeOperand(v), `"`)
 	}
 	if rollout["mode"] == "linear" {
 		how = "evenly"

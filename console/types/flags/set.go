@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/console/ui/page"
 )
 
-func listSets(r *page.Request, _ place) (any, error) {
+func listSets(r *page.Request, _ itemRef) (any, error) {
 	var d struct {
 		Found  *pb.ListSetsResponse
 		Charts *graph.Charts
@@ -23,7 +23,7 @@ func listSets(r *page.Request, _ place) (any, error) {
 		return err
 	})
 
-	if r.Get("q") == "" { // no live refresh with a filter, which scans all keys
+	if r.Get("q") == "" { // a filter scans all keys, which is too expensive to repeat every second
 		r.Live = page.Numbers
 		d.Charts = graph.Draw(r,
 			graph.Chart{Title: "Evaluations per second", Query: &graph.Query{Metric: "holdfast_flag_evaluations_total", By: "source"}},
@@ -38,7 +38,7 @@ type listing[T any] struct {
 	Found T
 }
 
-func loadListing[T any](r *page.Request, p place, find func(context.Context) (T, error)) (*listing[T], error) {
+func loadListing[T any](r *page.Request, p itemRef, find func(context.Context) (T, error)) (*listing[T], error) {
 	d := &listing[T]{}
 	d.load(r, p, nil)
 
@@ -55,7 +55,7 @@ type itemList struct {
 	Stale map[string]*pb.StaleFlag
 }
 
-func listItems(r *page.Request, p place) (any, error) {
+func listItems(r *page.Request, p itemRef) (any, error) {
 	return loadListing(r, p, func(ctx context.Context) (*itemList, error) {
 		found, err := p.list(ctx, r, &pb.ListRequest{
 			Text: r.Get("q"), Owner: r.Get("owner"), State: r.Get("state"), Segment: r.Text("uses"), PageSize: pageSize, PageToken: r.Get("cursor"),
@@ -81,8 +81,8 @@ func listItems(r *page.Request, p place) (any, error) {
 	})
 }
 
-func listStale(r *page.Request, p place) (any, error) {
-	days, err := number(r, "days")
+func listStale(r *page.Request, p itemRef) (any, error) {
+	days, err := uint32Param(r, "days")
 	if err != nil {
 		return nil, err
 	}
@@ -93,13 +93,14 @@ func listStale(r *page.Request, p place) (any, error) {
 	})
 }
 
-func listCopies(r *page.Request, p place) (any, error) {
+func listCopies(r *page.Request, p itemRef) (any, error) {
 	return loadListing(r, p, func(ctx context.Context) (*delivery, error) { return loadDelivery(ctx, r, p) })
 }
 
+// search finds sets, flags and segments. Exact key matches come first.
 func search(r *page.Request, text string) ([]page.Hit, error) {
-	const mostSets, mostItems = 5, 4
-	sets, err := pb.NewFlagsClient(r.Conn).ListSets(r.Context(), &pb.ListSetsRequest{Text: text, PageSize: mostSets})
+	const maxSets, maxItemsPerKind = 5, 4
+	sets, err := pb.NewFlagsClient(r.Conn).ListSets(r.Context(), &pb.ListSetsRequest{Text: text, PageSize: maxSets})
 	if err != nil {
 		return nil, err
 	}
@@ -110,23 +111,23 @@ func search(r *page.Request, text string) ([]page.Hit, error) {
 	}
 
 	for _, set := range sets.Sets {
-		p := place{Project: set.Project, Env: set.Env}
+		p := itemRef{Project: set.Project, Env: set.Env}
 		if strings.Contains(strings.ToLower(p.Set()), strings.ToLower(text)) {
 			others = append(others, page.Hit{Kind: "Flag set", Title: p.Set(), URL: p.URL("flag-set")})
 		}
 
 		for _, p.Segment = range []bool{false, true} {
 			hit := func(key string) page.Hit {
-				return page.Hit{Kind: choose(p, "Flag in ", "Segment in ") + p.Set(), Title: key, URL: p.URL("flag", "key", key)}
+				return page.Hit{Kind: byKind(p, "Flag in ", "Segment in ") + p.Set(), Title: key, URL: p.URL("flag", "key", key)}
 			}
 
-			found, failed := p.list(r.Context(), r, &pb.ListRequest{Text: text, PageSize: pageSize})
-			err = cmp.Or(err, failed)
+			found, listErr := p.list(r.Context(), r, &pb.ListRequest{Text: text, PageSize: pageSize})
+			err = cmp.Or(err, listErr)
 
 			for i, it := range found.GetItems() {
 				if it.Key == text {
 					exact = append(exact, hit(it.Key))
-				} else if i < mostItems {
+				} else if i < maxItemsPerKind {
 					others = append(others, hit(it.Key))
 				}
 			}

@@ -22,7 +22,7 @@ type usagePage struct {
 	NoExperiment bool
 }
 
-func showUsage(r *page.Request, p place) (any, error) {
+func showUsage(r *page.Request, p itemRef) (any, error) {
 	d := &usagePage{}
 	d.load(r, p, nil)
 
@@ -48,7 +48,7 @@ func showUsage(r *page.Request, p place) (any, error) {
 	return d, r.Wait()
 }
 
-// Chart draws the variants that were served most.
+// Chart returns the daily evaluation counts of the most frequently served variants.
 func (d *usagePage) Chart(now time.Time) chart.Lines {
 	lines := chart.Lines{Title: "Evaluations per day"}
 	for _, v := range d.Usage.Variants[:min(len(d.Usage.Variants), chartedVariants)] {
@@ -71,7 +71,7 @@ func (d *usagePage) Chart(now time.Time) chart.Lines {
 // Points formats a difference of rates in percentage points.
 func (*usagePage) Points(difference float64) string { return fmt.Sprintf("%+.2f", 100*difference) }
 
-func listExperiments(r *page.Request, p place) (any, error) {
+func listExperiments(r *page.Request, p itemRef) (any, error) {
 	return loadListing(r, p, func(ctx context.Context) (*pb.ListExperimentsResponse, error) {
 		req := &pb.ListExperimentsRequest{Project: p.Project, Env: p.Env, PageSize: pageSize, PageToken: r.Get("cursor")}
 		return pb.NewExperimentsClient(r.Conn).ListExperiments(ctx, req)
@@ -80,7 +80,7 @@ func listExperiments(r *page.Request, p place) (any, error) {
 
 // startExperiment reads the goals from the comma-separated field "metrics" or, when it resumes an experiment, from the
 // repeated field "metric".
-func startExperiment(r *page.Request, p place) (page.Done, error) {
+func startExperiment(r *page.Request, p itemRef) (page.Done, error) {
 	req := &pb.StartExperimentRequest{Project: p.Project, Env: p.Env, Key: p.Key, Control: r.Text("control")}
 	req.Metrics = append(commaSeparated(r.Get("metrics")), r.Values["metric"]...)
 	options := []string{"control", req.Control}
@@ -92,7 +92,7 @@ func startExperiment(r *page.Request, p place) (page.Done, error) {
 	return page.Done{Message: "The experiment is running.", Command: p.Command("experiment start", options...)}, err
 }
 
-func stopExperiment(r *page.Request, p place) (page.Done, error) {
+func stopExperiment(r *page.Request, p itemRef) (page.Done, error) {
 	_, err := pb.NewExperimentsClient(r.Conn).StopExperiment(r.Context(), &pb.ExperimentRequest{Project: p.Project, Env: p.Env, Key: p.Key})
 	return page.Done{Message: "Stopped the experiment. Its results are kept.", Command: p.Command("experiment stop")}, err
 }

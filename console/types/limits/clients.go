@@ -24,6 +24,7 @@ var (
 		{Name: "effective_from", Flag: "from", Label: "From", Help: "Such as 2026-01-31T08:00:00Z."},
 		{Name: "effective_to", Flag: "to", Label: "Until"},
 	}
+	// subjectFields are the attributes of a rate-limit check, which determine the limits that apply to it.
 	subjectFields = form.Fields{
 		{Name: "client_id", Label: "Client"},
 		{Name: "resource", Label: "Resource"},
@@ -39,18 +40,19 @@ var (
 	clientFields = subjectFields.Only("client_id", "resource", "ip", "region", "policy_id")
 )
 
-func loadTop(r *page.Request, q *pb.LimitTopRequest, into **pb.LimitTopResponse) func(context.Context) error {
+// loadTop returns a loader, for Request.Go or Request.Need, that stores the most frequently denied clients in *into.
+func loadTop(r *page.Request, req *pb.LimitTopRequest, into **pb.LimitTopResponse) func(context.Context) error {
 	return func(ctx context.Context) error {
-		ctx, cancel := context.WithTimeout(ctx, page.Patience*4/5) // the service then returns partial results
+		ctx, cancel := context.WithTimeout(ctx, page.Patience*4/5) // time out before the page does, to get partial results
 		defer cancel()
-		m, err := pb.NewLimitsClient(r.Conn).Top(ctx, q)
-		r.Silent(m.GetMissingNodes()...)
-		*into = m
+		resp, err := pb.NewLimitsClient(r.Conn).Top(ctx, req)
+		r.Silent(resp.GetMissingNodes()...)
+		*into = resp
 		return err
 	}
 }
 
-func denied(r *page.Request) (any, error) {
+func listDenied(r *page.Request) (any, error) {
 	minutes, err := r.Uint("minutes")
 	if err != nil {
 		return nil, err
@@ -63,8 +65,9 @@ func denied(r *page.Request) (any, error) {
 	return d, r.Wait()
 }
 
-// subject links a denied client, given as the values of its policy's scope, to the page of its limits.
-func subject(r *page.Request) (any, error) {
+// redirectToClient redirects from a denied client to the page that shows its limits. The "client" parameter holds one
+// space-separated value for each part of the policy's scope.
+func redirectToClient(r *page.Request) (any, error) {
 	var d policyData
 	if err := d.load(r); err != nil {
 		return nil, err
@@ -75,7 +78,7 @@ func subject(r *page.Request) (any, error) {
 	if len(names) > 1 {
 		values = strings.Split(values[0], " ")
 	}
-	if len(values) != len(names) || strings.Contains(d.Policy.Scope, "api_key") { // ambiguous, or only a fingerprint
+	if len(values) != len(names) || strings.Contains(d.Policy.Scope, "api_key") { // cannot be split, or has only the key's fingerprint
 		return page.Redirect(page.URL("limit-denied", "q", r.Text("client"), "minutes", 60)), nil
 	}
 
@@ -86,29 +89,29 @@ func subject(r *page.Request) (any, error) {
 	return page.Redirect(page.URL("limit-client", pairs...)), nil
 }
 
-// states has the limits of a request.
-type states struct {
+// limitStates holds the state of each limit that applies to a check.
+type limitStates struct {
 	Request  url.Values
 	Limits   []*pb.LimitState
-	Decision *pb.CheckResponse // only after a try
+	Decision *pb.CheckResponse // set only by tryCheck
 }
 
-func client(r *page.Request) (any, error) {
-	d := &states{Request: clientFields.Changed(nil, r.Values)}
+func showClient(r *page.Request) (any, error) {
+	d := &limitStates{Request: clientFields.Changed(nil, r.Values)}
 	if len(d.Request) == 0 || (len(d.Request) == 1 && d.Request.Has("policy_id")) {
 		r.Live = ""
-		return &states{}, nil
+		return &limitStates{}, nil
 	}
 
 	read := func(policy string, into *[]*pb.LimitState) func(context.Context) error {
 		return func(ctx context.Context) error {
-			m, err := pb.NewLimitsClient(r.Conn).Status(ctx, &pb.LimitStatusRequest{
+			resp, err := pb.NewLimitsClient(r.Conn).Status(ctx, &pb.LimitStatusRequest{
 				ClientId: r.Get("client_id"), Resource: r.Get("resource"), Ip: r.Get("ip"), Region: r.Get("region"), PolicyId: policy,
 			})
-			*into = m.GetPolicies()
+			*into = resp.GetPolicies()
 
 			for _, l := range *into {
-				l.Denied = l.RemainingQuota == 0 // Status asks for no tokens
+				l.Denied = l.RemainingQuota == 0 // Status requests no tokens, so infer denial from the quota
 			}
 			return err
 		}
@@ -116,7 +119,7 @@ func client(r *page.Request) (any, error) {
 
 	var matching []*pb.LimitState
 	r.Need(read(r.Get("policy_id"), &matching))
-	if name := r.Get("denied_by"); name != "" { // checks can name a policy that does not match by itself
+	if name := r.Get("denied_by"); name != "" { // a check may name a policy that would not otherwise match
 		r.Go(name, read(name, &d.Limits))
 	}
 
@@ -130,9 +133,9 @@ func client(r *page.Request) (any, error) {
 }
 
 // subjectCommand returns the command for a request. It leaves out the API key, because commands are stored in a cookie.
-func subjectCommand(verb string, fields form.Fields, q proto.Message) string {
+func subjectCommand(verb string, fields form.Fields, req proto.Message) string {
 	var flags, args []string
-	for _, flag := range fields.Flags(q) {
+	for _, flag := range fields.Flags(req) {
 		switch name, value, _ := strings.Cut(flag, "="); name {
 		case "--client-id":
 			args = append(args, value)
@@ -147,9 +150,10 @@ func subjectCommand(verb string, fields form.Fields, q proto.Message) string {
 
 func checkForm(*page.Request) (any, error) { return requestFields, nil }
 
-func try(r *page.Request) (page.Done, error) {
-	q, given, limits := &pb.CheckRequest{}, requestFields.Changed(nil, r.Values), pb.NewLimitsClient(r.Conn)
-	if err := requestFields.Fill(q, given); err != nil {
+// tryCheck runs the check from the form. It consumes tokens only if the "take" field is set.
+func tryCheck(r *page.Request) (page.Done, error) {
+	req, input, limits := &pb.CheckRequest{}, requestFields.Changed(nil, r.Values), pb.NewLimitsClient(r.Conn)
+	if err := requestFields.Fill(req, input); err != nil {
 		return page.Done{}, err
 	}
 
@@ -163,58 +167,58 @@ func try(r *page.Request) (page.Done, error) {
 		message = "Checked as a real request."
 	}
 
-	m, err := decide(r.Context(), q)
-	return page.Done{Message: message, Command: subjectCommand(command, requestFields, q), Show: &states{given, m.GetLimits(), m}}, err
+	resp, err := decide(r.Context(), req)
+	return page.Done{Message: message, Command: subjectCommand(command, requestFields, req), Show: &limitStates{input, resp.GetLimits(), resp}}, err
 }
 
 func reset(r *page.Request) (page.Done, error) {
-	q := &pb.LimitResetRequest{}
-	if err := resetFields.Read(r, q); err != nil {
+	req := &pb.LimitResetRequest{}
+	if err := resetFields.Read(r, req); err != nil {
 		return page.Done{}, err
 	}
-	m, err := pb.NewLimitsClient(r.Conn).Reset(r.Context(), q)
-	return page.Done{Message: fmt.Sprintf("Limits reset: %d.", m.GetReset_()), Command: subjectCommand("limit reset", resetFields, q)}, err
+	resp, err := pb.NewLimitsClient(r.Conn).Reset(r.Context(), req)
+	return page.Done{Message: fmt.Sprintf("Limits reset: %d.", resp.GetReset_()), Command: subjectCommand("limit reset", resetFields, req)}, err
 }
 
 type clientList = listing[*pb.Assignment]
 
-func assignments(r *page.Request) (any, error) {
+func listAssignments(r *page.Request) (any, error) {
 	d := &policyData{Clients: clientList{Next: r.Text("cursor")}}
-	q := &pb.ListClientsRequest{PolicyId: r.Get("policy"), Contains: r.Get("q"), Blocked: r.Get("only") == "blocked", Unlimited: r.Get("only") == "unlimited"}
+	req := &pb.ListClientsRequest{PolicyId: r.Get("policy"), Contains: r.Get("q"), Blocked: r.Get("only") == "blocked", Unlimited: r.Get("only") == "unlimited"}
 	r.Need(func(ctx context.Context) error {
-		return d.Clients.fill(q.Contains != "" || q.Blocked || q.Unlimited, (*pb.Assignment).GetClientId, func(size uint32) (clientList, error) {
-			q.PageSize = size
-			q.PageToken = d.Clients.Next
-			m, err := pb.NewPoliciesClient(r.Conn).ListClients(ctx, q)
-			return clientList{m.GetClients(), m.GetNextPageToken(), m.GetTotal()}, err
+		return d.Clients.fill(req.Contains != "" || req.Blocked || req.Unlimited, (*pb.Assignment).GetClientId, func(size uint32) (clientList, error) {
+			req.PageSize = size
+			req.PageToken = d.Clients.Next
+			resp, err := pb.NewPoliciesClient(r.Conn).ListClients(ctx, req)
+			return clientList{resp.GetClients(), resp.GetNextPageToken(), resp.GetTotal()}, err
 		})
 	})
 	return d, d.load(r)
 }
 
 func assign(r *page.Request) (page.Done, error) {
-	q := &pb.AssignClientsRequest{PolicyId: r.Get("policy")}
+	req := &pb.AssignClientsRequest{PolicyId: r.Get("policy")}
 	for line := range strings.Lines(r.Text("clients")) {
 		if id := strings.TrimSpace(line); id != "" {
-			q.ClientIds = append(q.ClientIds, id)
+			req.ClientIds = append(req.ClientIds, id)
 		}
 	}
 
-	given := assignFields.Changed(url.Values{"blocked": {"false"}, "unlimited": {"false"}}, r.Values)
-	if err := assignFields.Fill(q, given); err != nil {
+	input := assignFields.Changed(url.Values{"blocked": {"false"}, "unlimited": {"false"}}, r.Values)
+	if err := assignFields.Fill(req, input); err != nil {
 		return page.Done{}, err
 	}
 
-	m, err := pb.NewPoliciesClient(r.Conn).AssignClients(r.Context(), q)
+	resp, err := pb.NewPoliciesClient(r.Conn).AssignClients(r.Context(), req)
 	return page.Done{
-		Message: fmt.Sprintf("Assignments saved: %d.", m.GetAssigned()),
-		Command: form.Command("policy assign", assignFields.Flags(q), append([]string{q.PolicyId}, q.ClientIds...)...),
+		Message: fmt.Sprintf("Assignments saved: %d.", resp.GetAssigned()),
+		Command: form.Command("policy assign", assignFields.Flags(req), append([]string{req.PolicyId}, req.ClientIds...)...),
 	}, err
 }
 
 func unassign(r *page.Request) (page.Done, error) {
 	name := r.Get("policy")
 	id := r.Text("client")
-	m, err := pb.NewPoliciesClient(r.Conn).UnassignClients(r.Context(), &pb.UnassignClientsRequest{PolicyId: name, ClientIds: []string{id}})
-	return page.Done{Message: fmt.Sprintf("Assignments removed: %d.", m.GetUnassigned()), Command: form.Command("policy unassign", nil, name, id)}, err
+	resp, err := pb.NewPoliciesClient(r.Conn).UnassignClients(r.Context(), &pb.UnassignClientsRequest{PolicyId: name, ClientIds: []string{id}})
+	return page.Done{Message: fmt.Sprintf("Assignments removed: %d.", resp.GetUnassigned()), Command: form.Command("policy unassign", nil, name, id)}, err
 }

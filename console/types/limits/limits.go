@@ -24,10 +24,10 @@ const (
 	scanSize = 1000
 	maxScans = 5
 
-	decisions = "holdfast_limit_decisions_total"
+	decisionsMetric = "holdfast_limit_decisions_total"
 )
 
-// Section returns the section.
+// Section returns the console section for rate limits.
 func Section() page.Section {
 	return page.Section{
 		Title: "Rate limits", Area: access.Limits, Templates: templates, Search: search,
@@ -38,21 +38,21 @@ func Section() page.Section {
 		},
 		Views: []page.View{
 			{Path: "limits", Title: "Policies", Template: "limits", Tab: true, Live: page.Numbers, Shared: true, Load: list},
-			{Path: "limit-denied", Title: "Denied clients", Template: "limit-denied", Tab: true, Live: page.Numbers, Shared: true, Load: denied},
-			{Path: "limit-client", Title: "A client's limits", Template: "limit-client", Tab: true, Live: page.Numbers, Shared: true, Load: client},
+			{Path: "limit-denied", Title: "Denied clients", Template: "limit-denied", Tab: true, Live: page.Numbers, Shared: true, Load: listDenied},
+			{Path: "limit-client", Title: "A client's limits", Template: "limit-client", Tab: true, Live: page.Numbers, Shared: true, Load: showClient},
 			{Path: "limit-check", Title: "Try a check", Template: "limit-check", Tab: true, Load: checkForm},
-			{Path: "limit-draft", Title: "Replay a log", Template: "limit-draft", Tab: true, Load: editor},
-			{Path: "limit", Title: "Policy", Template: "limit", Live: page.Numbers, Shared: true, Load: policy},
-			{Path: "limit-clients", Title: "Clients", Template: "limit-clients", Live: page.Catalog, Shared: true, Load: assignments},
-			{Path: "limit-history", Title: "History", Template: "limit-history", Live: page.Catalog, Shared: true, Load: history},
+			{Path: "limit-draft", Title: "Replay a log", Template: "limit-draft", Tab: true, Load: showEditor},
+			{Path: "limit", Title: "Policy", Template: "limit", Live: page.Numbers, Shared: true, Load: showPolicy},
+			{Path: "limit-clients", Title: "Clients", Template: "limit-clients", Live: page.Catalog, Shared: true, Load: listAssignments},
+			{Path: "limit-history", Title: "History", Template: "limit-history", Live: page.Catalog, Shared: true, Load: showHistory},
 			// Not live: a refresh would combine a new revision with old input.
-			{Path: "limit-edit", Title: "New policy", Template: "limit-edit", Load: editor},
-			{Path: "limit-subject", Title: "Client", Load: subject},
+			{Path: "limit-edit", Title: "New policy", Template: "limit-edit", Load: showEditor},
+			{Path: "limit-subject", Title: "Client", Load: redirectToClient},
 		},
 		Actions: []page.Action{
 			{Path: "limit-create", Do: create}, {Path: "limit-save", Plan: planUpdate, Do: update}, {Path: "limit-set", Do: update},
 			{Path: "limit-delete", Plan: planRemove, Do: remove}, {Path: "limit-assign", Do: assign}, {Path: "limit-unassign", Do: unassign},
-			{Path: "limit-reset", Do: reset}, {Path: "limit-try", Do: try}, {Path: "limit-replay", Do: new(replayer).replay},
+			{Path: "limit-reset", Do: reset}, {Path: "limit-try", Do: tryCheck}, {Path: "limit-replay", Do: new(replayer).replay},
 		},
 	}
 }
@@ -70,14 +70,15 @@ func quota(tokens uint32, window float64, calendar string, concurrency bool) str
 	return page.Number(tokens) + " per " + form.Seconds(window)
 }
 
-// listing is a page of a list.
+// listing is one page of a paginated list. Next is the token of the following page.
 type listing[T any] struct {
 	Rows  []T
 	Next  string
 	Total uint32 // only on the first page
 }
 
-// fill reads from a service that applies filters to each of its pages, until the listing is full.
+// fill calls read until l has a full page, the list ends or maxScans is reached. One call is not always enough, because the
+// service filters after it paginates. tokenAfter returns the page token that resumes after a row.
 func (l *listing[T]) fill(filtered bool, tokenAfter func(T) string, read func(size uint32) (listing[T], error)) error {
 	size := uint32(pageSize)
 	if filtered {
@@ -109,8 +110,8 @@ type policyList = listing[*pb.Policy]
 func findPolicies(ctx context.Context, r *page.Request, text, cursor string) (*policyList, error) {
 	l := &policyList{Next: cursor}
 	return l, l.fill(text != "", (*pb.Policy).GetPolicyId, func(size uint32) (policyList, error) {
-		m, err := pb.NewPoliciesClient(r.Conn).ListPolicies(ctx, &pb.ListPoliciesRequest{Contains: text, PageSize: size, PageToken: l.Next})
-		return policyList{m.GetPolicies(), m.GetNextPageToken(), m.GetTotal()}, err
+		resp, err := pb.NewPoliciesClient(r.Conn).ListPolicies(ctx, &pb.ListPoliciesRequest{Contains: text, PageSize: size, PageToken: l.Next})
+		return policyList{resp.GetPolicies(), resp.GetNextPageToken(), resp.GetTotal()}, err
 	})
 }
 
@@ -135,7 +136,7 @@ func (d *listData) loadRates(ctx context.Context, r *page.Request) error {
 	names := []string{"allowed", "denied", "shadow_denied"}
 	var queries []*graph.Query
 	for _, name := range names {
-		queries = append(queries, &graph.Query{Metric: decisions, Where: []string{"decision=" + name}, By: "policy", Seconds: 30, Points: 1, Limit: 1000})
+		queries = append(queries, &graph.Query{Metric: decisionsMetric, Where: []string{"decision=" + name}, By: "policy", Seconds: 30, Points: 1, Limit: 1000})
 	}
 
 	results, err := graph.Load(ctx, r, queries...)
@@ -155,7 +156,7 @@ func (d *listData) loadRates(ctx context.Context, r *page.Request) error {
 func list(r *page.Request) (any, error) {
 	r.Title = "Rate limits"
 	d := &listData{rates: map[string]map[string]float64{}}
-	d.Charts = graph.Draw(r, graph.Chart{Title: "Decisions per second", Query: &graph.Query{Metric: decisions, By: "decision"}})
+	d.Charts = graph.Draw(r, graph.Chart{Title: "Decisions per second", Query: &graph.Query{Metric: decisionsMetric, By: "decision"}})
 	r.Go("the rates", func(ctx context.Context) error { return d.loadRates(ctx, r) })
 	r.Go("the denied clients", loadTop(r, &pb.LimitTopRequest{PageSize: 5}, &d.Top))
 
@@ -187,9 +188,9 @@ func exactHits(r *page.Request, text string) (hits []page.Hit) {
 		hits = append(hits, page.Hit{Kind: "Rate limit", Title: p.Name, URL: policyURL(p)})
 	}
 
-	q := &pb.LimitStatusRequest{ClientId: text}
-	m, _ := pb.NewLimitsClient(r.Conn).Status(r.Context(), q) // most texts are not clients
-	for _, l := range m.GetPolicies() {
+	req := &pb.LimitStatusRequest{ClientId: text}
+	resp, _ := pb.NewLimitsClient(r.Conn).Status(r.Context(), req) // an error only means that there is no hit
+	for _, l := range resp.GetPolicies() {
 		if l.CurrentUsage > 0 || l.Denied {
 			hits = append(hits, page.Hit{Kind: "Client of rate limits", Title: text, URL: page.URL("limit-client", "client_id", text)})
 			break

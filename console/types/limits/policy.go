@@ -33,7 +33,7 @@ var policyFields = form.Fields{
 	{Name: "description", Label: "Description", Long: true},
 }
 
-// defaults returns what a new policy has unless its request says otherwise.
+// defaults returns the form values that match the service's defaults for a new policy.
 func defaults() url.Values {
 	return url.Values{
 		"algorithm": {"token_bucket"}, "scope": {"client"}, "active": {"true"}, "shadow": {"false"}, "rollout_percent": {"100"},
@@ -41,6 +41,7 @@ func defaults() url.Values {
 	}
 }
 
+// valuesOf returns a policy as form values, without the fields that do not apply to it.
 func valuesOf(p *pb.Policy) url.Values {
 	values := policyFields.Values(p)
 	if p.Calendar != "" {
@@ -58,14 +59,14 @@ func getPolicy(ctx context.Context, r *page.Request, idOrName string) (*pb.Polic
 	return pb.NewPoliciesClient(r.Conn).GetPolicy(ctx, &pb.GetPolicyRequest{PolicyId: idOrName})
 }
 
-// policyData is for the pages of one policy. Each sets the fields that it shows.
+// policyData is the data of all pages about one policy. Each page sets only the fields that it shows.
 type policyData struct {
 	Policy     *pb.Policy
-	Unassigned bool
+	Unassigned bool // the policy has no clients
 	Top        *pb.LimitTopResponse
 	Charts     *graph.Charts
 	Clients    clientList
-	Changes    listing[change]
+	Changes    listing[historyEntry]
 	Values     url.Values
 }
 
@@ -84,27 +85,27 @@ func (d *policyData) load(r *page.Request) error {
 	return nil
 }
 
-func policy(r *page.Request) (any, error) {
+func showPolicy(r *page.Request) (any, error) {
 	d, name := &policyData{}, r.Get("policy")
-	d.Charts = graph.Draw(r, graph.Chart{Title: "Decisions per second", Query: &graph.Query{Metric: decisions, Where: []string{"policy=" + name}, By: "decision"}})
+	d.Charts = graph.Draw(r, graph.Chart{Title: "Decisions per second", Query: &graph.Query{Metric: decisionsMetric, Where: []string{"policy=" + name}, By: "decision"}})
 	r.Go("the denied clients", loadTop(r, &pb.LimitTopRequest{Policy: name, PageSize: 5}, &d.Top))
 
 	r.Go("the clients", func(ctx context.Context) error {
 		// This token sorts before all ids. Without a token, the service would count the clients.
-		m, err := pb.NewPoliciesClient(r.Conn).ListClients(ctx, &pb.ListClientsRequest{PolicyId: name, PageSize: 1, PageToken: "\x00"})
-		d.Unassigned = err == nil && len(m.Clients) == 0
+		resp, err := pb.NewPoliciesClient(r.Conn).ListClients(ctx, &pb.ListClientsRequest{PolicyId: name, PageSize: 1, PageToken: "\x00"})
+		d.Unassigned = err == nil && len(resp.Clients) == 0
 		return err
 	})
 
 	err := d.load(r)
-	if err == nil && d.Policy.Name != name { // metrics have names, not ids
+	if err == nil && d.Policy.Name != name { // the URL has the policy's ID, but metrics are labeled by name
 		return page.Redirect(policyURL(d.Policy)), nil
 	}
 	return d, err
 }
 
-// editor returns the values of a policy or of a new one. The URL can replace them.
-func editor(r *page.Request) (any, error) {
+// showEditor loads the form values of an existing policy, or the defaults for a new one. URL parameters override them.
+func showEditor(r *page.Request) (any, error) {
 	d := &policyData{Values: defaults()}
 	if r.Get("policy") != "" {
 		if err := d.load(r); err != nil {
@@ -118,24 +119,25 @@ func editor(r *page.Request) (any, error) {
 }
 
 func create(r *page.Request) (page.Done, error) {
-	q, given := &pb.CreatePolicyRequest{}, policyFields.Changed(defaults(), policyFields.Changed(nil, r.Values))
-	if err := policyFields.Fill(q, given); err != nil {
+	req, input := &pb.CreatePolicyRequest{}, policyFields.Changed(defaults(), policyFields.Changed(nil, r.Values))
+	if err := policyFields.Fill(req, input); err != nil {
 		return page.Done{}, err
 	}
 
-	p, err := pb.NewPoliciesClient(r.Conn).CreatePolicy(r.Context(), q)
+	p, err := pb.NewPoliciesClient(r.Conn).CreatePolicy(r.Context(), req)
 	if err != nil {
 		return page.Done{}, err
 	}
-	return page.Done{Message: "Created " + p.Name + ".", Command: form.Command("policy create", policyFields.Flags(q)), To: policyURL(p)}, nil
+	return page.Done{Message: "Created " + p.Name + ".", Command: form.Command("policy create", policyFields.Flags(req)), To: policyURL(p)}, nil
 }
 
-// edit is a change of a policy. It has only the changed fields, so that a default burst keeps following the rate.
+// edit is a pending update of a policy. It has only the changed fields, so that a burst left at its default still tracks the rate.
 type edit struct {
 	old, changed url.Values
 	request      pb.UpdatePolicyRequest
 }
 
+// readEdit compares the submitted form with the current policy. It fails if the policy has changed since the form was shown.
 func readEdit(r *page.Request) (*edit, error) {
 	p, err := getPolicy(r.Context(), r, r.Get("policy"))
 	if err != nil {
@@ -160,13 +162,14 @@ func (e *edit) command() string {
 	return form.Command("policy update", policyFields.Flags(&e.request), e.old.Get("name"))
 }
 
-// undo returns nil for changes that the old values would not reverse, because the service derives fields from them.
-func (e *edit) undo(now *pb.Policy) *page.Form {
+// undo returns the form that restores the old values. It returns nil if that would not reverse the edit, because the service has
+// derived other fields from the changed ones.
+func (e *edit) undo(updated *pb.Policy) *page.Form {
 	if slices.ContainsFunc([]string{"algorithm", "calendar", "burst_capacity"}, e.changed.Has) {
 		return nil
 	}
 
-	values := url.Values{"policy": {now.PolicyId}, "revision": {fmt.Sprint(now.Revision)}}
+	values := url.Values{"policy": {updated.PolicyId}, "revision": {fmt.Sprint(updated.Revision)}}
 	for name := range e.changed {
 		values.Set(name, e.old.Get(name))
 	}
@@ -224,15 +227,15 @@ func remove(r *page.Request) (page.Done, error) {
 	return page.Done{Message: "Deleted the policy.", To: "limits"}, err
 }
 
-// change is an entry in the history of a policy.
-type change struct {
+// historyEntry is an entry in the history of a policy.
+type historyEntry struct {
 	*pb.PolicyChange
 	Diff []page.Line
 	// Restore is the URL of the editor with the values of this revision.
 	Restore string
 }
 
-func history(r *page.Request) (any, error) {
+func showHistory(r *page.Request) (any, error) {
 	skip, err := r.Uint("cursor")
 	if err != nil {
 		return nil, err
@@ -240,8 +243,8 @@ func history(r *page.Request) (any, error) {
 
 	var all []*pb.PolicyChange
 	r.Need(func(ctx context.Context) error {
-		m, err := pb.NewPoliciesClient(r.Conn).PolicyHistory(ctx, &pb.PolicyHistoryRequest{PolicyId: r.Get("policy")})
-		all = m.GetChanges()
+		resp, err := pb.NewPoliciesClient(r.Conn).PolicyHistory(ctx, &pb.PolicyHistoryRequest{PolicyId: r.Get("policy")})
+		all = resp.GetChanges()
 		return err
 	})
 
@@ -260,9 +263,10 @@ func history(r *page.Request) (any, error) {
 	return d, nil
 }
 
-func describe(c *pb.PolicyChange, older []*pb.PolicyChange, current *pb.Policy) change {
+// describe returns the history entry for c, with a diff against the previous revision in older.
+func describe(c *pb.PolicyChange, older []*pb.PolicyChange, current *pb.Policy) historyEntry {
 	if c.Policy == nil {
-		return change{PolicyChange: c}
+		return historyEntry{PolicyChange: c}
 	}
 
 	before := ""
@@ -272,10 +276,10 @@ func describe(c *pb.PolicyChange, older []*pb.PolicyChange, current *pb.Policy) 
 	}
 
 	diff := slices.DeleteFunc(page.Diff(before, policyFields.Text(values)), func(l page.Line) bool { return l.Sign != "+" && l.Sign != "-" })
-	return change{c, diff, editorURL(current.Name, policyFields, values)}
+	return historyEntry{c, diff, editorURL(current.Name, policyFields, values)}
 }
 
-// editorURL returns the URL of the editor with values for some fields. policy is empty for a new one.
+// editorURL returns the URL of the policy editor with the given fields prefilled. policy is empty for a new policy.
 func editorURL(policy string, fields form.Fields, values url.Values) string {
 	query := url.Values{"policy": {policy}}
 	for _, f := range fields {

@@ -17,10 +17,10 @@ import (
 )
 
 const (
-	maxLogBytes = 32 << 20 // after decompression
-	maxRequests = 100_000
-	maxLines    = 2 * maxRequests // unreadable lines take time too
-	tooLarge    = "use holdfast limit replay for larger logs"
+	maxLogBytes  = 32 << 20 // after decompression
+	maxRequests  = 100_000
+	maxLines     = 2 * maxRequests // also bounds the time spent on lines that cannot be parsed
+	tooLargeHint = "use holdfast limit replay for larger logs"
 )
 
 var (
@@ -31,9 +31,10 @@ var (
 // replayer runs one replay at a time, because replays take memory and CPU from a node that serves requests.
 type replayer struct{ busy atomic.Bool }
 
-type replayed struct {
+// replayResult is the result of a replay, as shown on the page.
+type replayResult struct {
 	replay.Result
-	Share  float64 // of denied requests
+	Share  float64 // the fraction of requests that were denied
 	Editor string  // the URL that turns the draft into a policy
 }
 
@@ -43,12 +44,12 @@ func (p *replayer) replay(r *page.Request) (page.Done, error) {
 		return page.Done{}, err
 	}
 
-	q, given := &pb.CreatePolicyRequest{}, draftFields.Changed(nil, r.Values)
-	if err := ruleFields.Fill(q, given); err != nil {
+	draft, input := &pb.CreatePolicyRequest{}, draftFields.Changed(nil, r.Values)
+	if err := ruleFields.Fill(draft, input); err != nil {
 		return page.Done{}, err
 	}
 
-	limiter, err := replay.NewLimiter(replay.Limit{Algorithm: q.Algorithm, Calendar: q.Calendar, Rate: q.RateLimit, Burst: q.BurstCapacity, Window: q.TimeWindow}, "")
+	limiter, err := replay.NewLimiter(replay.Limit{Algorithm: draft.Algorithm, Calendar: draft.Calendar, Rate: draft.RateLimit, Burst: draft.BurstCapacity, Window: draft.TimeWindow}, "")
 	if err != nil {
 		return page.Done{}, page.Invalidf("%v", err)
 	}
@@ -58,27 +59,28 @@ func (p *replayer) replay(r *page.Request) (page.Done, error) {
 	if p.busy.Swap(true) {
 		return page.Done{}, serve.Errorf(serve.Overloaded, "this node is replaying another log: try again in a few seconds")
 	}
-
 	defer p.busy.Store(false)
+
 	requests, skipped, err := readUpload(r)
 	if err != nil {
 		return page.Done{}, page.Invalidf("access log: %v", err)
 	}
 
-	d := &replayed{Result: replay.Result{Skipped: skipped}, Editor: editorURL(r.Get("policy"), ruleFields, given)}
-	for _, q := range requests {
+	d := &replayResult{Result: replay.Result{Skipped: skipped}, Editor: editorURL(r.Get("policy"), ruleFields, input)}
+	for _, logged := range requests {
 		if r.Context().Err() != nil {
-			return page.Done{}, page.Invalidf("the replay took too long: %s", tooLarge)
+			return page.Done{}, page.Invalidf("the replay took too long: %s", tooLargeHint)
 		}
-		d.Count(q, limiter.Allow(q))
+		d.Count(logged, limiter.Allow(logged))
 	}
 
 	d.Finish(20)
 	d.Share = float64(d.Denied) / float64(max(d.Requests, 1))
-	command := form.Command("limit replay", append(ruleFields.Flags(q), "--key="+r.Get("key")), "access.log")
+	command := form.Command("limit replay", append(ruleFields.Flags(draft), "--key="+r.Get("key")), "access.log")
 	return page.Done{Message: "Replayed the log. Nothing was stored.", Command: command, Show: d}, nil
 }
 
+// readUpload parses the uploaded access log, which may be gzipped. It returns the requests and the number of skipped lines.
 func readUpload(r *page.Request) ([]replay.Request, int, error) {
 	file, header, err := r.HTTP.FormFile("log")
 	if err != nil {
@@ -96,13 +98,13 @@ func readUpload(r *page.Request) ([]replay.Request, int, error) {
 	count := 0
 	requests, skipped, err := replay.Read(io.TeeReader(log, new(lineLimit)), r.Get("key"), func(int) error {
 		if count++; count > maxRequests {
-			return fmt.Errorf("more than %s requests: %s", page.Number(maxRequests), tooLarge)
+			return fmt.Errorf("more than %s requests: %s", page.Number(maxRequests), tooLargeHint)
 		}
 		return r.Context().Err()
 	})
 
 	if log.N == 0 {
-		err = fmt.Errorf("more than %s: %s", page.Bytes(maxLogBytes), tooLarge)
+		err = fmt.Errorf("more than %s: %s", page.Bytes(maxLogBytes), tooLargeHint)
 	}
 	return requests, skipped, err
 }
@@ -112,7 +114,7 @@ type lineLimit struct{ lines int }
 
 func (l *lineLimit) Write(b []byte) (int, error) {
 	if l.lines += bytes.Count(b, []byte("\n")); l.lines > maxLines {
-		return 0, fmt.Errorf("more than %s lines: %s", page.Number(maxLines), tooLarge)
+		return 0, fmt.Errorf("more than %s lines: %s", page.Number(maxLines), tooLargeHint)
 	}
 	return len(b), nil
 }

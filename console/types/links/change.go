@@ -13,18 +13,18 @@ import (
 )
 
 var (
-	common = form.Fields{
+	commonFields = form.Fields{
 		{Name: "title", Label: "Title"},
 		{Name: "user_id", Flag: "user", Label: "Owner"},
 		{Name: "expires_at", Flag: "expires-in", Label: "Expires (UTC)", Help: "Never if empty.", Time: true},
 		{Name: "max_clicks", Label: "Limit on clicks", Help: "None if empty."},
 	}
-	tags      = form.Fields{{Name: "tags", Flag: "tag", Label: "Tags", Help: "One on each line.", Long: true}}
-	creatable = slices.Concat(form.Fields{
+	tagFields    = form.Fields{{Name: "tags", Flag: "tag", Label: "Tags", Help: "One on each line.", Long: true}}
+	createFields = slices.Concat(form.Fields{
 		{Name: "alias", Label: "Code", Help: "Random if empty."},
 		{Name: "domain", Label: "Domain", Help: "The default domain if empty."},
-	}, common, tags)
-	editable = slices.Concat(form.Fields{{Name: "long_url", Label: "Target", Long: true}}, common, form.Fields{
+	}, commonFields, tagFields)
+	editFields = slices.Concat(form.Fields{{Name: "long_url", Label: "Target", Long: true}}, commonFields, form.Fields{
 		{Name: "redirect_status", Label: "Status of the redirect", Help: "301, 302, 307 or 308."},
 		{Name: "forward_query", Label: "Add the visitor's query to the target", Choices: form.Switch()},
 		{Name: "utm.source", Label: "UTM source"},
@@ -33,7 +33,7 @@ var (
 		{Name: "utm.term", Label: "UTM term"},
 		{Name: "utm.content", Label: "UTM content"},
 		{Name: "rules", Flag: "rule", Label: "Rules", Help: "One on each line, such as device=ios,country=CH,language=de,long_url=https://example.com/ios. The first match applies.", Long: true},
-	}, tags)
+	}, tagFields)
 	// clearable lists the fields that an update removes through UpdateRequest.Clear.
 	clearable = []string{"title", "user_id", "expires_at", "max_clicks", "tags", "rules"}
 )
@@ -41,7 +41,7 @@ var (
 // passwordFlag keeps the password out of the command that is shown.
 const passwordFlag = "--password=PASSWORD" //nolint:gosec // a placeholder
 
-// command returns the command line for the link of a form.
+// command returns the CLI command for the link that the request identifies.
 func command(r *page.Request, verb string, flags ...string) string {
 	if domain := r.Get("domain"); domain != "" {
 		flags = append(flags, "--domain="+domain)
@@ -51,11 +51,11 @@ func command(r *page.Request, verb string, flags ...string) string {
 
 func create(r *page.Request) (page.Done, error) {
 	req := &pb.CreateRequest{LongUrl: r.Get("url"), Password: r.Text("password")}
-	if err := creatable.Read(r, req); err != nil {
+	if err := createFields.Read(r, req); err != nil {
 		return page.Done{}, err
 	}
 
-	flags := creatable.Flags(req)
+	flags := createFields.Flags(req)
 	if req.Password != "" {
 		flags = append(flags, passwordFlag)
 	}
@@ -66,10 +66,10 @@ func create(r *page.Request) (page.Done, error) {
 
 func showSettings(r *page.Request) (any, error) { return new(linkView).load(r) }
 
-// edited returns an update request with the changes that the user made in the form.
-func edited(r *page.Request, l *pb.Link) (*pb.UpdateRequest, error) {
+// updateRequest returns an update request with the changes that the user made in the form.
+func updateRequest(r *page.Request, l *pb.Link) (*pb.UpdateRequest, error) {
 	req := &pb.UpdateRequest{ShortCode: l.ShortCode, Domain: l.Domain, Utm: proto.CloneOf(l.Utm)} // Utm is replaced as a whole
-	emptied, err := editable.Edit(r, l, req)
+	emptied, err := editFields.Edit(r, l, req)
 	for _, name := range emptied {
 		if m := req.ProtoReflect(); slices.Contains(clearable, name) {
 			m.Clear(m.Descriptor().Fields().ByTextName(name))
@@ -103,12 +103,12 @@ func update(r *page.Request) (page.Done, error) {
 		return page.Done{}, err
 	}
 
-	req, err := edited(r, l)
+	req, err := updateRequest(r, l)
 	if err != nil {
 		return page.Done{}, err
 	}
 
-	flags := append(editable.Flags(req), form.Fields{{Name: "alias"}, {Name: "clear"}}.Flags(req)...)
+	flags := append(editFields.Flags(req), form.Fields{{Name: "alias"}, {Name: "clear"}}.Flags(req)...)
 	if req.Password != nil {
 		flags = append(flags, passwordFlag)
 	}

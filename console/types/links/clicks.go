@@ -12,12 +12,12 @@ import (
 )
 
 const (
-	day        = 24 * time.Hour
-	topValues  = 8
-	qrDownload = 1000 // pixels
+	day            = 24 * time.Hour
+	topValues      = 8    // bars per breakdown, before "all others"
+	qrDownloadSize = 1000 // pixels
 )
 
-// period is a range that ends with the current hour or day.
+// period is a time range for click statistics. It consists of steps buckets of size step, and ends with the current bucket.
 type period struct {
 	Value, Title string
 	interval     string
@@ -108,6 +108,7 @@ func (d *linkView) Breakdowns() []chart.Bars {
 	}
 }
 
+// breakdown returns a bar chart of the first values, and sums any that do not fit into a final bar.
 func breakdown(title string, values []*pb.StatsValue) chart.Bars {
 	c := chart.Bars{Title: title}
 	for i, v := range values {
@@ -132,7 +133,7 @@ func qrCode(r *page.Request) (any, error) {
 
 	if format := r.Get("format"); format != "" {
 		req.Format = format
-		req.Size = qrDownload
+		req.Size = qrDownloadSize
 		name = "qr-" + req.ShortCode + "." + format
 	}
 

@@ -20,14 +20,14 @@ import (
 //go:embed *.html
 var templates embed.FS
 
-const pageSize, hitsOfKind = 50, 4
+const pageSize, maxHitsPerKind = 50, 4
 
-// Section returns the section.
+// Section returns the console section for short links.
 func Section() page.Section {
 	return page.Section{
 		Title: "Links", Area: access.Links, Templates: templates, Search: search,
 		Funcs: template.FuncMap{
-			"at": urlOf, "newInputs": creatable.Inputs, "linkInputs": editable.Editor, "domainInputs": domainSettings.Editor,
+			"at": urlOf, "newInputs": createFields.Inputs, "linkInputs": editFields.Editor, "domainInputs": domainSettings.Editor,
 		},
 		Views: []page.View{
 			{Path: "links", Title: "Links", Template: "links", Tab: true, Live: page.Numbers, Load: list},
@@ -66,9 +66,9 @@ func withoutScheme(address string) string {
 	return strings.TrimPrefix(strings.TrimPrefix(address, "https://"), "http://")
 }
 
-// byShortURL returns the link that has a short URL, or nil. The scheme and the host are optional.
+// byShortURL resolves text as a short URL, whose scheme and host may be omitted. It returns nil if no link matches.
 func byShortURL(ctx context.Context, r *page.Request, text string) (*pb.Link, error) {
-	u, _ := url.Parse("http://" + withoutScheme(text)) // most texts are not URLs
+	u, _ := url.Parse("http://" + withoutScheme(text)) // u is nil if the text is not a URL
 	if u == nil || len(u.Path) < 2 {
 		return nil, nil
 	}
@@ -101,9 +101,9 @@ func list(r *page.Request) (any, error) {
 	}
 
 	d := &linkList{Filtered: req.Text != "" || req.PageToken != "" || len(filter.Flags(req)) > 0}
-	r.Go("the links", func(ctx context.Context) (err error) { // so that a bad filter can be corrected
+	r.Go("the links", func(ctx context.Context) (err error) { // not Request.Need: keep the form, so that a bad filter can be corrected
 		d.SearchResponse, err = pb.NewLinksClient(r.Conn).Search(ctx, req)
-		r.Expensive = req.Text != "" || (len(d.GetLinks()) < pageSize && d.GetNextPageToken() != "") // a scan
+		r.Expensive = req.Text != "" || (len(d.GetLinks()) < pageSize && d.GetNextPageToken() != "") // the search had to scan
 		return err
 	})
 
@@ -122,7 +122,7 @@ func list(r *page.Request) (any, error) {
 	return d, err
 }
 
-// withFirst moves or adds a link to the front of a list, unless it is nil.
+// withFirst returns links with first moved or added to the front. If first is nil, it returns links unchanged.
 func withFirst(first *pb.Link, links []*pb.Link) []*pb.Link {
 	if first == nil {
 		return links
@@ -163,7 +163,7 @@ func search(r *page.Request, text string) (hits []page.Hit, err error) {
 	)
 
 	client := pb.NewLinksClient(r.Conn)
-	r.Go("codes", func(ctx context.Context) (err error) { // a search by text may end before it reaches an old link
+	r.Go("codes", func(ctx context.Context) (err error) { // a text search may hit its scan limit before an old link
 		if strings.Contains(text, "/") {
 			exact, err = byShortURL(ctx, r, text)
 			return err
@@ -173,7 +173,7 @@ func search(r *page.Request, text string) (hits []page.Hit, err error) {
 	})
 
 	r.Go("texts", func(ctx context.Context) (err error) {
-		found, err = client.Search(ctx, &pb.SearchRequest{Text: text, PageSize: hitsOfKind})
+		found, err = client.Search(ctx, &pb.SearchRequest{Text: text, PageSize: maxHitsPerKind})
 		return page.UnlessAbsent(err)
 	})
 
@@ -185,7 +185,7 @@ func search(r *page.Request, text string) (hits []page.Hit, err error) {
 	}
 
 	r.Go("domains", func(ctx context.Context) (err error) {
-		domains, err = pb.NewDomainsClient(r.Conn).ListDomains(ctx, &pb.ListDomainsRequest{Text: text, PageSize: hitsOfKind})
+		domains, err = pb.NewDomainsClient(r.Conn).ListDomains(ctx, &pb.ListDomainsRequest{Text: text, PageSize: maxHitsPerKind})
 		return page.UnlessAbsent(err)
 	})
 

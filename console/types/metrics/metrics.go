@@ -22,10 +22,10 @@ import (
 //go:embed *.html
 var templates embed.FS
 
-// maxLines is the number of lines that a reader can tell apart.
+// maxLines limits the series in a chart, because more lines are hard to tell apart.
 const pageSize, maxLines, maxDatabases = 50, 6, 200
 
-// Section returns the section.
+// Section returns the console section for time series.
 func Section() page.Section {
 	return page.Section{
 		Title: "Metrics", Area: metrics.Area, Templates: templates, Search: search,
@@ -40,32 +40,34 @@ func Section() page.Section {
 
 func api(r *page.Request) pb.MetricsClient { return pb.NewMetricsClient(r.Conn) }
 
+// selector returns the PromQL selector for a metric name.
 func selector(metric string) string { return protocol.Name(map[string]string{"__name__": metric}) }
 
-// search finds metrics in the database that the page of queries shows first.
+// search finds metrics by prefix in the database that the query page selects by default.
 func search(r *page.Request, text string) (hits []page.Hit, _ error) {
 	const maxHits = 5
-	in, err := choose(r)
-	if err != nil || in.Database == "" {
+	selected, err := selectDatabase(r)
+	if err != nil || selected.Database == "" {
 		return nil, err
 	}
 
-	found, err := api(r).ListMetrics(r.Context(), &pb.ListMetricsRequest{Database: in.Database, Prefix: text, PageSize: maxHits})
+	found, err := api(r).ListMetrics(r.Context(), &pb.ListMetricsRequest{Database: selected.Database, Prefix: text, PageSize: maxHits})
 	for _, m := range found.GetMetrics() {
-		hits = append(hits, page.Hit{Kind: "Metric", Title: m.Name, URL: page.URL("metric-query", "database", in.Database, "expr", selector(m.Name))})
+		hits = append(hits, page.Hit{Kind: "Metric", Title: m.Name, URL: page.URL("metric-query", "database", selected.Database, "expr", selector(m.Name))})
 	}
 	return hits, page.UnlessAbsent(err)
 }
 
-// choice holds the databases that the user may read and the selected one, which is empty if there are none.
-type choice struct {
+// databaseChoice holds the databases that the viewer may read, and the selected database, which is empty if there are none.
+type databaseChoice struct {
 	Databases []string
 	Database  string
 }
 
-func choose(r *page.Request) (choice, error) {
+// selectDatabase selects the database in the "database" parameter, or else the default database, or else the first one.
+func selectDatabase(r *page.Request) (databaseChoice, error) {
 	found, err := page.Load(r, api(r).ListDatabases, &pb.ListMetricDatabasesRequest{PageSize: maxDatabases})
-	c := choice{found.GetDatabases(), r.Get("database")}
+	c := databaseChoice{found.GetDatabases(), r.Get("database")}
 	switch {
 	case c.Database != "" && !slices.Contains(c.Databases, c.Database):
 		c.Databases = append(c.Databases, c.Database)
@@ -77,19 +79,19 @@ func choose(r *page.Request) (choice, error) {
 	return c, err
 }
 
-// queryView is the data of the page with a query.
+// queryView is the data of the query page.
 type queryView struct {
-	choice
+	databaseChoice
 	Ranges []string
 	Range  string
-	// Metrics is listed while there is no query.
+	// Metrics and Usage are set only if no query has been entered.
 	Metrics *pb.MetricList
 	Usage   *pb.MetricUsage
 	// Problem is the query's error. The page keeps the form so that the user can correct the query.
 	Problem string
 	Notes   []string
 	Chart   *chart.Lines
-	// Rows holds the first series, and Count is the number of all.
+	// Rows holds the first page of series, and Count is the total number of series.
 	Rows  []row
 	Count int
 }
@@ -102,7 +104,7 @@ type row struct {
 
 func showQuery(r *page.Request) (_ any, err error) {
 	v := &queryView{Ranges: []string{"15m", "1h", "6h", "24h", "7d", "90d", "730d"}, Range: cmp.Or(r.Get("range"), "1h")}
-	if v.choice, err = choose(r); err != nil || v.Database == "" {
+	if v.databaseChoice, err = selectDatabase(r); err != nil || v.Database == "" {
 		return v, err
 	}
 
@@ -130,7 +132,7 @@ func (v *queryView) runQuery(r *page.Request) error {
 		return err
 	}
 
-	// The last step is now, so that the chart has a sample that has just arrived.
+	// Align the steps to the current time, so that the chart includes the newest sample.
 	end := r.Now.Truncate(time.Millisecond)
 	step := protocol.Step(r.Now.Add(-length), r.Now, 0)
 	start := end.Add(-length.Truncate(step))
@@ -158,7 +160,7 @@ func (v *queryView) runQuery(r *page.Request) error {
 	return nil
 }
 
-// points has NaN for the steps at which a series has no value.
+// points returns one chart point per step from start to end, with NaN where the series has no value.
 func points(s *pb.MetricSeries, start, end time.Time, step time.Duration) (all []chart.Point) {
 	for at := start; !at.After(end); at = at.Add(step) {
 		p := chart.Point{At: at, Value: math.NaN()}
@@ -171,12 +173,12 @@ func points(s *pb.MetricSeries, start, end time.Time, step time.Duration) (all [
 }
 
 func showAlerts(r *page.Request) (_ any, err error) {
-	const maxAlerts = 10 // of each rule
+	const maxAlerts = 10 // per rule
 	v := &struct {
-		choice
+		databaseChoice
 		Rules []*pb.MetricRuleState
 	}{}
-	if v.choice, err = choose(r); err != nil || v.Database == "" {
+	if v.databaseChoice, err = selectDatabase(r); err != nil || v.Database == "" {
 		return v, err
 	}
 

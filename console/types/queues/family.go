@@ -13,17 +13,17 @@ import (
 )
 
 const (
-	maxReads    = 10 // of relatives in each direction
-	maxBranches = 25 // of a relative
+	maxTaskReads = 10 // tasks loaded per tree
+	maxBranches  = 25 // branches shown per task
 )
 
-// relative is a task in a dependency tree. Unless the task was loaded, it has only the fields known from its neighbor.
+// relative is a node in a task's dependency tree. Until the task is loaded, it has only the fields that the adjacent task records.
 type relative struct {
 	*pb.Task
-	Next []*relative
+	Next []*relative // the task's parents in an ancestor tree, or its children in a descendant tree
 	// Omitted counts the branches that are not in Next.
 	Omitted int
-	// Unread means that the tree may continue beyond this task.
+	// Unread is true if the task was not loaded, so the tree may continue beyond this task.
 	Unread bool
 }
 
@@ -41,40 +41,43 @@ func familyOf(r *page.Request, t *pb.Task) *family {
 	return f
 }
 
-// walk reads the nearest relatives in one direction, a generation at a time. It also waits for the request's other calls.
+// walk builds the dependency tree of t breadth-first, using next to list the neighbors of a task. It stops loading after
+// maxTaskReads tasks or when the page runs out of time. It also waits for the request's other calls.
 func walk(r *page.Request, t *pb.Task, next func(*pb.Task) []*pb.Task) *relative {
 	root := &relative{Task: t}
-	read := map[string]bool{}
+	visited := map[string]bool{}
 	for generation := []*relative{root}; len(generation) > 0; {
-		var reading []*relative
-		for _, x := range generation {
-			if x.Unread {
+		var nextGeneration []*relative
+		for _, node := range generation {
+			if node.Unread {
 				continue
 			}
 
-			x.branch(next(x.Task))
-			for _, y := range x.Next {
-				if !read[y.TaskId] && len(read) < maxReads && time.Since(r.Now) < page.Patience {
-					read[y.TaskId], reading = true, append(reading, y)
-					y.read(r)
+			node.addBranches(next(node.Task))
+			for _, neighbor := range node.Next {
+				if !visited[neighbor.TaskId] && len(visited) < maxTaskReads && time.Since(r.Now) < page.Patience {
+					visited[neighbor.TaskId], nextGeneration = true, append(nextGeneration, neighbor)
+					neighbor.read(r)
 				}
 			}
 		}
 
-		_ = r.Wait() // only calls of Need fail
-		generation = reading
+		_ = r.Wait() // Wait reports only errors from Request.Need, which is not used here
+		generation = nextGeneration
 	}
 
 	return root
 }
 
-func (x *relative) branch(tasks []*pb.Task) {
+// addBranches appends up to maxBranches tasks to x.Next, and counts the rest in x.Omitted.
+func (x *relative) addBranches(tasks []*pb.Task) {
 	for _, t := range tasks[:min(len(tasks), maxBranches)] {
 		x.Next = append(x.Next, &relative{Task: t, Unread: true})
 	}
 	x.Omitted = len(tasks) - len(x.Next)
 }
 
+// read loads the task in the background. If the task no longer exists, x keeps the fields that it has.
 func (x *relative) read(r *page.Request) {
 	r.Go("task "+x.TaskId, func(ctx context.Context) error {
 		t, err := pb.NewTasksClient(r.Conn).GetTask(ctx, &pb.TaskRequest{TaskId: x.TaskId, OmitPayload: true})
@@ -101,7 +104,8 @@ func parentsOf(t *pb.Task) []*pb.Task {
 	return slices.Concat(failed, unfinished, completed)
 }
 
-// childrenOf also consults the workflow, because a completed task no longer records its dependents.
+// childrenOf returns the tasks that depend on t. It also consults the workflow, because a completed task no longer records its
+// dependents.
 func (f *family) childrenOf(t *pb.Task) (children []*pb.Task) {
 	for _, m := range f.workflow.GetTasks() {
 		if t.WorkflowId == f.workflow.WorkflowId && m.TaskId != "" && slices.Contains(m.DependsOn, t.Name) {
@@ -123,7 +127,7 @@ func (f *family) Cause() (cause *relative) {
 		cause = x.Next[0]
 	}
 
-	if cause == nil || cause.State == "completed" || can("cancel", cause.State) { // it has been retried
+	if cause == nil || cause.State == "completed" || canApply("cancel", cause.State) { // the failed ancestor has since been retried
 		return nil
 	}
 	return cause
@@ -166,7 +170,7 @@ func showWorkflow(r *page.Request) (any, error) {
 
 func planCancelWorkflow(r *page.Request) (page.Plan, error) {
 	return page.Plan{
-		Title: "Cancel the workflow " + r.Text("id"), Steps: []string{"All its unfinished tasks are cancelled.", actions["cancel"].effect},
+		Title: "Cancel the workflow " + r.Text("id"), Steps: []string{"All its unfinished tasks are cancelled.", taskActions["cancel"].effect},
 		Command: form.Command("queue workflow cancel", nil, r.Text("id")), Button: "Cancel the workflow",
 	}, nil
 }

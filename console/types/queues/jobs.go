@@ -9,16 +9,16 @@ import (
 	"github.com/holdfastdb/holdfast/console/ui/page"
 )
 
-// actions describes what can be done to tasks, by the names of the API.
-var actions = map[string]struct{ verb, effect string }{
+// taskActions maps each action of the job API to its button label and the explanation on its confirmation page.
+var taskActions = map[string]struct{ verb, effect string }{
 	"retry":  {"Retry", "A retried task is due now, even if it was scheduled for later. A finished one gets all its attempts again."},
 	"cancel": {"Cancel", "A cancelled task does not start, and cannot be completed if it is running. Tasks that depend on it can fail."},
 	"delete": {"Discard", "A discarded task is deleted with its payload and timeline. This cannot be undone."},
 }
 
 func jobRequest(r *page.Request) (*pb.JobRequest, error) {
-	req := &pb.JobRequest{Queue: r.Text("queue"), Action: r.Get("do"), All: true} // the user confirms a plan with the number of tasks
-	if _, ok := actions[req.Action]; !ok {
+	req := &pb.JobRequest{Queue: r.Text("queue"), Action: r.Get("do"), All: true} // safe: the user confirms the task count
+	if _, ok := taskActions[req.Action]; !ok {
 		return nil, page.Invalidf("the action must be retry, cancel or delete")
 	}
 	return req, filter.Read(r, req)
@@ -33,24 +33,24 @@ func jobCommand(req *pb.JobRequest) string {
 }
 
 func planJob(r *page.Request) (page.Plan, error) {
-	q, err := jobRequest(r)
+	req, err := jobRequest(r)
 	if err != nil {
 		return page.Plan{}, err
 	}
 
-	// Queues count their tasks only by state and type.
-	list, err := pb.NewQueuesClient(r.Conn).ListTasks(r.Context(), &pb.ListTasksRequest{Queue: q.Queue, State: q.State, Type: q.Type, PageSize: 1, OmitPayload: true})
+	// Queues count their tasks only by state and type, so with any other filter the total is an upper bound.
+	list, err := pb.NewQueuesClient(r.Conn).ListTasks(r.Context(), &pb.ListTasksRequest{Queue: req.Queue, State: req.State, Type: req.Type, PageSize: 1, OmitPayload: true})
 	if err != nil {
 		return page.Plan{}, err
 	}
 
 	count := page.Number(list.GetTotal())
-	action := actions[q.Action]
-	if q.Group != "" || q.ErrorContains != "" || q.CreatedAfter != nil || q.CreatedBefore != nil {
+	action := taskActions[req.Action]
+	if req.Group != "" || req.ErrorContains != "" || req.CreatedAfter != nil || req.CreatedBefore != nil {
 		count = "at most " + count
 	}
 
-	plan := page.Plan{Title: fmt.Sprintf("%s all matching tasks of %s", action.verb, q.Queue), Command: jobCommand(q), Button: action.verb + " the tasks"}
+	plan := page.Plan{Title: fmt.Sprintf("%s all matching tasks of %s", action.verb, req.Queue), Command: jobCommand(req), Button: action.verb + " the tasks"}
 	for _, f := range filter {
 		if value := r.Get(f.Name); value != "" {
 			plan.Steps = append(plan.Steps, f.Label+": "+value)
@@ -58,19 +58,20 @@ func planJob(r *page.Request) (page.Plan, error) {
 	}
 
 	plan.Steps = append(plan.Steps, "Tasks that match now: "+count, action.effect, "The cluster does this as one job, which continues even if you close the page or a node fails.")
-	if q.Action != "retry" || q.State == "" || q.State == "scheduled" {
-		plan.Name = q.Queue
+	// The user must type the queue's name, unless the job only retries tasks and cannot start scheduled ones early.
+	if req.Action != "retry" || req.State == "" || req.State == "scheduled" {
+		plan.Name = req.Queue
 	}
 	return plan, nil
 }
 
 func startJob(r *page.Request) (page.Done, error) {
-	q, err := jobRequest(r)
+	req, err := jobRequest(r)
 	if err != nil {
 		return page.Done{}, err
 	}
-	job, err := pb.NewQueuesClient(r.Conn).StartJob(r.Context(), q)
-	return page.Done{Message: "Started job " + job.GetJobId(), Command: jobCommand(q), To: page.URL("job", "queue", q.Queue, "id", job.GetJobId())}, err
+	job, err := pb.NewQueuesClient(r.Conn).StartJob(r.Context(), req)
+	return page.Done{Message: "Started job " + job.GetJobId(), Command: jobCommand(req), To: page.URL("job", "queue", req.Queue, "id", job.GetJobId())}, err
 }
 
 func showJob(r *page.Request) (any, error) {
@@ -83,7 +84,7 @@ func showJob(r *page.Request) (any, error) {
 	if err := r.Wait(); err != nil {
 		return nil, err
 	}
-	if r.Title = fmt.Sprintf("Job %s: %s tasks of %s", job.JobId, actions[job.Action].verb, job.Queue); job.Done {
+	if r.Title = fmt.Sprintf("Job %s: %s tasks of %s", job.JobId, taskActions[job.Action].verb, job.Queue); job.Done {
 		r.Live = ""
 	}
 	return job, nil

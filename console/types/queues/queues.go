@@ -16,14 +16,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// The metrics of events.
+// Metrics that count task events.
 const (
-	queueEvents = "holdfast_queue_events_total" // only of the largest queues
-	allEvents   = "holdfast_queue_node_events_total"
+	queueEventsMetric = "holdfast_queue_events_total"      // per queue, but only for the largest queues
+	allEventsMetric   = "holdfast_queue_node_events_total" // per node, over all queues
 )
 
-// ranks has the figures by which queues can be sorted.
-var ranks = map[string]func(*pb.Queue) float64{
+// sortKeys maps each value of the "sort" parameter to the number by which it orders queues, largest first.
+var sortKeys = map[string]func(*pb.Queue) float64{
 	"backlog": func(q *pb.Queue) float64 { return float64(q.Backlog) },
 	"oldest":  (*pb.Queue).GetOldestReadySeconds,
 	"failing": func(q *pb.Queue) float64 { return q.Rates.Failed },
@@ -38,19 +38,19 @@ type queueList struct {
 }
 
 func listQueues(r *page.Request) (any, error) {
-	events := queueEvents
+	events := queueEventsMetric
 	if r.Principal.MayAll(access.Read, access.Queues, "") {
-		events = allEvents
+		events = allEventsMetric
 	}
 
-	d := &queueList{Charts: graph.Draw(r, charts(events)...), Partial: events == queueEvents}
-	q, rank := &pb.ListQueuesRequest{Prefix: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor")}, ranks[r.Get("sort")]
+	d := &queueList{Charts: graph.Draw(r, charts(events)...), Partial: events == queueEventsMetric}
+	req, rank := &pb.ListQueuesRequest{Prefix: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor")}, sortKeys[r.Get("sort")]
 	if rank != nil {
-		q.PageSize = sampleSize
+		req.PageSize = sampleSize
 	}
 
 	r.Need(func(ctx context.Context) (err error) {
-		d.ListQueuesResponse, err = pb.NewQueuesClient(r.Conn).ListQueues(ctx, q)
+		d.ListQueuesResponse, err = pb.NewQueuesClient(r.Conn).ListQueues(ctx, req)
 		return err
 	})
 
@@ -74,7 +74,7 @@ func charts(eventMetric string, where ...string) []graph.Chart {
 	}
 }
 
-// needQueue loads the queue that a view is about.
+// needQueue loads the queue in the "queue" parameter into *to in the background. The page fails if the call does.
 func needQueue(r *page.Request, to **pb.Queue) {
 	r.Title = cmp.Or(r.Text("queue"), r.Title)
 	r.Need(func(ctx context.Context) (err error) {
@@ -89,10 +89,10 @@ type queueView struct {
 }
 
 func showQueue(r *page.Request) (any, error) {
-	own := "queue=" + r.Text("queue")
-	d := &queueView{Charts: graph.Draw(r, append(charts(queueEvents, own), graph.Chart{
+	queueFilter := "queue=" + r.Text("queue")
+	d := &queueView{Charts: graph.Draw(r, append(charts(queueEventsMetric, queueFilter), graph.Chart{
 		Title: "Wait of the oldest ready task", Format: graph.Seconds,
-		Query: &graph.Query{Metric: "holdfast_queue_oldest_seconds", Where: []string{own}, Max: true},
+		Query: &graph.Query{Metric: "holdfast_queue_oldest_seconds", Where: []string{queueFilter}, Max: true},
 	})...)}
 
 	needQueue(r, &d.Queue)
@@ -111,16 +111,17 @@ func (d *queueView) Priorities() chart.Bars {
 func pause(r *page.Request) (page.Done, error) {
 	req := &pb.PauseRequest{Queue: r.Text("queue"), Type: r.Text("type")}
 	_, err := pb.NewQueuesClient(r.Conn).Pause(r.Context(), req)
-	return switched(req, "Paused ", "pause", "resume"), err
+	return pauseOutcome(req, "Paused ", "pause", "resume"), err
 }
 
 func resume(r *page.Request) (page.Done, error) {
 	req := &pb.PauseRequest{Queue: r.Text("queue"), Type: r.Text("type")}
 	_, err := pb.NewQueuesClient(r.Conn).Resume(r.Context(), req)
-	return switched(req, "Resumed ", "resume", "pause"), err
+	return pauseOutcome(req, "Resumed ", "resume", "pause"), err
 }
 
-func switched(req *pb.PauseRequest, message, verb, opposite string) page.Done {
+// pauseOutcome returns the outcome of pausing or resuming a queue. Its undo form submits the opposite verb.
+func pauseOutcome(req *pb.PauseRequest, message, verb, opposite string) page.Done {
 	if req.Type != "" {
 		message += "the type " + req.Type + " in "
 	}

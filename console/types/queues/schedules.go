@@ -10,6 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/console/ui/page"
 )
 
+// nextRuns is the number of upcoming runs that the page of a schedule lists.
 const nextRuns = 10
 
 func listSchedules(r *page.Request) (any, error) {
@@ -60,12 +61,12 @@ func showSchedule(r *page.Request) (any, error) {
 
 func pauseSchedule(r *page.Request) (page.Done, error) {
 	_, err := pb.NewSchedulesClient(r.Conn).PauseSchedule(r.Context(), &pb.ScheduleRequest{Name: r.Text("name")})
-	return switchedSchedule(r.Text("name"), "Paused ", "pause", "resume"), err
+	return schedulePauseOutcome(r.Text("name"), "Paused ", "pause", "resume"), err
 }
 
 func resumeSchedule(r *page.Request) (page.Done, error) {
 	_, err := pb.NewSchedulesClient(r.Conn).ResumeSchedule(r.Context(), &pb.ScheduleRequest{Name: r.Text("name")})
-	return switchedSchedule(r.Text("name"), "Resumed ", "resume", "pause"), err
+	return schedulePauseOutcome(r.Text("name"), "Resumed ", "resume", "pause"), err
 }
 
 func runSchedule(r *page.Request) (page.Done, error) {
@@ -76,7 +77,8 @@ func runSchedule(r *page.Request) (page.Done, error) {
 	}, err
 }
 
-func switchedSchedule(name, message, verb, opposite string) page.Done {
+// schedulePauseOutcome returns the outcome of pausing or resuming a schedule. Its undo form submits the opposite verb.
+func schedulePauseOutcome(name, message, verb, opposite string) page.Done {
 	return page.Done{
 		Message: message + name, Command: form.Command("queue schedule "+verb, nil, name),
 		Undo: &page.Form{Path: "schedule-" + opposite, Values: url.Values{"name": {name}}},

@@ -19,17 +19,17 @@ var templates embed.FS
 
 const (
 	pageSize = 50
-	// sampleSize is the number of queues that are ranked, and of tasks that are grouped by worker.
-	sampleSize = 1000
-	hitsOfKind = 5
+	// sampleSize limits how many queues are read for sorting, and how many running tasks are read for grouping by worker.
+	sampleSize     = 1000
+	maxHitsPerKind = 5
 )
 
-// Section returns the section.
+// Section returns the console section for queues.
 func Section() page.Section {
 	return page.Section{
 		Title: "Queues", Area: access.Queues, Templates: templates, Search: search,
 		Funcs: template.FuncMap{
-			"seconds": graph.Seconds, "states": statesOf, "tone": toneOf, "can": can, "headline": headline, "payload": payloadText,
+			"seconds": graph.Seconds, "states": statesOf, "tone": stateClass, "can": canApply, "headline": headline, "payload": payloadText,
 			"words": strings.NewReplacer("_", " ").Replace, "settings": settings.Editor,
 			"workflowStates": func() []string { return []string{"running", "completed", "failed", "cancelled"} },
 			"rate":           func(v float64) string { return page.Short(math.Round(100*v) / 100) },
@@ -86,12 +86,12 @@ func search(r *page.Request, text string) ([]page.Hit, error) {
 
 	loadWorkflow(r, text, &workflow)
 	r.Go("queues", func(ctx context.Context) (err error) {
-		queues, err = pb.NewQueuesClient(r.Conn).ListQueues(ctx, &pb.ListQueuesRequest{Prefix: text, PageSize: hitsOfKind})
+		queues, err = pb.NewQueuesClient(r.Conn).ListQueues(ctx, &pb.ListQueuesRequest{Prefix: text, PageSize: maxHitsPerKind})
 		return page.UnlessAbsent(err)
 	})
 
 	r.Go("recurring tasks", func(ctx context.Context) (err error) {
-		schedules, err = pb.NewSchedulesClient(r.Conn).ListSchedules(ctx, &pb.ListSchedulesRequest{Prefix: text, PageSize: hitsOfKind})
+		schedules, err = pb.NewSchedulesClient(r.Conn).ListSchedules(ctx, &pb.ListSchedulesRequest{Prefix: text, PageSize: maxHitsPerKind})
 		return page.UnlessAbsent(err)
 	})
 

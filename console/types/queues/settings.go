@@ -67,9 +67,10 @@ func planConfigure(r *page.Request) (page.Plan, error) {
 		Command: form.Command("queue configure", settings.Flags(change), change.Queue), Button: "Save",
 	}
 
-	was := current.GetDeadRetention()
-	is := after.GetDeadRetention()
-	if after.GetRetention() < current.GetRetention() || (is > 0 && (was == 0 || is < was)) {
+	// A shorter retention deletes tasks, so it needs a typed confirmation. A dead retention of 0 means forever.
+	oldDeadRetention := current.GetDeadRetention()
+	newDeadRetention := after.GetDeadRetention()
+	if after.GetRetention() < current.GetRetention() || (newDeadRetention > 0 && (oldDeadRetention == 0 || newDeadRetention < oldDeadRetention)) {
 		plan.Steps = []string{"Finished tasks are deleted sooner. This cannot be undone."}
 		plan.Name = change.Queue
 	}

@@ -19,8 +19,8 @@ func statesOf(c *pb.Counts) []stateCount {
 	}
 }
 
-// toneOf returns the CSS class of a state.
-func toneOf(state string) string {
+// stateClass returns the CSS class of a state.
+func stateClass(state string) string {
 	switch state {
 	case "completed":
 		return "ok"
@@ -34,8 +34,8 @@ func toneOf(state string) string {
 	return ""
 }
 
-// can reports whether an action changes tasks in a state. An empty state stands for all.
-func can(action, state string) bool {
+// canApply reports whether an action applies to tasks in the given state. An empty state means any state.
+func canApply(action, state string) bool {
 	switch action {
 	case "retry":
 		return !slices.Contains([]string{"waiting", "ready", "running", "completed"}, state)

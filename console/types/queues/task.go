@@ -13,7 +13,7 @@ import (
 
 type taskView struct {
 	Task     *pb.Task
-	Revealed bool
+	Revealed bool // the user asked to see the payload
 	Family   *family
 }
 
@@ -37,7 +37,7 @@ func showTask(r *page.Request) (any, error) {
 	return d, nil
 }
 
-// event is a transition. If it ended an attempt, Ran is the length of the attempt.
+// event is an entry in a task's timeline. If it ended an attempt, Ran is the duration of that attempt.
 type event struct {
 	*pb.Transition
 	Ran time.Duration
@@ -56,6 +56,7 @@ func (d *taskView) Events() []event {
 	return events
 }
 
+// payloadText formats a payload for display: binary data as base64, JSON indented, and other text unchanged.
 func payloadText(b []byte) string {
 	if !utf8.Valid(b) || slices.Contains(b, 0) {
 		return "base64: " + base64.StdEncoding.EncodeToString(b)
@@ -84,7 +85,7 @@ func endLease(r *page.Request) (page.Done, error) {
 
 func planCancelTask(r *page.Request) (page.Plan, error) {
 	id := r.Get("id")
-	return page.Plan{Title: "Cancel task " + id, Steps: []string{actions["cancel"].effect}, Command: page.Command("queue", "cancel", id), Button: "Cancel the task"}, nil
+	return page.Plan{Title: "Cancel task " + id, Steps: []string{taskActions["cancel"].effect}, Command: page.Command("queue", "cancel", id), Button: "Cancel the task"}, nil
 }
 
 func cancelTask(r *page.Request) (page.Done, error) {
@@ -94,7 +95,7 @@ func cancelTask(r *page.Request) (page.Done, error) {
 
 func planDeleteTask(r *page.Request) (page.Plan, error) {
 	id := r.Get("id")
-	return page.Plan{Title: "Discard task " + id, Steps: []string{actions["delete"].effect}, Command: page.Command("queue", "delete", id), Button: "Discard"}, nil
+	return page.Plan{Title: "Discard task " + id, Steps: []string{taskActions["delete"].effect}, Command: page.Command("queue", "delete", id), Button: "Discard"}, nil
 }
 
 func deleteTask(r *page.Request) (page.Done, error) {

@@ -15,9 +15,9 @@ import (
 )
 
 const (
-	maxHeadline = 160 // bytes
-	topErrors   = 5
-	maxWorkers  = 200
+	maxHeadlineBytes = 160 // of an error's first line
+	topErrors        = 5
+	maxWorkers       = 200
 	// maxScans bounds the calls for a page of tasks. A call examines a limited number of tasks, and may find none.
 	maxScans = 10
 )
@@ -72,10 +72,10 @@ func listTasks(r *page.Request) (any, error) {
 // headline returns the beginning of the first line of an error.
 func headline(text string) string {
 	line, _, _ := strings.Cut(strings.TrimSpace(text), "\n")
-	return strings.ToValidUTF8(line[:min(len(line), maxHeadline)], "")
+	return strings.ToValidUTF8(line[:min(len(line), maxHeadlineBytes)], "")
 }
 
-// Errors returns the errors that several tasks of the page have, with links to all tasks that have them.
+// Errors returns a chart of the errors that occur more than once on this page. Each bar links to the tasks with that error.
 func (d *taskList) Errors(p *page.Page) chart.Bars {
 	counts := map[string]float64{}
 	for _, t := range d.Tasks {
@@ -93,7 +93,7 @@ func (d *taskList) Errors(p *page.Page) chart.Bars {
 	return chart.Bars{Title: "Frequent errors on this page", Bars: bars[:min(len(bars), topErrors)]}
 }
 
-// worker is the holder of leases. Workers do not register, so idle ones are unknown.
+// worker summarizes the leases that one worker holds. Workers do not register, so idle workers are not listed.
 type worker struct {
 	Name    string
 	Tasks   int

@@ -19,13 +19,13 @@ var templates embed.FS
 
 const maxIndexes = 200
 
-// Section returns the section.
+// Section returns the console section for autocomplete.
 func Section() page.Section {
 	return page.Section{
 		Title: "Autocomplete", Area: suggest.Area, Templates: templates, Search: search,
 		Funcs: map[string]any{"suggestPercent": func(rate float64) string { return strconv.FormatFloat(100*rate, 'f', 1, 64) + " %" }},
 		Views: []page.View{
-			{Path: "suggest-try", Title: "Try", Template: "suggest-try", Tab: true, Load: try},
+			{Path: "suggest-try", Title: "Try", Template: "suggest-try", Tab: true, Load: tryQuery},
 			{Path: "suggest-top", Title: "Searches", Template: "suggest-top", Tab: true, Live: page.Numbers, Load: showStats},
 			{Path: "suggest-rules", Title: "Rules", Template: "suggest-rules", Tab: true, Load: showRules},
 			{Path: "suggest-traffic", Title: "Traffic", Template: "suggest-traffic", Tab: true, Live: page.Numbers, Shared: true, Load: traffic},
@@ -59,7 +59,8 @@ type view struct {
 	Rules   *pb.SuggestRules
 }
 
-func choose(r *page.Request) (*view, error) {
+// selectIndex lists the indexes and selects the one in the "index" parameter, or else the first.
+func selectIndex(r *page.Request) (*view, error) {
 	found, err := page.Load(r, api(r).ListIndexes, &pb.ListSuggestIndexesRequest{PageSize: maxIndexes})
 	v := &view{Index: r.Get("index")}
 	for _, x := range found.GetIndexes() {
@@ -75,8 +76,9 @@ func choose(r *page.Request) (*view, error) {
 	return v, err
 }
 
-func try(r *page.Request) (any, error) {
-	v, err := choose(r)
+// tryQuery runs the autocomplete query from the form, with an explanation of the scores.
+func tryQuery(r *page.Request) (any, error) {
+	v, err := selectIndex(r)
 	if err != nil || v.Index == "" {
 		return v, err
 	}
@@ -93,7 +95,7 @@ func try(r *page.Request) (any, error) {
 }
 
 func showStats(r *page.Request) (any, error) {
-	v, err := choose(r)
+	v, err := selectIndex(r)
 	if err == nil && v.Index != "" {
 		v.Stats, err = page.Load(r, api(r).GetStats, &pb.SuggestStatsRequest{Index: v.Index})
 	}
@@ -101,7 +103,7 @@ func showStats(r *page.Request) (any, error) {
 }
 
 func showRules(r *page.Request) (any, error) {
-	v, err := choose(r)
+	v, err := selectIndex(r)
 	if err == nil && v.Index != "" {
 		v.Rules, err = page.Load(r, api(r).ListRules, &pb.SuggestIndexRequest{Index: v.Index})
 	}

@@ -54,13 +54,13 @@ func label(format func(float64) string, v float64) string {
 	return format(v)
 }
 
-// plot is the range of a chart.
+// plot holds the extent of a line chart's axes.
 type plot struct {
 	times     []time.Time // ordered
 	low, high float64
 }
 
-// plot returns the range of the chart, or false if the chart has no values.
+// plot returns the extent of the chart's axes, or false if the chart has no finite values.
 func (c Lines) plot() (p plot, ok bool) {
 	for _, s := range c.Series {
 		for _, point := range s.Points {
@@ -91,7 +91,8 @@ func roundUp(v float64) float64 {
 
 func (p plot) span() time.Duration { return p.times[len(p.times)-1].Sub(p.times[0]) }
 
-func (p plot) clock(t time.Time) string {
+// formatTime formats t with a precision that suits the chart's time span.
+func (p plot) formatTime(t time.Time) string {
 	switch {
 	case p.span() > 14*24*time.Hour:
 		return t.UTC().Format("Jan 2")
@@ -101,6 +102,7 @@ func (p plot) clock(t time.Time) string {
 	return t.UTC().Format(time.TimeOnly)
 }
 
+// path returns the SVG path data for a series.
 func (p plot) path(points []Point) string {
 	var d strings.Builder
 	gap := true
@@ -112,7 +114,7 @@ func (p plot) path(points []Point) string {
 
 		x := int(math.Round(width * float64(point.At.Sub(p.times[0])) / float64(max(p.span(), 1))))
 		y := int(math.Round(height * (p.high - point.Value) / (p.high - p.low)))
-		if gap { // the line to the same place makes a single point visible
+		if gap { // start a subpath; its zero-length first segment makes an isolated point visible
 			fmt.Fprintf(&d, "M%d %d", x, y)
 		}
 
@@ -123,6 +125,7 @@ func (p plot) path(points []Point) string {
 	return d.String()
 }
 
+// at returns the value at exactly t, or NaN.
 func (s Series) at(t time.Time) float64 {
 	if i, ok := slices.BinarySearchFunc(s.Points, t, func(p Point, t time.Time) int { return p.At.Compare(t) }); ok {
 		return s.Points[i].Value
@@ -140,10 +143,10 @@ func (s Series) newest() float64 {
 	return math.NaN()
 }
 
-// table returns evenly spaced points, newest first.
+// table returns the chart's text alternative: up to tableRows evenly spaced rows, newest first.
 func (c Lines) table(p plot) (rows [][]string) {
 	for i := len(p.times) - 1; i >= 0; i -= (len(p.times) + tableRows - 1) / tableRows {
-		row := []string{p.clock(p.times[i])}
+		row := []string{p.formatTime(p.times[i])}
 		for _, s := range c.Series {
 			row = append(row, label(c.Format, s.at(p.times[i])))
 		}
@@ -173,11 +176,11 @@ func (c Lines) HTML() template.HTML {
 	return render("lines", map[string]any{
 		"Title": c.Title, "Lines": lines, "Rows": c.table(p),
 		"Y": []string{label(c.Format, p.high), label(c.Format, (p.high+p.low)/2), label(c.Format, p.low)},
-		"X": []string{p.clock(first), p.clock(first.Add(p.span() / 2)), p.clock(first.Add(p.span())) + " UTC"},
+		"X": []string{p.formatTime(first), p.formatTime(first.Add(p.span() / 2)), p.formatTime(first.Add(p.span())) + " UTC"},
 	})
 }
 
-// Bars compares values that are not negative.
+// Bars is a horizontal bar chart of non-negative values.
 type Bars struct {
 	Title string
 	// Format defaults to page.Short.
@@ -185,7 +188,7 @@ type Bars struct {
 	Bars   []Bar
 }
 
-// Bar is a row of Bars. URL is optional.
+// Bar is one row of a bar chart. If URL is set, the label links to it.
 type Bar struct {
 	Label, URL string
 	Value      float64

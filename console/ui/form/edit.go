@@ -12,17 +12,17 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// seen is the name prefix of the hidden inputs that hold a digest of the value that the user saw.
-const seen = "_seen."
+// seenPrefix is the name prefix of the hidden inputs that hold a digest of the value that the user saw.
+const seenPrefix = "_seen."
 
 func digest(text string) string { return fmt.Sprintf("%.8x", sha256.Sum256([]byte(text))) }
 
-// Editor returns the Inputs for a message, with the hidden inputs that Edit needs.
+// Editor renders the inputs for editing current. It adds a hidden digest of each value, which Edit uses to detect conflicts.
 func (fields Fields) Editor(p *page.Page, action string, current proto.Message) (template.HTML, error) {
 	values := fields.Values(current)
 	list := fields.inputs(p, action, values)
 	for i, f := range fields {
-		list[i].SeenName, list[i].Seen = seen+f.Name, p.Input(action, seen+f.Name, digest(values.Get(f.Name)))
+		list[i].SeenName, list[i].Seen = seenPrefix+f.Name, p.Input(action, seenPrefix+f.Name, digest(values.Get(f.Name)))
 	}
 	return draw(list)
 }
@@ -31,17 +31,17 @@ func (fields Fields) Editor(p *page.Page, action string, current proto.Message) 
 // It fails if another editor has changed one of the same fields in current since the form was shown.
 func (fields Fields) Edit(r *page.Request, current, request proto.Message) (emptied []string, err error) {
 	for _, f := range fields {
-		text, now := tidy(r.Text(f.Name)), f.text(current)
-		saw := cmp.Or(r.Get(seen+f.Name), digest(now))
-		if !r.Values.Has(f.Name) || digest(text) == saw {
+		text, currentText := normalize(r.Text(f.Name)), f.text(current)
+		seenDigest := cmp.Or(r.Get(seenPrefix+f.Name), digest(currentText))
+		if !r.Values.Has(f.Name) || digest(text) == seenDigest {
 			continue
 		}
 
 		if err := f.set(request, text); err != nil {
 			return nil, err
 		}
-		if digest(now) != saw && f.text(request) != now {
-			return nil, serve.Errorf(serve.Conflict, "%s has been changed to %.200q meanwhile: open the page again", f.Label, now)
+		if digest(currentText) != seenDigest && f.text(request) != currentText {
+			return nil, serve.Errorf(serve.Conflict, "%s has been changed to %.200q meanwhile: open the page again", f.Label, currentText)
 		}
 		if text == "" {
 			emptied = append(emptied, f.Name)

@@ -1,7 +1,8 @@
-// Package form connects the inputs of a form with the fields of a request, and with the flags of the command that does the same.
+// Package form maps between HTML form inputs, the fields of a protobuf request, and the flags of the equivalent CLI command.
 //
-// Values converts a message to strings, and Inputs renders them. Changed selects what the user has entered, Fill puts it into a
-// request, and Flags describes that request. For messages without a revision, Editor and Edit detect conflicts by field.
+// Values converts a message to strings, and Inputs renders them. Changed selects the values that the user modified, Fill stores
+// them in a request, and Flags converts that request to CLI flags. For messages without a revision, Editor and Edit provide
+// optimistic concurrency control per field.
 package form
 
 import (
@@ -24,24 +25,24 @@ var source string
 
 var markup = template.Must(template.New("").Parse(source))
 
-// Field is an input. Lists and maps must be Long, and have a line for each entry.
+// Field describes one form input. A list or map field must set Long, and has one line per entry.
 type Field struct {
 	// Name is also the path of the field in messages, such as "backoff.max".
 	Name, Label, Help string
-	// Flag defaults to the name, with hyphens.
+	// Flag is the name of the CLI flag. It defaults to Name, with hyphens for underscores and dots.
 	Flag string
 	// Seconds treats a numeric field as a duration. Long renders a multi-line input, and Time a date and time picker.
 	Seconds, Long, Time bool
-	// Choices lists the valid values. It is optional.
+	// Choices, if set, lists the values from which the user selects.
 	Choices []string
 	// Required inputs must not be empty.
 	Required bool
 }
 
-// Fields is a form.
+// Fields lists the inputs of a form in display order.
 type Fields []Field
 
-// Switch returns the Choices of a bool.
+// Switch returns the Choices of a boolean field.
 func Switch() []string { return []string{"false", "true"} }
 
 // Only returns the fields with the given names.
@@ -58,11 +59,11 @@ func (fields Fields) Values(m proto.Message) url.Values {
 	return values
 }
 
-// Changed returns the input that differs from the old values. With nil, it returns the input that is not empty.
+// Changed returns the values in input that differ from old. If old is nil, it returns the non-empty values.
 func (fields Fields) Changed(old, input url.Values) url.Values {
 	changed := url.Values{}
 	for _, f := range fields {
-		if text := tidy(input.Get(f.Name)); input.Has(f.Name) && text != tidy(old.Get(f.Name)) {
+		if text := normalize(input.Get(f.Name)); input.Has(f.Name) && text != normalize(old.Get(f.Name)) {
 			changed.Set(f.Name, text)
 		}
 	}
@@ -85,12 +86,12 @@ func (fields Fields) Fill(request proto.Message, values url.Values) error {
 	return nil
 }
 
-// Read fills a request with the input that is not empty.
+// Read fills request with the non-empty values of r.
 func (fields Fields) Read(r *page.Request, request proto.Message) error {
 	return fields.Fill(request, fields.Changed(nil, r.Values))
 }
 
-// Text returns a line for each value that is not empty, for page.Diff. Later values replace earlier ones.
+// Text returns a "Label: value" line for each non-empty value, for page.Diff. Later layers override earlier ones.
 func (fields Fields) Text(layers ...url.Values) string {
 	var b strings.Builder
 	for _, f := range fields {
@@ -108,20 +109,21 @@ func (fields Fields) Text(layers ...url.Values) string {
 	return b.String()
 }
 
-func tidy(text string) string { return strings.TrimSpace(strings.ReplaceAll(text, "\r\n", "\n")) }
+// normalize trims surrounding whitespace and converts CRLF to LF.
+func normalize(text string) string { return strings.TrimSpace(strings.ReplaceAll(text, "\r\n", "\n")) }
 
-// Flags returns the flags that set the fields of a request.
+// Flags returns a CLI flag for each value that is set in request.
 func (fields Fields) Flags(request proto.Message) (flags []string) {
 	for _, f := range fields {
 		name := cmp.Or(f.Flag, strings.NewReplacer("_", "-", ".", "-").Replace(f.Name))
-		for _, value := range f.values(request, flagTime) {
+		for _, value := range f.values(request, flagTimeLayout) {
 			flags = append(flags, "--"+name+"="+value)
 		}
 	}
 	return flags
 }
 
-// Command returns a command line. The arguments may begin with a hyphen.
+// Command returns a shell-quoted CLI command. If an argument begins with a hyphen, the arguments follow "--".
 func Command(verb string, flags []string, args ...string) string {
 	if slices.ContainsFunc(args, func(arg string) bool { return strings.HasPrefix(arg, "-") }) {
 		return page.Command(slices.Concat(strings.Fields(verb), flags, []string{"--"}, args)...)
@@ -129,13 +131,13 @@ func Command(verb string, flags []string, args ...string) string {
 	return page.Command(slices.Concat(strings.Fields(verb), args, flags)...)
 }
 
-// input is the argument of the template.
+// input is the data that form.html renders for one field. SeenName and Seen are the hidden input that Editor adds.
 type input struct {
 	Field
 	Value, SeenName, Seen string
 }
 
-// Inputs draws the inputs for an action, with initial values or with what the user has entered.
+// Inputs renders the inputs of an action's form. They show values, or the user's input if the form is being redisplayed.
 func (fields Fields) Inputs(p *page.Page, action string, values url.Values) (template.HTML, error) {
 	return draw(fields.inputs(p, action, values))
 }

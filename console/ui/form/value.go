@@ -16,13 +16,14 @@ import (
 	"github.com/holdfastdb/holdfast/console/ui/page"
 )
 
-// The layouts of times, which are in UTC.
+// Time layouts for form inputs and CLI flags. All times are in UTC.
 const (
-	inputTime = "2006-01-02T15:04"
-	flagTime  = time.RFC3339
+	inputTimeLayout = "2006-01-02T15:04"
+	flagTimeLayout  = time.RFC3339
 )
 
-// find returns the field and the message that contains it. enter is Message.Get or Message.Mutable.
+// find resolves the path f.Name in top, and returns the field's descriptor and the message that contains the field. enter descends
+// into a nested message: pass Message.Get to read, or Message.Mutable to write.
 func (f Field) find(top proto.Message, enter func(protoreflect.Message, protoreflect.FieldDescriptor) protoreflect.Value) (m protoreflect.Message, d protoreflect.FieldDescriptor) {
 	m = top.ProtoReflect()
 	for name := range strings.SplitSeq(f.Name, ".") {
@@ -37,12 +38,12 @@ func (f Field) find(top proto.Message, enter func(protoreflect.Message, protoref
 // text returns the content of the input. It is empty for an optional field that is not set.
 func (f Field) text(top proto.Message) string {
 	if m, d := f.find(top, protoreflect.Message.Get); !d.HasPresence() && d.Cardinality() != protoreflect.Repeated {
-		return tidy(f.format(m.Get(d), inputTime))
+		return normalize(f.format(m.Get(d), inputTimeLayout))
 	}
-	return tidy(strings.Join(f.values(top, inputTime), "\n"))
+	return normalize(strings.Join(f.values(top, inputTimeLayout), "\n"))
 }
 
-// values returns a text for each value of the field, and none if it is not set.
+// values returns one string per value of the field, or nil if the field is not set. layout is the format for timestamps.
 func (f Field) values(top proto.Message, layout string) (texts []string) {
 	switch m, d := f.find(top, protoreflect.Message.Get); {
 	case d.IsMap():
@@ -116,7 +117,7 @@ func (f Field) set(top proto.Message, text string) error {
 	return nil
 }
 
-// add adds a line to a list or a map, unless it is empty.
+// add parses line and adds it to the list or map to. Empty lines are ignored.
 func (f Field) add(to protoreflect.Value, line string) error {
 	if line == "" {
 		return nil
@@ -138,7 +139,7 @@ func (f Field) add(to protoreflect.Value, line string) error {
 	return err
 }
 
-// parse returns a value of the same type as zero, even if it also returns an error.
+// parse converts text to a value of the same type as zero. The result has that type even if there is an error.
 func (f Field) parse(zero protoreflect.Value, text string) (protoreflect.Value, error) {
 	switch z := zero.Interface().(type) {
 	case bool:
@@ -150,7 +151,7 @@ func (f Field) parse(zero protoreflect.Value, text string) (protoreflect.Value, 
 		n, err := strconv.ParseUint(cmp.Or(text, "0"), 10, 32)
 		return protoreflect.ValueOf(uint32(n)), f.check(err == nil, "a whole number, 0 or more")
 	case float64:
-		if f.Seconds { // never empty, because a duration of 0 can delete data
+		if f.Seconds { // an empty value is an error, because defaulting to 0 could delete data
 			d, err := page.ParseDuration(text)
 			return protoreflect.ValueOf(d.Seconds()), f.check(err == nil, "a duration such as 90s, 15m, 24h or 7d")
 		}
@@ -158,9 +159,9 @@ func (f Field) parse(zero protoreflect.Value, text string) (protoreflect.Value, 
 		return protoreflect.ValueOf(n), f.check(err == nil, "a number")
 	case protoreflect.Message:
 		if _, ok := z.Interface().(*timestamppb.Timestamp); ok {
-			t, err := time.Parse(inputTime, text)
+			t, err := time.Parse(inputTimeLayout, text)
 			if err != nil {
-				t, err = time.Parse(flagTime, text)
+				t, err = time.Parse(flagTimeLayout, text)
 			}
 			return protoreflect.ValueOf(timestamppb.New(t).ProtoReflect()), f.check(err == nil, "a time such as 2026-01-31T12:00")
 		}
@@ -170,7 +171,8 @@ func (f Field) parse(zero protoreflect.Value, text string) (protoreflect.Value, 
 	return protoreflect.ValueOf(text), nil
 }
 
-// setPairs fills a message that has only string fields. As on the command line, its last field takes the rest of the line.
+// setPairs parses "name=value,name=value" into m, which has only string fields, and reports whether the line is valid. As in the
+// CLI, the message's last field takes the rest of the line, so its value may contain commas.
 func setPairs(m protoreflect.Message, line string) bool {
 	for fields := m.Descriptor().Fields(); line != ""; {
 		name, value, ok := strings.Cut(line, "=")
@@ -187,6 +189,7 @@ func setPairs(m protoreflect.Message, line string) bool {
 	return true
 }
 
+// check returns nil if ok, and otherwise an error that asks the user to enter want.
 func (f Field) check(ok bool, want string) error {
 	if ok {
 		return nil

@@ -15,8 +15,9 @@ import (
 )
 
 const (
-	// maxLines is the number of lines that a reader can tell apart.
-	maxLines  = 6
+	// maxLines limits the series in a chart, because more lines are hard to tell apart.
+	maxLines = 6
+	// minPoints is the number of points that trim always keeps.
 	minPoints = 12
 )
 
@@ -26,12 +27,12 @@ type Query = pb.MetricQuery
 // Chart is a chart of the largest series of a query. Draw sets the query's Seconds and Limit.
 type Chart struct {
 	Title string
-	// Format is optional.
+	// Format formats the values. It defaults to page.Short.
 	Format func(float64) string
 	Query  *Query
 }
 
-// Seconds is the format for durations.
+// Seconds formats a duration given in seconds. It can be used as Chart.Format.
 func Seconds(v float64) string {
 	if math.IsNaN(v) {
 		return page.Short(v)
@@ -39,9 +40,10 @@ func Seconds(v float64) string {
 	return page.Duration(time.Duration(v * float64(time.Second)))
 }
 
-// Bytes is the format for sizes.
+// Bytes formats a size given in bytes. It can be used as Chart.Format.
 func Bytes(v float64) string { return page.Bytes(v) }
 
+// span is a time range that the viewer can select. Value is its "range" parameter.
 type span struct {
 	Value, Title string
 	seconds      uint32
@@ -81,7 +83,7 @@ func Draw(r *page.Request, charts ...Chart) *Charts {
 	return c
 }
 
-// trim removes the time before the first value, so that the lines of a new cluster fill their charts.
+// trim drops the leading points at which no series has a value, so that the lines of a new cluster fill their charts.
 func trim(results []*pb.MetricResult) {
 	var all []*pb.MetricSeries
 	for _, r := range results {
@@ -121,7 +123,7 @@ func (c Chart) lines(r *pb.MetricResult) chart.Lines {
 		lines.Series = append(lines.Series, chart.Series{Name: s.Name, Points: points})
 	}
 
-	slices.SortFunc(lines.Series, func(a, b chart.Series) int { return strings.Compare(a.Name, b.Name) }) // so that colors stay
+	slices.SortFunc(lines.Series, func(a, b chart.Series) int { return strings.Compare(a.Name, b.Name) }) // keeps colors stable across refreshes
 	return lines
 }
 

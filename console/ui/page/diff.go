@@ -13,7 +13,7 @@ type Line struct {
 
 const (
 	contextLines = 4
-	// maxPairs limits the work of a comparison. Larger changes are shown as a replacement.
+	// maxPairs limits the size of the table in align. Larger changes are shown as a removal of all lines followed by an insertion.
 	maxPairs = 1 << 20
 )
 
@@ -42,36 +42,38 @@ func lines(text string) []string {
 	return strings.Split(strings.TrimSuffix(text, "\n"), "\n")
 }
 
-func signed(sign string, texts []string) (list []Line) {
+// withSign converts texts to diff lines with the given sign.
+func withSign(sign string, texts []string) (list []Line) {
 	for _, text := range texts {
 		list = append(list, Line{sign, text})
 	}
 	return list
 }
 
+// compare returns the full diff of a and b. It strips the common prefix and suffix first, to keep the input of align small.
 func compare(a, b []string) []Line {
 	head := 0
 	tail := 0
 
-	both := min(len(a), len(b))
-	for head < both && a[head] == b[head] {
+	shorter := min(len(a), len(b))
+	for head < shorter && a[head] == b[head] {
 		head++
 	}
 
-	for head+tail < both && a[len(a)-1-tail] == b[len(b)-1-tail] {
+	for head+tail < shorter && a[len(a)-1-tail] == b[len(b)-1-tail] {
 		tail++
 	}
-	return slices.Concat(signed(" ", a[:head]), align(a[head:len(a)-tail], b[head:len(b)-tail]), signed(" ", a[len(a)-tail:]))
+	return slices.Concat(withSign(" ", a[:head]), align(a[head:len(a)-tail], b[head:len(b)-tail]), withSign(" ", a[len(a)-tail:]))
 }
 
-// align keeps the longest common subsequence.
+// align diffs a and b by finding their longest common subsequence (LCS).
 func align(a, b []string) (list []Line) {
 	width := len(b) + 1
 	if len(a)+1 > maxPairs/width {
-		return append(signed("-", a), signed("+", b)...)
+		return append(withSign("-", a), withSign("+", b)...)
 	}
 
-	common := make([]uint16, (len(a)+1)*width) // at i*width+j: the length for a[i:] and b[j:]
+	common := make([]uint16, (len(a)+1)*width) // at i*width+j: the LCS length of a[i:] and b[j:]
 	for i := range slices.Backward(a) {
 		for j := range slices.Backward(b) {
 			if at := i*width + j; a[i] == b[j] {
@@ -99,5 +101,5 @@ func align(a, b []string) (list []Line) {
 		}
 	}
 
-	return slices.Concat(list, signed("-", a[i:]), signed("+", b[j:]))
+	return slices.Concat(list, withSign("-", a[i:]), withSign("+", b[j:]))
 }

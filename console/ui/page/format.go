@@ -26,8 +26,8 @@ func Funcs() template.FuncMap {
 	}
 }
 
-// float converts a number of any type. ok is false if it is not finite.
-func float(number any) (f float64, ok bool) {
+// toFloat converts a number of any type to float64. ok is false if it is not finite.
+func toFloat(number any) (f float64, ok bool) {
 	if f, ok = number.(float64); !ok {
 		var err error
 		f, err = strconv.ParseFloat(fmt.Sprint(number), 64)
@@ -36,7 +36,7 @@ func float(number any) (f float64, ok bool) {
 	return f, ok && !math.IsNaN(f) && !math.IsInf(f, 0)
 }
 
-// rounded keeps three significant digits, and all before the decimal point.
+// rounded formats f with three significant digits and at most four decimal places. It keeps all digits before the decimal point.
 func rounded(f float64) string {
 	scale := 1.0
 	for math.Abs(f*scale) < 100 && scale < 1e4 {
@@ -47,7 +47,7 @@ func rounded(f float64) string {
 
 // Number formats a number as in "1,234,567". Integers keep all digits.
 func Number(number any) string {
-	f, ok := float(number)
+	f, ok := toFloat(number)
 	if !ok {
 		return none
 	}
@@ -70,8 +70,9 @@ func Short(number any) string { return scaled(number, 1000, "", " k", " M", " G"
 // Bytes formats a size as in "1.5 GiB".
 func Bytes(number any) string { return scaled(number, 1024, " B", " KiB", " MiB", " GiB", " TiB") }
 
+// scaled divides number by step until it is less than step, and appends the corresponding unit.
 func scaled(number any, step float64, units ...string) string {
-	f, ok := float(number)
+	f, ok := toFloat(number)
 	if !ok {
 		return none
 	}
@@ -85,7 +86,7 @@ func scaled(number any, step float64, units ...string) string {
 
 // Percent formats 0.125 as "12.5%".
 func Percent(fraction any) string {
-	if f, ok := float(fraction); ok {
+	if f, ok := toFloat(fraction); ok {
 		return rounded(100*f) + "%"
 	}
 	return none
@@ -115,12 +116,13 @@ func Duration(d time.Duration) string {
 	return rounded(float64(d)/float64(unit)) + name
 }
 
+// roughly formats d as a whole number of its display unit, as in "3 min".
 func roughly(d time.Duration) string {
 	unit, _ := unitOf(d)
 	return Duration(d.Round(unit))
 }
 
-// maxIndented limits the product of size and depth of JSON that is indented, because the result grows with both.
+// maxIndented limits size times nesting depth for JSON that is indented, because the indented size grows with that product.
 const maxIndented = 8 << 20
 
 // JSON indents JSON text, a protobuf message or another value. Numbers keep their digits. Text that is not JSON is
@@ -173,7 +175,7 @@ var (
 	plainWord = regexp.MustCompile(`^[\w@%+:,./-][\w@%+=:,./-]*$`)
 )
 
-// Command returns a command line of holdfast, quoted for POSIX shells.
+// Command returns a holdfast command line with the given arguments, quoted for POSIX shells.
 func Command(args ...string) string {
 	words := []string{"holdfast"}
 	for _, word := range args {
@@ -182,7 +184,8 @@ func Command(args ...string) string {
 	return strings.Join(words, " ")
 }
 
-// quote escapes control characters, because a terminal acts on them even between quotes when they are pasted.
+// quote quotes a word for the shell. It also escapes control characters, because a terminal interprets pasted ones even inside
+// quotes.
 func quote(word string) string {
 	if plainWord.MatchString(word) {
 		return word

@@ -17,11 +17,11 @@ import (
 
 // The hidden fields of every form.
 const (
-	FieldBack = "_back" // the URL of its page
-	FieldOnce = "_once" // a random text, from which idempotency keys are derived
+	FieldBack = "_back" // the URL of the page that contains the form
+	FieldOnce = "_once" // a nonce, from which idempotency keys are derived
 )
 
-const cursor = "cursor"
+const cursorParam = "cursor"
 
 // Page is the value with which the template of a view is executed.
 type Page struct {
@@ -32,14 +32,15 @@ type Page struct {
 	Data, Result any
 	// Posted is the submitted form that this page responds to, if its input should be shown again.
 	Posted Form
-	// Once is the value of FieldOnce.
+	// Once is the value of page.FieldOnce.
 	Once string
 }
 
-// URL returns a relative URL with pairs of names and values in its query. It omits empty values.
-func URL(path string, pairs ...any) string { return join(path, set(url.Values{}, pairs)) }
+// URL returns a relative URL whose query is built from pairs of names and values. It omits empty values.
+func URL(path string, pairs ...any) string { return join(path, setPairs(url.Values{}, pairs)) }
 
-func set(values url.Values, pairs []any) url.Values {
+// setPairs stores alternating names and values in values, and deletes the names whose value is empty.
+func setPairs(values url.Values, pairs []any) url.Values {
 	for pair := range slices.Chunk(pairs, 2) {
 		if name, value := fmt.Sprint(pair[0]), fmt.Sprint(pair[1]); value != "" {
 			values.Set(name, value)
@@ -57,14 +58,14 @@ func join(path string, query url.Values) string {
 	return path + "?" + query.Encode()
 }
 
-// maxURL limits the URLs in forms, which a page repeats in each of its links and buttons.
-const maxURL = 16 << 10
+// maxURLBytes limits the URLs that page.Local accepts, because a page repeats such a URL in each of its links and buttons.
+const maxURLBytes = 16 << 10
 
-var local = regexp.MustCompile(`^(\./|[a-z][a-z0-9.-]*)([?#][!-~]*)?$`)
+var localURL = regexp.MustCompile(`^(\./|[a-z][a-z0-9.-]*)([?#][!-~]*)?$`)
 
-// Local returns a URL from a request if it stays in the console, and the URL of the first page otherwise.
+// Local returns target if it is a relative URL within the console, and the home page's URL otherwise. It prevents open redirects.
 func Local(target string) string {
-	if len(target) <= maxURL && local.MatchString(target) {
+	if len(target) <= maxURLBytes && localURL.MatchString(target) {
 		return target
 	}
 	return "./"
@@ -77,8 +78,8 @@ func (p *Page) Self() string { return join(p.Path, p.Values) }
 func (p *Page) With(pairs ...any) string {
 	query := url.Values{}
 	maps.Copy(query, p.Values)
-	query.Del(cursor)
-	return join(p.Path, set(query, pairs))
+	query.Del(cursorParam)
+	return join(p.Path, setPairs(query, pairs))
 }
 
 // May reports whether the viewer has a role for the given name. If no name is given, it reports whether the viewer has the role
@@ -126,24 +127,25 @@ type Button struct {
 
 // Button returns a button that sends pairs of names and values to an action.
 func (p *Page) Button(label, action string, pairs ...any) Button {
-	return Button{Form{action, set(url.Values{}, pairs)}, label, p.Form()}
+	return Button{Form{action, setPairs(url.Values{}, pairs)}, label, p.Form()}
 }
 
-// Pager is the argument of the template "pager". A URL is empty if it would lead nowhere.
+// Pager is the argument of the template "pager". First is empty on the first page, and Next on the last.
 type Pager struct{ First, Next string }
 
-// Pager returns the links of a list whose position is in the parameter "cursor".
+// Pager returns the pagination links of a list. next is the "cursor" parameter of the next page, or empty if there is none.
 func (p *Page) Pager(next string) (links Pager) {
-	if p.Get(cursor) != "" {
+	if p.Get(cursorParam) != "" {
 		links.First = p.With()
 	}
 	if next != "" {
-		links.Next = p.With(cursor, next)
+		links.Next = p.With(cursorParam, next)
 	}
 	return links
 }
 
-// Time shows a time.Time, a Timestamp or Unix milliseconds relative to now, and exactly on hover. A zero time is a dash.
+// Time renders a time.Time, a Timestamp or Unix milliseconds as a relative time, with the exact time as a tooltip. The zero time
+// is rendered as a dash.
 func (p *Page) Time(value any) (template.HTML, error) {
 	var t time.Time
 	switch v := value.(type) {

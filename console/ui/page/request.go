@@ -23,8 +23,8 @@ import (
 const (
 	// Patience is how long a page waits for its service calls.
 	Patience = 500 * time.Millisecond
-	// grace is the minimum timeout of a call. It applies to calls that start late because they depend on the results of others.
-	grace = 80 * time.Millisecond
+	// minCallTimeout is the minimum timeout of a call. It applies to calls that start late because they depend on the results of others.
+	minCallTimeout = 80 * time.Millisecond
 )
 
 // Request is a request for a view or an action.
@@ -36,7 +36,7 @@ type Request struct {
 	Conn      grpc.ClientConnInterface
 	Principal *access.Principal
 	Now       time.Time
-	// Types are the types of the node.
+	// Types lists the data types that the node serves.
 	Types serve.Types
 	// Values has the query of a view, or the form of an action.
 	Values url.Values
@@ -46,25 +46,25 @@ type Request struct {
 	// Expensive is set by Load if the page is too expensive to refresh every second. It is then refreshed every 30 seconds.
 	Expensive bool
 
-	calls   sync.WaitGroup
-	mu      sync.Mutex
-	failed  error
-	missing []string
-	silent  []string
+	calls    sync.WaitGroup
+	mu       sync.Mutex
+	firstErr error    // the first error from Request.Need
+	missing  []string // see Request.Miss
+	silent   []string // the names of unresponsive nodes
 }
 
 // Context returns the context for calls.
 func (r *Request) Context() context.Context { return r.HTTP.Context() }
 
-// Get returns a value without surrounding spaces.
+// Get returns the named query or form value, with surrounding whitespace trimmed.
 func (r *Request) Get(name string) string { return strings.TrimSpace(r.Values.Get(name)) }
 
-// Text returns a value with its spaces, and with \n for the line breaks of browsers.
+// Text returns the named value untrimmed, with CRLF converted to LF.
 func (r *Request) Text(name string) string {
 	return strings.ReplaceAll(r.Values.Get(name), "\r\n", "\n")
 }
 
-// Int returns a value as a number, or 0 if it is empty.
+// Int parses the named value as an integer. It returns 0 if the value is empty.
 func (r *Request) Int(name string) (int64, error) {
 	n, err := strconv.ParseInt(cmp.Or(r.Get(name), "0"), 10, 64)
 	if err != nil {
@@ -73,7 +73,7 @@ func (r *Request) Int(name string) (int64, error) {
 	return n, nil
 }
 
-// Uint is like Int, for numbers that cannot be negative.
+// Uint parses the named value as a non-negative integer. It returns 0 if the value is empty.
 func (r *Request) Uint(name string) (uint64, error) {
 	n, err := strconv.ParseUint(cmp.Or(r.Get(name), "0"), 10, 64)
 	if err != nil {
@@ -100,7 +100,7 @@ func ParseDuration(text string) (time.Duration, error) {
 	return time.ParseDuration(text)
 }
 
-// Matches reports whether a text contains the filter q, ignoring case.
+// Matches reports whether text contains the "q" parameter, ignoring case.
 func (r *Request) Matches(text string) bool {
 	return strings.Contains(strings.ToLower(text), strings.ToLower(r.Get("q")))
 }
@@ -108,28 +108,29 @@ func (r *Request) Matches(text string) bool {
 // Back returns the URL of the page from which a form was sent.
 func (r *Request) Back() string { return Local(r.Get(FieldBack)) }
 
-// Go loads a part of the page in parallel with others. If it fails, the page reports that part as missing. The caller must call
-// Wait.
+// Go runs load in a goroutine to fetch an optional part of the page. If load fails, the page is still shown, and lists the part as
+// missing under the name what. The caller must call Wait.
 func (r *Request) Go(what string, load func(context.Context) error) {
 	r.calls.Go(func() {
-		if err := r.patiently(load); err != nil {
+		if err := r.runWithTimeout(load); err != nil {
 			r.Miss(what, Message(err))
 		}
 	})
 }
 
-// Need is like Go, for a required part: if it fails, the whole page fails.
+// Need runs load in a goroutine to fetch a required part of the page. If load fails, Wait returns its error.
 func (r *Request) Need(load func(context.Context) error) {
 	r.calls.Go(func() {
-		err := r.patiently(load)
+		err := r.runWithTimeout(load)
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		r.failed = cmp.Or(r.failed, err)
+		r.firstErr = cmp.Or(r.firstErr, err)
 	})
 }
 
-func (r *Request) patiently(load func(context.Context) error) (err error) {
-	ctx, cancel := context.WithTimeout(r.Context(), max(Patience-time.Since(r.Now), grace))
+// runWithTimeout calls load with the time that the page has left, and converts a panic to an error.
+func (r *Request) runWithTimeout(load func(context.Context) error) (err error) {
+	ctx, cancel := context.WithTimeout(r.Context(), max(Patience-time.Since(r.Now), minCallTimeout))
 	defer cancel()
 	defer func() {
 		if p := recover(); p != nil { // net/http only protects its own goroutines
@@ -143,10 +144,10 @@ func (r *Request) patiently(load func(context.Context) error) (err error) {
 	return err
 }
 
-// Wait waits for the calls of Go and Need, and returns the first error of Need.
+// Wait waits for the goroutines started by Request.Go and Request.Need, and returns the first error from Request.Need.
 func (r *Request) Wait() error {
 	r.calls.Wait()
-	return r.failed
+	return r.firstErr
 }
 
 // Miss records that a part of the page could not be loaded.
@@ -175,7 +176,7 @@ func (r *Request) Silent(nodes ...string) {
 	r.silent = append(r.silent, nodes...)
 }
 
-// SilentNodes lists the nodes that were passed to Silent.
+// SilentNodes lists the nodes that were passed to Request.Silent.
 func (r *Request) SilentNodes() string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -185,7 +186,7 @@ func (r *Request) SilentNodes() string {
 // Invalidf returns the error for bad input.
 func Invalidf(format string, args ...any) error { return serve.Invalidf(format, args...) }
 
-// Message returns the text of an error for users.
+// Message returns the user-facing text of err, without the gRPC status prefix.
 func Message(err error) string { return status.Convert(err).Message() }
 
 // Load makes the page's required call and then waits for all other calls of the request.

@@ -15,21 +15,21 @@ import (
 
 // Section is an entry of the navigation, with its pages.
 type Section struct {
-	// Title is empty for a section without an entry.
+	// Title is the label of the navigation entry. If it is empty, the section is not listed.
 	Title string
-	// Area hides the navigation entry from viewers who have no read access in that area. It is optional, and it is not access
-	// control: the services enforce permissions.
+	// Area, if set, hides the navigation entry from viewers who have no read access in that area. This is not access control: the
+	// services enforce permissions.
 	Area access.Area
-	// Role is optional. It hides the entry from viewers with a lower role in the area.
+	// Role, if set, also hides the entry from viewers who have a lower role in Area.
 	Role access.Role
-	// Templates has files *.html that define the templates of the views.
+	// Templates contains the *.html files that define the templates of the views.
 	Templates fs.FS
 	// Funcs adds to the functions that all templates have.
 	Funcs template.FuncMap
 	// Views lists the section's pages. The navigation entry links to the first one.
 	Views   []View
 	Actions []Action
-	// Search finds things by id, name or user. It is optional. Its context ends after Patience.
+	// Search, if set, returns the section's hits for the global search. The context of r times out after page.Patience.
 	Search func(r *Request, text string) ([]Hit, error)
 }
 
@@ -43,10 +43,10 @@ type Hit struct {
 // Topic is a kind of change that triggers a page refresh.
 type Topic string
 
-// The topics.
+// Values of View.Live.
 const (
 	Catalog Topic = "catalog" // members, policies, flags, keys and other configuration
-	Numbers Topic = "numbers" // everything that changes all the time: once a second
+	Numbers Topic = "numbers" // data that changes constantly; triggers a refresh every second
 )
 
 // View handles GET requests. It must not change anything.
@@ -56,14 +56,14 @@ type View struct {
 	Template string
 	// Tab lists the view in the tabs of its section.
 	Tab bool
-	// Live is the optional topic that triggers a refresh. Refreshes share audit records only if their requests are identical, so
-	// the requests must not contain the current time.
+	// Live, if set, makes the page refresh when the topic changes. The service calls of repeated refreshes share an audit record only
+	// if they are identical, so their requests must not contain the current time.
 	Live Topic
 	// Shared lets viewers with the same grants share refreshes. The page must not depend on the viewer's name.
 	Shared bool
 	// Public views need no login, and have neither a principal nor a navigation.
 	Public bool
-	// Load returns Page.Data, a File or a Redirect. It is optional.
+	// Load, if set, fetches the view's data. It returns the value for Page.Data, or a File or Redirect that replaces the page.
 	Load func(*Request) (any, error)
 }
 
@@ -74,7 +74,7 @@ type File struct {
 	Data []byte
 }
 
-// Redirect is a URL to which the browser is sent. It is not checked: see Local.
+// Redirect is a URL to which the browser is sent. It is not validated, so pass untrusted URLs through page.Local first.
 type Redirect string
 
 // Action handles a form submission. After an error, the form's page is shown again with the message and the user's input.
@@ -82,13 +82,13 @@ type Action struct {
 	Path string
 	// Public actions need no login.
 	Public bool
-	// Plan describes the change, which the user must then confirm. It is optional, and is called again before Do.
+	// Plan, if set, describes the change on a confirmation page. It is called again when the user confirms, before Do.
 	Plan func(*Request) (Plan, error)
 	// Do makes the change. Its calls have idempotency keys, which are the same if the form is sent twice.
 	Do func(*Request) (Done, error)
 }
 
-// Plan is what an action would do.
+// Plan describes what an action would do. It is shown on the confirmation page.
 type Plan struct {
 	Title string
 	Steps []string
@@ -96,8 +96,8 @@ type Plan struct {
 	Before, After string
 	// Command is the equivalent CLI command.
 	Command string
-	Button  string
-	// Name marks the action as dangerous: the user must type it, and needs a recent login.
+	Button  string // the label of the confirm button
+	// Name, if set, marks the action as dangerous: the user must type this name to confirm, and must have logged in recently.
 	Name string
 	// Values are added to the form, for example the version on which the plan is based.
 	Values url.Values
@@ -106,15 +106,15 @@ type Plan struct {
 // Done is the outcome of an action.
 type Done struct {
 	Message string
-	// Warnings say why the change may not do what the user expects. The console adds those of the action's calls.
+	// Warnings say why the change may not do what the user expects. The console adds the warnings from the action's service calls.
 	Warnings []string `json:",omitempty"`
 	// Command is the equivalent CLI command.
 	Command string
-	// Undo is optional.
+	// Undo, if set, is the form that the Undo button submits.
 	Undo *Form
 	// Held is true if the change is pending approval.
 	Held bool `json:",omitempty"`
-	// To is the next page. The default is the form's page.
+	// To is the URL to redirect to. It defaults to the page that contains the form.
 	To string `json:"-"`
 	// Secret is shown once, in the response to the form, and is not stored in the browser.
 	Secret string `json:"-"`
@@ -122,7 +122,7 @@ type Done struct {
 	Show any `json:"-"`
 }
 
-// Form is an action with its input.
+// Form is a form submission: the path of an action and its field values.
 type Form struct {
 	Path   string
 	Values url.Values
