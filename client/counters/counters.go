@@ -23,17 +23,17 @@ type Counter struct {
 	ExpiresAt time.Time
 }
 
-// Change is the counter after a call of Add or Set.
+// Change is the result of Add or Set: the state of the counter after the call, and whether the call changed it.
 type Change struct {
 	Counter
 	// Applied is false if a Min, Max or IfValue condition was not met, in which case the counter is unchanged.
 	Applied bool
 }
 
-// AddOption is Min, Max or TTL.
+// AddOption configures a call of Add. The options are Min, Max and TTL.
 type AddOption interface{ setAdd(*pb.AddRequest) }
 
-// SetOption is IfValue or TTL.
+// SetOption configures a call of Set. The options are IfValue and TTL.
 type SetOption interface{ setSet(*pb.SetRequest) }
 
 type (
@@ -53,7 +53,7 @@ func (d TTL) setAdd(req *pb.AddRequest)     { req.Ttl = time.Duration(d).Seconds
 func (d TTL) setSet(req *pb.SetRequest)     { req.Ttl = time.Duration(d).Seconds() }
 func (v IfValue) setSet(req *pb.SetRequest) { req.IfValue = new(int64(v)) }
 
-// Counters is the API of counters. It is safe for concurrent use.
+// Counters is the client for counters. It is safe for concurrent use.
 type Counters struct{ c *conn.Conn }
 
 // New is called by package client. Applications use client.Client.Counters instead.
@@ -81,23 +81,23 @@ func (c *Counters) Set(ctx context.Context, key string, value int64, options ...
 }
 
 func (c *Counters) change(ctx context.Context, number uint32, req conn.Routed) (Change, error) {
-	r, err := conn.Do[pb.Change](ctx, c.c, op(number), req)
+	resp, err := conn.Do[pb.Change](ctx, c.c, op(number), req)
 	if err != nil {
 		return Change{}, err
 	}
-	return Change{Counter{req.RoutingKey(), r.Value, timeOf(r.ExpiresAt)}, r.Applied}, nil
+	return Change{Counter{req.RoutingKey(), resp.Value, timeOf(resp.ExpiresAt)}, resp.Applied}, nil
 }
 
-// Get returns a counter. It shows every change that was acknowledged before the call.
+// Get returns a counter. The read is linearizable: it reflects every change that was acknowledged before the call.
 func (c *Counters) Get(ctx context.Context, key string) (Counter, error) {
-	r, err := conn.Do[pb.Counter](ctx, c.c, op(pb.OpGet), &pb.GetRequest{Key: key})
-	return counterOf(r), err
+	resp, err := conn.Do[pb.Counter](ctx, c.c, op(pb.OpGet), &pb.GetRequest{Key: key})
+	return counterOf(resp), err
 }
 
 // Delete deletes a counter, and reports whether there was one.
 func (c *Counters) Delete(ctx context.Context, key string) (deleted bool, _ error) {
-	r, err := conn.Do[pb.DeleteResponse](ctx, c.c, op(pb.OpDelete), &pb.DeleteRequest{Key: key})
-	return r.GetDeleted(), err
+	resp, err := conn.Do[pb.DeleteResponse](ctx, c.c, op(pb.OpDelete), &pb.DeleteRequest{Key: key})
+	return resp.GetDeleted(), err
 }
 
 // List yields the counters whose keys begin with prefix, ordered by key. It reads one page at a time, so the result is not a
@@ -105,17 +105,17 @@ func (c *Counters) Delete(ctx context.Context, key string) (deleted bool, _ erro
 func (c *Counters) List(ctx context.Context, prefix string) iter.Seq2[Counter, error] {
 	all := conn.Pages("", func(token string) ([]*pb.Counter, string, error) {
 		req := &pb.ListRequest{Prefix: prefix, PageSize: 1000, PageToken: token}
-		r, err := conn.Call(ctx, c.c, conn.ReadOnly, pb.NewCountersClient(c.c).List, req)
-		return r.GetCounters(), r.GetNextPageToken(), err
+		resp, err := conn.Call(ctx, c.c, conn.ReadOnly, pb.NewCountersClient(c.c).List, req)
+		return resp.GetCounters(), resp.GetNextPageToken(), err
 	})
 
 	return func(yield func(Counter, error) bool) {
-		all(func(r *pb.Counter, err error) bool { return yield(counterOf(r), err) })
+		all(func(counter *pb.Counter, err error) bool { return yield(counterOf(counter), err) })
 	}
 }
 
-func counterOf(r *pb.Counter) Counter {
-	return Counter{r.GetKey(), r.GetValue(), timeOf(r.GetExpiresAt())}
+func counterOf(c *pb.Counter) Counter {
+	return Counter{c.GetKey(), c.GetValue(), timeOf(c.GetExpiresAt())}
 }
 
 func timeOf(t *timestamppb.Timestamp) time.Time {

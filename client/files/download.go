@@ -14,7 +14,7 @@ import (
 // ErrWaiting means that a file cannot be downloaded yet, because its virus scan or digest verification is pending.
 var ErrWaiting = errors.New("holdfast: the file is not ready")
 
-// OpenOption is Derived or Unscanned.
+// OpenOption configures a call of Open. The options are Derived and Unscanned.
 type OpenOption interface{ apply(*url.URL) }
 
 type (
@@ -27,12 +27,13 @@ type (
 func (name Derived) apply(u *url.URL) { u.Opaque = "derived/" + url.PathEscape(string(name)) }
 func (Unscanned) apply(u *url.URL)    { u.RawQuery = "unscanned=true" }
 
+// filePath returns the HTTP path and query for the content of a file, or of the derived file that options select.
 func filePath(id string, options ...OpenOption) string {
-	end := &url.URL{Opaque: "content"}
+	suffix := &url.URL{Opaque: "content"}
 	for _, o := range options {
-		o.apply(end)
+		o.apply(suffix)
 	}
-	return "/api/v1/files/" + url.PathEscape(id) + "/" + end.String()
+	return "/api/v1/files/" + url.PathEscape(id) + "/" + suffix.String()
 }
 
 // Open returns the content of a file, which the caller must close. ctx also applies to reads. After a failure, the download resumes

@@ -19,11 +19,11 @@ import (
 type (
 	// File describes a file.
 	File = pb.FileInfo
-	// Space has the settings for a group of files.
+	// Space is a named container for files, with settings such as a quota, allowed content types and processing steps.
 	Space = pb.FileSpace
 	// ImageSize describes a derived image.
 	ImageSize = pb.ImageSize
-	// Usage is what a space stores.
+	// Usage reports how many files and bytes a space stores.
 	Usage = pb.FileUsage
 	// Share is a secret download URL for a file, similar to a presigned URL.
 	Share = pb.FileShare
@@ -31,15 +31,15 @@ type (
 	Ticket = pb.FileTicket
 	// Query selects the files of a space.
 	Query = pb.ListFilesRequest
-	// Update has the fields of a file to replace.
+	// Update specifies the fields of a file to replace or clear.
 	Update = pb.UpdateFileRequest
-	// Report is the result of a step.
+	// Report is the result of a processing step, such as a virus scan or thumbnail generation.
 	Report = pb.FileStepReport
-	// Task is the payload of a task in Queue, as JSON.
+	// Task is the JSON payload of a task in Queue.
 	Task = pb.Task
 )
 
-// Queue has the tasks of all steps. The type of a task is the name of its step.
+// Queue is the name of the task queue for all processing steps. A task's type is the name of its step.
 const Queue = pb.Queue
 
 // The values of File.State.
@@ -50,13 +50,13 @@ const (
 	Refused    = pb.Refused
 )
 
-// Files is the API of files. It is safe for concurrent use.
+// Files is the client for files. It is safe for concurrent use.
 type Files struct {
 	c   *conn.Conn
 	api pb.FilesClient
 }
 
-// New is for package client. Programs call client.Client.Files.
+// New is called by package client. Applications use client.Client.Files instead.
 func New(c *conn.Conn) *Files { return &Files{c, pb.NewFilesClient(c)} }
 
 // PutSpace creates a space, or replaces all of its settings.
@@ -64,12 +64,12 @@ func (f *Files) PutSpace(ctx context.Context, space *Space) (*Space, error) {
 	return conn.Call(ctx, f.c, conn.Idempotent, f.api.PutSpace, space)
 }
 
-// Space returns a space.
+// Space returns the settings of a space.
 func (f *Files) Space(ctx context.Context, name string) (*Space, error) {
 	return conn.Call(ctx, f.c, conn.QuickRead, f.api.GetSpace, &pb.FileSpaceRequest{Space: name})
 }
 
-// Spaces yields the spaces that the caller may read, by name. It ends after an error.
+// Spaces yields the spaces that the client may read, ordered by name. Iteration stops after an error.
 func (f *Files) Spaces(ctx context.Context) iter.Seq2[*Space, error] {
 	return conn.Pages("", func(token string) ([]*Space, string, error) {
 		resp, err := conn.Call(ctx, f.c, conn.QuickRead, f.api.ListSpaces, &pb.ListFileSpacesRequest{PageToken: token})
@@ -83,7 +83,7 @@ func (f *Files) DeleteSpace(ctx context.Context, name string) error {
 	return err
 }
 
-// Usage returns what a space stores, and its uploads of the last 30 days.
+// Usage returns a space's storage usage and its daily upload totals for the last 30 days.
 func (f *Files) Usage(ctx context.Context, space string) (*Usage, error) {
 	return conn.Call(ctx, f.c, conn.QuickRead, f.api.GetUsage, &pb.FileSpaceRequest{Space: space})
 }
@@ -95,7 +95,7 @@ func (f *Files) Ticket(ctx context.Context, space, user string, lifetime time.Du
 	return conn.Call(ctx, f.c, conn.QuickRead, f.api.CreateTicket, req)
 }
 
-// Get describes a file.
+// Get returns a file's metadata. Use Open to read its content.
 func (f *Files) Get(ctx context.Context, id string) (*File, error) {
 	return conn.Call(ctx, f.c, conn.QuickRead, f.api.GetFile, &pb.FileRequest{FileId: id})
 }
@@ -122,7 +122,8 @@ func (f *Files) Delete(ctx context.Context, id string) error {
 	return err
 }
 
-// Share returns a secret URL for a file. A lifetime of 0 means a day, and 0 downloads means any number.
+// Share creates a secret download URL for a file. A lifetime of 0 means one day. downloads limits how often the URL can be used; 0
+// means unlimited.
 func (f *Files) Share(ctx context.Context, id string, lifetime time.Duration, downloads uint32) (*Share, error) {
 	req := &pb.CreateFileShareRequest{FileId: id, ExpiresIn: lifetime.Seconds(), MaxDownloads: downloads}
 	return conn.Call(ctx, f.c, conn.Keyed, f.api.CreateShare, req)
@@ -134,7 +135,7 @@ func (f *Files) Unshare(ctx context.Context, id, share string) error {
 	return err
 }
 
-// Report stores the result of a step, and returns the file. Only the first result of a step counts.
+// Report stores the result of a processing step and returns the updated file. Once a step has a result, later reports are ignored.
 func (f *Files) Report(ctx context.Context, r *Report) (*File, error) {
 	return conn.Call(ctx, f.c, conn.Lasting, f.api.ReportStep, r)
 }

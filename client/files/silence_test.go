@@ -20,12 +20,12 @@ import (
 
 // Sentinel delays that stand for an immediate response.
 const (
-	unavailable  = -1 // 503
-	precondition = -2 // 412, without headers
+	respond503 = -1 // 503
+	respond412 = -2 // 412, without headers
 )
 
-// withDelays returns a client whose HTTP requests get their responses after the given delays, in order, regardless of the URL.
-func withDelays(t *testing.T, urls []string, delays []time.Duration) *files.Files {
+// clientWithDelays returns a client whose nth HTTP request gets its response after delays[n], regardless of the URL.
+func clientWithDelays(t *testing.T, urls []string, delays []time.Duration) *files.Files {
 	var requests atomic.Int32
 	web := memnet.Listen(1 << 16)
 
@@ -33,9 +33,9 @@ func withDelays(t *testing.T, urls []string, delays []time.Duration) *files.File
 		_, _ = io.Copy(io.Discard, r.Body)
 		delay := delays[requests.Add(1)-1]
 		switch {
-		case delay == unavailable:
+		case delay == respond503:
 			w.WriteHeader(http.StatusServiceUnavailable)
-		case delay == precondition:
+		case delay == respond412:
 			w.WriteHeader(http.StatusPreconditionFailed)
 		case sleep.For(r.Context(), delay) == nil:
 			_, _ = io.WriteString(w, "content")
@@ -61,17 +61,17 @@ func withDelays(t *testing.T, urls []string, delays []time.Duration) *files.File
 	return c.Files()
 }
 
-func TestAnUploadIsNotRepeatedAfterAProxyHasRejectedItsPrecondition(t *testing.T) {
+func TestUploadDoesNotRetryAfter412FromProxy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		api := withDelays(t, []string{"http://web1"}, []time.Duration{precondition})
+		api := clientWithDelays(t, []string{"http://web1"}, []time.Duration{respond412})
 		_, err := api.Upload(t.Context(), "s", strings.NewReader("content"), 7, files.UploadOptions{})
 		if err == nil || !strings.Contains(err.Error(), "412") {
-			t.Errorf("got the error %v, want the proxy's response", err)
+			t.Errorf("Upload() = %v, want the proxy's 412 error", err)
 		}
 	})
 }
 
-func TestATransferLeavesASilentNodeEarlyIfThereIsAnother(t *testing.T) {
+func TestTransferFailsOverEarlyFromUnresponsiveNode(t *testing.T) {
 	transfers := map[string]func(context.Context, *files.Files) error{
 		"sending": func(ctx context.Context, api *files.Files) error {
 			return api.PutDerived(ctx, "id", "name", strings.NewReader("content"), 7)
@@ -85,25 +85,25 @@ func TestATransferLeavesASilentNodeEarlyIfThereIsAnother(t *testing.T) {
 		},
 	}
 
-	one := []string{"http://web1"}
-	two := []string{"http://web1", "http://web2"}
+	oneNode := []string{"http://web1"}
+	twoNodes := []string{"http://web1", "http://web2"}
 	const slow = 20 * time.Second
 	cases := map[string]struct {
 		urls   []string
 		delays []time.Duration
 		want   time.Duration
 	}{
-		"one node is cut off":                 {two, []time.Duration{time.Hour, 0}, 6 * time.Second},
-		"one node rejects and one is cut off": {two, []time.Duration{unavailable, time.Hour, 0}, 7 * time.Second},
-		"all nodes are slow":                  {two, []time.Duration{slow, slow}, 6*time.Second + slow},
-		"the only node is slow":               {one, []time.Duration{slow}, slow},
+		"one node is cut off":                 {twoNodes, []time.Duration{time.Hour, 0}, 6 * time.Second},
+		"one node rejects and one is cut off": {twoNodes, []time.Duration{respond503, time.Hour, 0}, 7 * time.Second},
+		"all nodes are slow":                  {twoNodes, []time.Duration{slow, slow}, 6*time.Second + slow},
+		"the only node is slow":               {oneNode, []time.Duration{slow}, slow},
 	}
 
 	for direction, transfer := range transfers {
 		for name, c := range cases {
 			t.Run(direction+" while "+name, func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					api := withDelays(t, c.urls, c.delays)
+					api := clientWithDelays(t, c.urls, c.delays)
 					begin := time.Now()
 					err := transfer(t.Context(), api)
 					if took := time.Since(begin).Round(time.Second); err != nil || took != c.want {

@@ -24,15 +24,15 @@ type UploadOptions struct {
 	Name string
 	// Owner is the user who can manage the file with a ticket.
 	Owner string
-	// Metadata has keys without spaces and commas, and at most 4 KiB in all.
+	// Metadata holds custom key-value pairs, up to 4 KiB in total. Keys must be ASCII without spaces or commas.
 	Metadata map[string]string
 	// SHA256 is the expected digest of the content in hex. The file is rejected if its digest differs.
 	SHA256 string
 	// Key is an idempotency key that lets a later call, even from another process, resume the upload. Calls with the same
 	// credential, space, owner and key refer to the same file, and must have the same content.
 	Key string
-	// Progress is called with the number of bytes that were sent. After a failure, the number can fall. It may be called
-	// from another goroutine.
+	// Progress is called with the total number of bytes sent, possibly from another goroutine. The total can decrease when the upload
+	// resumes after a failure.
 	Progress func(sent int64)
 }
 
@@ -58,8 +58,9 @@ func (f *Files) Upload(ctx context.Context, space string, content io.ReaderAt, s
 		}
 	}
 
-	for isKnown := o.Key == ""; u.offset < size; isKnown = false {
-		if err := u.send(ctx, isKnown); err != nil {
+	// The server's offset is known to be 0 only on the first attempt of a new upload. With a Key, the upload may already exist.
+	for offsetKnown := o.Key == ""; u.offset < size; offsetKnown = false {
+		if err := u.send(ctx, offsetKnown); err != nil {
 			if err := u.transfer.Retry(ctx, err); err != nil {
 				return nil, fmt.Errorf("upload the file %s: %w", u.id, err)
 			}
@@ -68,6 +69,7 @@ func (f *Files) Upload(ctx context.Context, space string, content io.ReaderAt, s
 	return f.Get(ctx, u.id)
 }
 
+// creationHeader builds the header of the tus request that creates an upload.
 func creationHeader(size int64, o UploadOptions) (http.Header, error) {
 	metadata := make(map[string]string)
 	maps.Copy(metadata, o.Metadata)
@@ -113,6 +115,8 @@ type upload struct {
 	offset   int64 // last offset acknowledged by a node
 }
 
+// create makes one attempt to create the upload, and sets u.id and u.path. If the idempotency key belongs to a deleted file, create
+// adds that file's id to header and returns a retryable error.
 func (u *upload) create(ctx context.Context, path string, header http.Header) error {
 	resp, err := u.transfer.Send(ctx, http.MethodPost, path, header, nil, 0)
 	if statusErr, ok := errors.AsType[*conn.StatusError](err); ok && statusErr.Status == http.StatusPreconditionFailed {
@@ -137,15 +141,15 @@ func (u *upload) create(ctx context.Context, path string, header http.Header) er
 	return nil
 }
 
-// send uploads the remaining content. Unless isKnown is set, it first fetches the current offset.
-func (u *upload) send(ctx context.Context, isKnown bool) error {
-	if !isKnown {
+// send uploads the remaining content. Unless offsetKnown is set, it first fetches the current offset.
+func (u *upload) send(ctx context.Context, offsetKnown bool) error {
+	if !offsetKnown {
 		if err := u.exchange(ctx, http.MethodHead, tusHeader(), nil, 0); err != nil || u.offset == u.size {
 			return err
 		}
 	}
 
-	body := &source{SectionReader: io.NewSectionReader(u.content, u.offset, u.size-u.offset), sent: u.offset, end: u.size, progress: u.progress}
+	body := &bodyReader{SectionReader: io.NewSectionReader(u.content, u.offset, u.size-u.offset), sent: u.offset, end: u.size, progress: u.progress}
 	header := tusHeader("Content-Type", "application/offset+octet-stream", "Upload-Offset", strconv.FormatInt(u.offset, 10))
 
 	err := u.exchange(ctx, http.MethodPatch, header, body, body.Size())
@@ -155,6 +159,7 @@ func (u *upload) send(ctx context.Context, isKnown bool) error {
 	return err
 }
 
+// exchange sends one HEAD or PATCH request to the upload URL, and updates u.offset from the response.
 func (u *upload) exchange(ctx context.Context, method string, header http.Header, body io.Reader, size int64) error {
 	resp, err := u.transfer.Send(ctx, method, u.path, header, body, size)
 	switch statusErr, _ := errors.AsType[*conn.StatusError](err); {
@@ -179,15 +184,15 @@ func (u *upload) exchange(ctx context.Context, method string, header http.Header
 	return nil
 }
 
-// source is a request body. It records errors from reading the content, to distinguish them from network errors, which are retried.
-type source struct {
+// bodyReader is a request body that records errors from reading the content. Unlike network errors, these are not retried.
+type bodyReader struct {
 	*io.SectionReader
-	sent, end int64
+	sent, end int64 // current offset in the content, and its total size
 	progress  func(int64)
 	err       atomic.Pointer[error]
 }
 
-func (s *source) Read(p []byte) (int, error) {
+func (s *bodyReader) Read(p []byte) (int, error) {
 	n, err := s.SectionReader.Read(p)
 	s.sent += int64(n)
 	if s.progress != nil {

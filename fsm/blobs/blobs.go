@@ -41,16 +41,16 @@ const (
 // Durations in milliseconds.
 const (
 	stagedTTL = 24 * 3600 * 1000
-	// dropGracePeriod is the grace period during which a dropped blob can still be read, unless OpPurge deletes it earlier.
+	// dropGracePeriod is how long a dropped blob can still be read, unless OpPurge deletes it earlier.
 	dropGracePeriod = 10 * 60 * 1000
 )
 
 // TrashEvent is emitted when an object is added to the trash.
 const TrashEvent = "T"
 
-// The prefixes are capital letters, which the tables of the owner must not use.
+// The key prefixes are capital letters, so the owning data type must not use capital letters for its own tables.
 var (
-	records = message.Table[state.Record, *state.Record]{Prefix: 'B'}       // id
+	records = message.Table[state.Record, *state.Record]{Prefix: 'B'}       // keyed by blob id
 	trash   = message.Table[state.Discarded, *state.Discarded]{Prefix: 'T'} // see trashKey
 )
 
@@ -62,7 +62,7 @@ func blockKey(id []byte, index uint32) []byte {
 	return binary.BigEndian.AppendUint16(append([]byte{blockPrefix}, id...), uint16(index))
 }
 
-// The sizes of the parts of keys.
+// The sizes in bytes of the timestamp in a trash key and of the index in a block key.
 const timeSize, indexSize = 8, 2
 
 // trashKey orders objects by the time at which they entered the trash. The retention period is not part of the key, so a change of
@@ -71,7 +71,7 @@ func trashKey(o *state.Object) string {
 	return string(append(binary.BigEndian.AppendUint64(nil, uint64(o.Since)), o.Blob...))
 }
 
-// BlocksOf returns the number of blocks for a size.
+// BlocksOf returns the number of blocks in a blob of size bytes.
 func BlocksOf(size uint32) uint32 { return (size + BlockSize - 1) / BlockSize }
 
 // SlotOf returns the slot encoded in the first two bytes of an id.
@@ -84,7 +84,7 @@ func SlotOf(id []byte) uint16 {
 
 const trashName = "blob_trash"
 
-// Ops returns the operations.
+// Ops returns the blob operations, which the owning data type adds to its own.
 func Ops() []fsm.Op {
 	return []fsm.Op{
 		message.Command(OpWrite, "write_blob", write).Bulk(),
@@ -111,7 +111,7 @@ func Touches(request any) (fsm.Slots, bool) {
 	return fsm.OneSlot(SlotOf(req.GetBlob())), true
 }
 
-// write stores one block. It is idempotent.
+// write stores the next block of a blob. The first write also carries the record, and stages the blob. It is idempotent.
 func write(tx *fsm.Tx, req *state.Write) (*state.Nothing, error) {
 	r, err := records.Borrow(tx, string(req.Blob))
 	if err != nil {
@@ -182,8 +182,8 @@ func Keep(tx *fsm.Tx, id []byte, size int64) (kept bool, _ error) {
 // Drop deletes a kept blob after a grace period for its readers. Its object, if any, then goes into the trash.
 func Drop(tx *fsm.Tx, id []byte) error { return DropFor(tx, id, "") }
 
-// DropFor is like Drop, for a blob whose size the owner has added to account with AddPending. The size is subtracted again when the
-// content is physically deleted.
+// DropFor drops a blob like Drop, and charges it to account as a pending deletion. The owner must already have added the blob's size to
+// account with AddPending. The size is subtracted when the content is physically deleted.
 func DropFor(tx *fsm.Tx, id []byte, account string) error {
 	r, err := records.Borrow(tx, string(id))
 	if r.GetPhase() == state.Record_KEPT {
@@ -219,6 +219,7 @@ func Sweep(tx *fsm.Tx, key []byte) error {
 
 	if r.InBucket {
 		object := &state.Object{Blob: id}
+		// No backup can need an object that was never kept. Its Since stays 0, which skips the retention period.
 		if r.WasKept {
 			object.Since = int64(tx.Now())
 		}
@@ -228,6 +229,7 @@ func Sweep(tx *fsm.Tx, key []byte) error {
 	return nil
 }
 
+// forget removes an object from the trash after the leader has deleted it from the bucket.
 func forget(tx *fsm.Tx, req *state.Object) (*state.Nothing, error) {
 	object, err := trash.Borrow(tx, trashKey(req))
 	if err != nil {
@@ -238,6 +240,7 @@ func forget(tx *fsm.Tx, req *state.Object) (*state.Nothing, error) {
 	return &state.Nothing{}, AddPending(tx, object.GetAccount(), -object.GetBytes())
 }
 
+// read returns a blob's record and the requested blocks. A blob in the bucket has no blocks in the shard.
 func read(v *fsm.View, req *state.Read) (*state.Blocks, error) {
 	r, err := records.Borrow(v, string(req.Blob))
 	if err != nil {
@@ -265,6 +268,8 @@ func read(v *fsm.View, req *state.Read) (*state.Blocks, error) {
 // trashPageSize is the maximum number of objects that OpTrash returns.
 const trashPageSize = 64
 
+// listTrash returns a page of the objects that have been in the trash for at least req.Age milliseconds. If more objects remain, the
+// result's Wait is the time until the next one is due.
 func listTrash(v *fsm.View, req *state.ReadTrash) (*state.Trash, error) {
 	found := &state.Trash{}
 	after := ""

@@ -10,7 +10,7 @@ import (
 
 const testType = 1
 
-// lastResult executes calls in an empty shard at a feature level.
+// lastResult applies calls to an empty shard at the given feature level, and returns the result of the last call.
 func lastResult(t *testing.T, level int, calls ...fsm.Call) fsm.Result {
 	t.Helper()
 	registry, err := fsm.New(fsm.Type{
@@ -35,7 +35,7 @@ func lastResult(t *testing.T, level int, calls ...fsm.Call) fsm.Result {
 	return outcomes[0].Frames[0].Results[len(calls)-1]
 }
 
-func TestEveryRecordThatWasWrittenCanBeRestored(t *testing.T) {
+func TestWriteAndRestoreValidateRecordsByFeatureLevel(t *testing.T) {
 	const current, older = fsm.IsolationLevel, fsm.IsolationLevel - 1
 	ofSize := func(size uint32) *state.Record {
 		return &state.Record{Size: size, Checksums: make([]uint32, BlocksOf(size)), InBucket: true}
@@ -44,7 +44,7 @@ func TestEveryRecordThatWasWrittenCanBeRestored(t *testing.T) {
 	for name, test := range map[string]struct {
 		record            *state.Record
 		level             int
-		written, restored bool
+		written, restored bool // whether each operation should succeed
 	}{
 		"the largest blob":                      {ofSize(MaxSize), current, true, true},
 		"a larger one, from an older release":   {ofSize(MaxSize + 1), current, false, true},

@@ -51,7 +51,8 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 		return err
 	}
 
-	// Older releases stored blobs above MaxSize, but their replicas reject them here.
+	// Older releases could write blobs above MaxSize, but reject them on restore. Below fsm.IsolationLevel this replica must reject
+	// them too, so that all replicas agree.
 	isTooLarge := r.Size > MaxSize && tx.Level() < fsm.IsolationLevel
 	if isTooLarge || !isConsistent(r) {
 		return message.ErrKey

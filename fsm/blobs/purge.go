@@ -19,19 +19,20 @@ func isPurgeable(r *state.Record) bool {
 	return r.GetPhase() == state.Record_DROPPED && r.Blocks > 0
 }
 
+// listDropped scans one page of records, and returns the ids of the purgeable blobs and the cursor for the next page.
 func listDropped(v *fsm.View, req *state.ListDropped) (*state.Dropped, error) {
 	found := &state.Dropped{}
-	read := 0
+	scanned := 0
 	err := records.Each(v, string(req.After), func(id string, r *state.Record) bool {
 		if isPurgeable(r) {
 			found.Blobs = append(found.Blobs, []byte(id))
 		}
 
-		read++
-		if read == droppedPageSize {
+		scanned++
+		if scanned == droppedPageSize {
 			found.Next = []byte(id)
 		}
-		return read < droppedPageSize
+		return scanned < droppedPageSize
 	})
 
 	return found, err

@@ -44,7 +44,7 @@ type Store struct {
 	collectors sync.Map // set of *collector, one for each shard that this node leads
 
 	largeWrites sync.Map // by shard: a semaphore channel that is held while a large frame is in flight
-	failing     sync.Map // by cause: the time of the last failed bucket request; cleared by the next success
+	lastFailure sync.Map // by cause: the time of the last failed bucket request; cleared by the next success
 	failures    *prometheus.CounterVec
 	loggedAt    atomic.Int64 // when a failure was last logged, in seconds since 1970
 }
@@ -80,9 +80,9 @@ func (s *Store) Metrics() prometheus.Collector { return s.failures }
 
 // HealthIssues implements serve.Service.HealthIssues.
 func (s *Store) HealthIssues() (issues []serve.HealthIssue) {
-	const recent = 5 * time.Minute
-	s.failing.Range(func(_, at any) bool {
-		if time.Since(at.(time.Time)) < recent {
+	const failureWindow = 5 * time.Minute
+	s.lastFailure.Range(func(_, at any) bool {
+		if time.Since(at.(time.Time)) < failureWindow {
 			issues = []serve.HealthIssue{{Kind: "bucket_failing", Advice: "calls to the bucket fail on " + serve.ThisNode + ": check --bucket, the AWS_ variables and --session-keys; the log has the error"}}
 		}
 		return true
@@ -138,8 +138,8 @@ func NewID(slot uint16) []byte {
 
 func checksum(block []byte) uint32 { return crc32.Checksum(block, crc32.MakeTable(crc32.Castagnoli)) }
 
-// Put stages a blob of between 1 and blobs.MaxSize bytes in a slot, and returns its id. class is a storage class of the bucket, or
-// "". The blob expires unless a command keeps it. Put can be retried after an error.
+// Put stages a blob of between 1 and blobs.MaxSize bytes in a slot, and returns its id. class is an S3 storage class, or "" for the
+// default. The blob expires unless a command commits it with blobs.Keep. Put can be retried after an error.
 func (s *Store) Put(ctx context.Context, slot uint16, data []byte, class string) (id []byte, _ error) {
 	if !s.HasBucket() {
 		return s.PutInCluster(ctx, slot, data)
@@ -165,7 +165,7 @@ func recordOf(data []byte) (*state.Record, error) {
 	return record, nil
 }
 
-// PutInCluster is like Put, but does not use the bucket.
+// PutInCluster stages a blob like Put, but always stores its content in the shard, even if there is a bucket.
 func (s *Store) PutInCluster(ctx context.Context, slot uint16, data []byte) (id []byte, _ error) {
 	record, err := recordOf(data)
 	if err != nil {
@@ -177,7 +177,7 @@ func (s *Store) PutInCluster(ctx context.Context, slot uint16, data []byte) (id 
 		if err := s.writeBlock(ctx, &state.Write{Blob: id, Record: record, Index: uint32(i), Data: block}); err != nil {
 			return nil, err
 		}
-		record = nil
+		record = nil // only the first write carries the record
 	}
 	return id, nil
 }
@@ -193,10 +193,10 @@ func (s *Store) putObject(ctx context.Context, id []byte, record *state.Record, 
 	}
 
 	// Write the record first, so that a crash cannot leave an orphaned object.
-	staging, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	stageCtx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 	call := calls.New(s.typeID, machine.OpWrite, &state.Write{Blob: id, Record: record})
-	if _, err := calls.At[state.Nothing](staging, s.node, machine.SlotOf(id), call); err != nil {
+	if _, err := calls.At[state.Nothing](stageCtx, s.node, machine.SlotOf(id), call); err != nil {
 		return err
 	}
 
@@ -272,14 +272,15 @@ func (s *Store) writeBlock(ctx context.Context, req *state.Write) error {
 	}
 }
 
-// largeWrite is the size in bytes from which writes to a shard are serialized. Smaller writes are batched into log entries like
+// largeWriteBytes is the size in bytes from which writes to a shard are serialized. Smaller writes are batched into log entries like
 // other commands.
-const largeWrite = 16 << 10
+const largeWriteBytes = 16 << 10
 
-// propose allows only one large frame in flight per shard, to keep latency low for other commands. The frame has no client id: block
-// writes are idempotent, and under this node's client id they would block its small frames.
+// propose proposes a block write to a shard. Only one large write per shard is in flight at a time, to keep latency low for other
+// commands. The frame has no client id: block writes need no deduplication, and under this node's client id they would delay the node's
+// small frames.
 func (s *Store) propose(ctx context.Context, shard uint32, call fsm.Call) error {
-	if len(call.Body) >= largeWrite {
+	if len(call.Body) >= largeWriteBytes {
 		stored, _ := s.largeWrites.LoadOrStore(shard, make(chan struct{}, 1))
 		sem := stored.(chan struct{})
 		select {
@@ -343,7 +344,7 @@ func (s *Store) find(ctx context.Context, req *state.Read) (*state.Blocks, error
 	}
 
 	call := calls.New(s.typeID, machine.OpRead, req)
-	if replica, here := s.node.Replica(shard); here {
+	if replica, isLocal := s.node.Replica(shard); isLocal {
 		if results, _, err := replica.ReadLocal([]fsm.Call{call}); err == nil {
 			found, err := calls.Decode[state.Blocks](results[0].Body, results[0].Err())
 			if err == nil && found.Record.Phase == state.Record_KEPT {
@@ -367,17 +368,17 @@ func (s *Store) recordOutcome(ctx context.Context, cause string, id []byte, err 
 	case errors.Is(ctx.Err(), context.Canceled):
 		return err
 	case err == nil:
-		s.failing.Delete(cause)
+		s.lastFailure.Delete(cause)
 		return nil
 	case errors.Is(err, ErrDamaged):
 		cause = causeDamaged
 	default:
-		s.failing.Store(cause, time.Now())
+		s.lastFailure.Store(cause, time.Now())
 	}
 
 	s.failures.WithLabelValues(cause).Inc()
-	const logEvery = 10 // seconds
-	if now, last := time.Now().Unix(), s.loggedAt.Load(); now-last >= logEvery && s.loggedAt.CompareAndSwap(last, now) {
+	const logIntervalSeconds = 10
+	if now, last := time.Now().Unix(), s.loggedAt.Load(); now-last >= logIntervalSeconds && s.loggedAt.CompareAndSwap(last, now) {
 		s.log.Error("cannot use the bytes of a blob", "cause", cause, "blob", hex.EncodeToString(id), "error", err)
 	}
 	if cause == causeDamaged || errors.Is(err, errNoBucket) || errors.Is(err, errNoKey) {

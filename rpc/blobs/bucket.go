@@ -48,8 +48,8 @@ type Buckets struct {
 	clients map[string]*client // by the value of --bucket
 }
 
-// NewBuckets returns a Buckets whose default bucket is own, which may be empty. dial is nil except in tests. The caller must call
-// Close.
+// NewBuckets returns an empty client cache. defaultBucket is the value of --bucket, and may be empty. dial is nil except in tests. The
+// caller must call Close.
 func NewBuckets(defaultBucket string, dial Dial) *Buckets {
 	return &Buckets{defaultBucket: defaultBucket, dial: dial, clients: make(map[string]*client)}
 }
@@ -65,20 +65,20 @@ func (b *Buckets) Close() {
 
 // open returns a directory with the client for its bucket.
 func (b *Buckets) open(d Dir) (directory, error) {
-	text := cmp.Or(d.Bucket, b.defaultBucket)
-	if text == "" {
+	bucketURL := cmp.Or(d.Bucket, b.defaultBucket)
+	if bucketURL == "" {
 		return directory{}, errNoBucket
 	}
 
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	c := b.clients[text]
+	c := b.clients[bucketURL]
 	if c == nil {
 		var err error
-		if c, err = newClient(text, b.dial); err != nil {
+		if c, err = newClient(bucketURL, b.dial); err != nil {
 			return directory{}, err
 		}
-		b.clients[text] = c
+		b.clients[bucketURL] = c
 	}
 	return directory{c, path.Join(c.prefix, d.Folder, d.Type)}, nil
 }
@@ -113,8 +113,8 @@ type client struct {
 	name, prefix string
 }
 
-func newClient(text string, dial Dial) (*client, error) {
-	l, err := parseLocation(text)
+func newClient(bucketURL string, dial Dial) (*client, error) {
+	l, err := parseLocation(bucketURL)
 	if err != nil {
 		return nil, err
 	}
@@ -142,7 +142,7 @@ func newClient(text string, dial Dial) (*client, error) {
 	return &client{*s3, transport, l.name, l.prefix}, nil
 }
 
-// directory is an open Dir.
+// directory is a Dir resolved to an S3 client and a key prefix.
 type directory struct {
 	*client
 	path string

@@ -16,9 +16,9 @@ import (
 // MaxChecked is the maximum number of objects to pass to one call of Check.
 const MaxChecked = 256
 
-// Check returns the URLs of the objects that are missing or corrupt. It reads the last block of each object, which shows that the
-// object is complete, and verifies the block unless keys cannot decrypt the object's data key. An error means that the bucket could
-// not be read.
+// Check returns the URLs of the objects that are missing or corrupt. To detect truncation, it reads the last block of each object and
+// verifies its checksum. If keys cannot decrypt an object's data key, Check verifies only the object's length. An error means that the
+// bucket could not be read.
 func (b *Buckets) Check(ctx context.Context, dir Dir, objects []*pb.StoredObject, keys *fieldcrypt.Cipher) (missing []string, _ error) {
 	d, err := b.open(dir)
 	if err != nil {

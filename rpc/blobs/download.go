@@ -16,15 +16,15 @@ import (
 )
 
 const (
-	// copyBuffer is the memory, in bytes, that a download holds while it waits for its client.
-	copyBuffer = 16 << 10
+	// copyBufferSize is the memory, in bytes, that a download holds while it waits for its client.
+	copyBufferSize = 16 << 10
 	// fetchCopies is the number of copies of fetched bytes in memory, because a query result is encoded and then decoded.
 	fetchCopies = 2
 	// minDownloadMemory is in bytes. It is enough for several fetches of the maximum size.
 	minDownloadMemory = 8 << 20
 )
 
-// Downloads sends blobs to clients that may read them very slowly. It is safe for concurrent use.
+// Downloads bounds the memory used to send blobs to clients, which may read very slowly. It is safe for concurrent use.
 //
 // Blobs are fetched in blocks, which are too large for thousands of downloads to hold one each. Fetched bytes therefore go into a
 // shared LRU cache of fixed size. A fast client reads them from there; for a slow client, they may be evicted and fetched again.
@@ -32,56 +32,56 @@ type Downloads struct {
 	store *Store
 	// These limit the bytes of fetches in flight. They are separate so that clients with an API key never queue behind public
 	// clients.
-	keyedFetches, publicFetches *semaphore.Weighted
+	apiKeyFetches, publicFetches *semaphore.Weighted
 
 	mu       sync.Mutex
 	lru      list.List // of *Download, least recently used first
-	cached   int64
-	capacity int64
+	cached   int64     // total bytes of all cached chunks
+	capacity int64     // limit for cached
 }
 
 // NewDownloads returns a Downloads for store. memory is the value of --memory in bytes, or 0 for the default. The cache and each of
 // the two fetch limits get a sixteenth of it, but at least minDownloadMemory.
 func NewDownloads(store *Store, memory int) *Downloads {
 	size := max(int64(cmp.Or(memory, 1<<30))/16, minDownloadMemory)
-	return &Downloads{store: store, keyedFetches: semaphore.NewWeighted(size), publicFetches: semaphore.NewWeighted(size), capacity: size}
+	return &Downloads{store: store, apiKeyFetches: semaphore.NewWeighted(size), publicFetches: semaphore.NewWeighted(size), capacity: size}
 }
 
 // Download reads blobs for one request.
 type Download struct {
-	all     *Downloads
+	parent  *Downloads
 	ctx     context.Context
 	fetches *semaphore.Weighted
 
-	// The remaining fields are guarded by all.mu. blob, start and end describe the last fetch, also after chunk was evicted.
+	// The remaining fields are guarded by parent.mu. blob, start and end describe the last fetch, also after chunk was evicted.
 	blob       string
 	start, end int64
 	blocks     int
 	chunk      []byte
-	cost       int64         // of chunk, in bytes
+	cost       int64         // memory retained by chunk, in bytes
 	lruElement *list.Element // nil without a chunk
 	closed     bool
 }
 
 // Open starts a download, and reserves ServeContent's buffer from the memory budget of the request in ctx. It returns budget.ErrFull
 // if the budget is exhausted. Otherwise the caller must call Close.
-func (all *Downloads) Open(ctx context.Context) (*Download, error) {
+func (ds *Downloads) Open(ctx context.Context) (*Download, error) {
 	claim := budget.From(ctx)
-	if err := claim.Reserve(ctx, copyBuffer); err != nil {
+	if err := claim.Reserve(ctx, copyBufferSize); err != nil {
 		return nil, err
 	}
 
-	d := &Download{all: all, ctx: ctx, fetches: all.keyedFetches}
+	d := &Download{parent: ds, ctx: ctx, fetches: ds.apiKeyFetches}
 	if claim.Account().Public {
-		d.fetches = all.publicFetches
+		d.fetches = ds.publicFetches
 	}
 	return d, nil
 }
 
 // Close removes the download's chunk from the cache.
 func (d *Download) Close() {
-	d.all.mu.Lock()
-	defer d.all.mu.Unlock()
+	d.parent.mu.Lock()
+	defer d.parent.mu.Unlock()
 	d.evict()
 	d.closed = true
 }
@@ -100,7 +100,7 @@ func (d *Download) Read(p, blob []byte, offset int64) (int, error) {
 	}
 	defer d.fetches.Release(weight)
 
-	chunk, err := d.all.store.Read(d.ctx, blob, offset, blocks)
+	chunk, err := d.parent.store.Read(d.ctx, blob, offset, blocks)
 	if err != nil {
 		return 0, err
 	}
@@ -110,8 +110,8 @@ func (d *Download) Read(p, blob []byte, offset int64) (int, error) {
 
 // readCached copies to p if the cached chunk contains offset. On a cache miss, it returns the number of blocks to fetch.
 func (d *Download) readCached(p, blob []byte, offset int64) (copied, blocks int) {
-	d.all.mu.Lock()
-	defer d.all.mu.Unlock()
+	d.parent.mu.Lock()
+	defer d.parent.mu.Unlock()
 
 	if d.lruElement == nil { // first read, or the last chunk was evicted
 		return 0, 1
@@ -119,7 +119,7 @@ func (d *Download) readCached(p, blob []byte, offset int64) (copied, blocks int)
 
 	isSameBlob := d.blob == string(blob)
 	if isSameBlob && offset >= d.start && offset < d.end {
-		d.all.lru.MoveToBack(d.lruElement)
+		d.parent.lru.MoveToBack(d.lruElement)
 		return copy(p, d.chunk[offset-d.start:]), 0
 	}
 
@@ -131,11 +131,11 @@ func (d *Download) readCached(p, blob []byte, offset int64) (copied, blocks int)
 	return 0, 1
 }
 
-// cache caches the result of a fetch, and evicts the least recently used chunks if the cache is over capacity.
+// cache stores the result of a fetch, and evicts the least recently used chunks if the cache is over capacity.
 func (d *Download) cache(blob []byte, offset int64, blocks int, chunk []byte) {
-	all := d.all
-	all.mu.Lock()
-	defer all.mu.Unlock()
+	ds := d.parent
+	ds.mu.Lock()
+	defer ds.mu.Unlock()
 
 	// For a multi-range request, net/http reads in a goroutine that can outlive the handler.
 	if d.closed {
@@ -148,23 +148,23 @@ func (d *Download) cache(blob []byte, offset int64, blocks int, chunk []byte) {
 	d.blocks = blocks
 	d.chunk = chunk
 	d.cost = offset%machine.BlockSize + int64(cap(chunk)) // the chunk keeps the start of its first block alive
-	d.lruElement = all.lru.PushBack(d)
-	all.cached += d.cost
+	d.lruElement = ds.lru.PushBack(d)
+	ds.cached += d.cost
 
-	for all.cached > all.capacity {
-		oldest, _ := all.lru.Front().Value.(*Download)
+	for ds.cached > ds.capacity {
+		oldest, _ := ds.lru.Front().Value.(*Download)
 		oldest.evict()
 	}
 }
 
-// evict removes the download's chunk from the cache. The caller holds all.mu.
+// evict removes the download's chunk from the cache. The caller holds parent.mu.
 func (d *Download) evict() {
 	if d.lruElement == nil {
 		return
 	}
 
-	d.all.lru.Remove(d.lruElement)
-	d.all.cached -= d.cost
+	d.parent.lru.Remove(d.lruElement)
+	d.parent.cached -= d.cost
 	d.lruElement = nil
 	d.chunk = nil
 }
@@ -201,5 +201,5 @@ type smallBufferWriter struct{ http.ResponseWriter }
 // ReadFrom implements io.ReaderFrom.
 func (w smallBufferWriter) ReadFrom(from io.Reader) (int64, error) {
 	to := struct{ io.Writer }{w.ResponseWriter} // hides any ReadFrom, which would ignore the buffer
-	return io.CopyBuffer(to, from, make([]byte, copyBuffer))
+	return io.CopyBuffer(to, from, make([]byte, copyBufferSize))
 }

@@ -79,7 +79,7 @@ func encryptedSize(size int64) int64 {
 	return size + tagSize*int64(machine.BlocksOf(uint32(size)))
 }
 
-// body returns the bytes of the object for a blob.
+// body returns a reader for the object to upload: data, encrypted unless c is the zero value.
 func (c objectCipher) body(data []byte) *io.SectionReader {
 	if c.aead == nil {
 		return io.NewSectionReader(bytes.NewReader(data), 0, int64(len(data)))
@@ -117,8 +117,8 @@ type encrypter struct {
 	aead cipher.AEAD
 	data []byte
 
-	index int64 // of block, or -1
-	block []byte
+	index int64  // index of the cached block, or -1
+	block []byte // the most recently encrypted block
 }
 
 // ReadAt implements io.ReaderAt for ranges within the object.

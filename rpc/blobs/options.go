@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Type declares the flags for the bucket.
+// Type registers the --bucket and --bucket-keep flags with the node. It has no API and no state machine.
 var Type = serve.Type{
 	Options: func() serve.Options { return Defaults() },
 	Open: func(env serve.Env) (*serve.Service, error) {

@@ -19,7 +19,7 @@ import (
 // another one has taken it over by storing its id in the object FOLDER/TYPE.owner. A restored cluster writes to a folder named
 // after itself, so it never shares a Dir with the original, even if both have the same --bucket.
 
-// takeoverTopic notifies all nodes that the owner of a Dir has changed. It is appended to the name of the data type.
+// takeoverTopic is the suffix, after the data type's name, of the broadcast topic that announces a change of owner.
 const takeoverTopic = "/takeover"
 
 // Layout describes where a cluster finds the objects of one data type.
@@ -27,8 +27,8 @@ type Layout struct {
 	typeName string
 	// cluster is the cluster's original id, which does not change in a recovery.
 	cluster  string
-	restored bool
-	sources  []fsm.ObjectSource
+	restored bool               // the cluster was restored from a backup
+	sources  []fsm.ObjectSource // folders inherited through the restore
 }
 
 // LayoutOf reads the layout from this node's replica of the catalog.
@@ -76,16 +76,16 @@ func (b *Buckets) owns(ctx context.Context, l Layout, folder string) (bool, erro
 	if err != nil {
 		return false, err
 	}
-	taker, err := d.takenBy(ctx)
-	return err == nil && l.isOwner(folder, taker), err
+	takenBy, err := d.takenBy(ctx)
+	return err == nil && l.isOwner(folder, takenBy), err
 }
 
-// isOwner is like owns, given the result of takenBy.
-func (l Layout) isOwner(folder, taker string) bool {
-	if taker == "" {
+// isOwner reports whether the cluster owns a folder. takenBy is the id of the cluster that last took the folder over, or "".
+func (l Layout) isOwner(folder, takenBy string) bool {
+	if takenBy == "" {
 		return folder == l.home()
 	}
-	return taker == l.cluster
+	return takenBy == l.cluster
 }
 
 // takenBy returns the id of the cluster that has last taken the directory over, or "" if none has.
@@ -139,14 +139,14 @@ func (b *Buckets) takeOver(ctx context.Context, l Layout, folder string, req *pb
 	if err != nil {
 		return err
 	}
-	taker, err := d.takenBy(ctx)
-	if err != nil || l.isOwner(folder, taker) {
+	takenBy, err := d.takenBy(ctx)
+	if err != nil || l.isOwner(folder, takenBy) {
 		return err
 	}
 
 	// A cluster restored from a staging copy must not take over the folders that the copy inherited from production.
 	url := d.url(d.path) + "/"
-	if via := l.source(folder).Via; via != "" && via != taker && !req.All {
+	if via := l.source(folder).Via; via != "" && via != takenBy && !req.All {
 		resp.Skipped = append(resp.Skipped, url)
 		return nil
 	}

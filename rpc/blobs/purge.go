@@ -25,21 +25,21 @@ func (s *Store) PurgeWhenLow(ctx context.Context, _ uint32, r serve.Replica) {
 			continue
 		}
 
-		began := time.Now()
+		start := time.Now()
 		if err := s.purgeDropped(ctx, r); err != nil && ctx.Err() == nil {
 			s.log.Debug("could not delete dropped blobs early; will retry", "error", err)
 		}
 
 		// A pass scans all records, so pause in proportion to its duration.
-		_ = sleep.For(ctx, time.Since(began)) // the loop ends with ctx
+		_ = sleep.For(ctx, time.Since(start)) // the loop ends with ctx
 	}
 }
 
 func (s *Store) purgeDropped(ctx context.Context, r serve.Replica) error {
 	const parallel = 16
-	list := &state.ListDropped{}
+	req := &state.ListDropped{}
 	for {
-		dropped, err := calls.Ask[state.Dropped](ctx, r, calls.New(s.typeID, machine.OpListDropped, list))
+		dropped, err := calls.Ask[state.Dropped](ctx, r, calls.New(s.typeID, machine.OpListDropped, req))
 		if err != nil {
 			return err
 		}
@@ -59,6 +59,6 @@ func (s *Store) purgeDropped(ctx context.Context, r serve.Replica) error {
 		if len(dropped.Next) == 0 {
 			return nil
 		}
-		list.After = dropped.Next
+		req.After = dropped.Next
 	}
 }

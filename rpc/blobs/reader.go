@@ -7,7 +7,7 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/blobs"
 )
 
-// blocksPerRead limits the size of a shard's response.
+// blocksPerRead is the maximum number of blocks in one fetch. It bounds the size of a shard's response.
 const blocksPerRead = 8
 
 // ReaderAt reads ranges of a blob, and caches the blocks of its last fetch. It is not safe for concurrent use.
@@ -17,8 +17,8 @@ type ReaderAt struct {
 	id    []byte
 	size  int64
 
-	start int64
-	chunk []byte
+	start int64  // offset of chunk in the blob
+	chunk []byte // result of the last fetch
 	err   error
 }
 
@@ -36,23 +36,24 @@ func (r *ReaderAt) Err() error { return r.err }
 // ReadAt implements io.ReaderAt.
 func (r *ReaderAt) ReadAt(p []byte, offset int64) (n int, _ error) {
 	for n < len(p) {
-		at := offset + int64(n)
-		if at < 0 || at >= r.size {
+		pos := offset + int64(n)
+		if pos < 0 || pos >= r.size {
 			return n, io.EOF
 		}
 
-		if at < r.start || at >= r.start+int64(len(r.chunk)) {
-			if err := r.fetch(at, int64(len(p)-n)); err != nil {
+		if pos < r.start || pos >= r.start+int64(len(r.chunk)) {
+			if err := r.fetch(pos, int64(len(p)-n)); err != nil {
 				return n, err
 			}
 		}
-		n += copy(p[n:], r.chunk[at-r.start:])
+		n += copy(p[n:], r.chunk[pos-r.start:])
 	}
 	return n, nil
 }
 
-func (r *ReaderAt) fetch(at, wanted int64) error {
-	start := at / machine.BlockSize * machine.BlockSize
+// fetch replaces the cached chunk with blocks that cover pos and, as far as blocksPerRead allows, the wanted bytes after it.
+func (r *ReaderAt) fetch(pos, wanted int64) error {
+	start := pos / machine.BlockSize * machine.BlockSize
 	if r.size <= blocksPerRead*machine.BlockSize { // fetch a small blob in a single call
 		start = 0
 		wanted = r.size
@@ -62,7 +63,7 @@ func (r *ReaderAt) fetch(at, wanted int64) error {
 		wanted = r.size
 	}
 
-	blocks := min((at+wanted-start+machine.BlockSize-1)/machine.BlockSize, blocksPerRead)
+	blocks := min((pos+wanted-start+machine.BlockSize-1)/machine.BlockSize, blocksPerRead)
 	chunk, err := r.store.Read(r.ctx, r.id, start, int(blocks))
 	if err != nil {
 		r.err = err

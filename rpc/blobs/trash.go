@@ -17,13 +17,13 @@ import (
 )
 
 const (
-	// trashRetry is the delay before retrying after a bucket error.
-	trashRetry = 30 * time.Second
+	// trashRetryDelay is the delay before retrying after a bucket error.
+	trashRetryDelay = 30 * time.Second
 	// maxTrashWait caps the wait between passes, which limits the effect of a clock jump.
 	maxTrashWait = time.Hour
 )
 
-// trashKey is the only key in the queue of a collector.
+// trashKey is the only key in a collector's work queue, so passes never overlap.
 const trashKey = "trash"
 
 // collector is the garbage collector for the bucket. It deletes the objects in one shard's trash while this node leads the shard.
@@ -34,19 +34,20 @@ type collector struct {
 
 	// Objects that another cluster owns stay in the trash, so that they can be deleted after a takeover. cursor is the last such
 	// object, or nil. Each pass starts after it, to avoid rereading them.
-	cursor      atomic.Pointer[state.Object]
-	cursorSince time.Time
+	cursor        atomic.Pointer[state.Object]
+	cursorResetAt time.Time
 }
 
 // EmptyTrash is the leaderjob.Job that deletes the objects of expired blobs.
 func (s *Store) EmptyTrash(ctx context.Context, _ uint32, r serve.Replica) {
 	c := &collector{Store: s, replica: r}
-	c.queue = leaderjob.NewQueue(ctx, func(ctx context.Context, _ string) (time.Duration, error) { return c.deleteSome(ctx) })
+	c.queue = leaderjob.NewQueue(ctx, func(ctx context.Context, _ string) (time.Duration, error) { return c.collectPage(ctx) })
 	s.collectors.Store(c, nil)
 	defer s.collectors.Delete(c)
 
 	isTrash := func(e fsm.Event) bool { return e.Type == s.typeID && string(e.Body) == machine.TrashEvent }
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
+		// An empty list means that events were lost.
 		if len(events) == 0 || slices.ContainsFunc(events, isTrash) {
 			c.queue.Add(trashKey)
 		}
@@ -77,12 +78,12 @@ func (s *Store) hasForeignTrash() bool {
 	return false
 }
 
-// deleteSome processes one page of the trash, and returns the delay until the next pass.
-func (c *collector) deleteSome(ctx context.Context) (time.Duration, error) {
-	// Reset the cursor periodically, because objects that were never kept sort before it.
-	if time.Since(c.cursorSince) >= maxTrashWait {
+// collectPage processes one page of the trash, and returns the delay until the next pass.
+func (c *collector) collectPage(ctx context.Context) (time.Duration, error) {
+	// Reset the cursor periodically. Objects that were never kept enter the trash with timestamp 0, so they sort before the cursor.
+	if time.Since(c.cursorResetAt) >= maxTrashWait {
 		c.cursor.Store(nil)
-		c.cursorSince = time.Now()
+		c.cursorResetAt = time.Now()
 	}
 
 	req := &state.ReadTrash{Age: c.retention.Milliseconds(), After: c.cursor.Load()}
@@ -93,7 +94,7 @@ func (c *collector) deleteSome(ctx context.Context) (time.Duration, error) {
 
 	lastForeign, err := c.deleteOwned(ctx, trash.Objects)
 	if err != nil {
-		return trashRetry, nil //nolint:nilerr // the objects stay in the trash for the next round
+		return trashRetryDelay, nil //nolint:nilerr // the objects stay in the trash for the next round
 	}
 	if lastForeign != nil {
 		c.cursor.CompareAndSwap(req.After, lastForeign)

@@ -17,7 +17,7 @@ var templates embed.FS
 
 const pageSize, maxHits = 50, 4
 
-// Section returns the section.
+// Section returns the console's pages and actions for counters.
 func Section() page.Section {
 	return page.Section{
 		Title: "Counters", Area: counters.Area, Templates: templates, Search: search,
@@ -49,7 +49,7 @@ func search(r *page.Request, text string) (hits []page.Hit, _ error) {
 	return hits, page.UnlessAbsent(err)
 }
 
-// change adds to a counter, or sets it.
+// change handles the form that adds to a counter or sets it.
 func change(r *page.Request) (page.Done, error) {
 	number, err := r.Int("number")
 	if err != nil || r.Get("number") == "" {
@@ -66,7 +66,7 @@ func change(r *page.Request) (page.Done, error) {
 		flags = append(flags, "--ttl="+ttl.String())
 	}
 
-	// Spaces at the ends of a key are a part of it.
+	// Use Text, because leading and trailing spaces are part of the key.
 	key := r.Text("key")
 	client := pb.NewCountersClient(r.Conn)
 	var after *pb.Change
@@ -82,6 +82,7 @@ func change(r *page.Request) (page.Done, error) {
 	return page.Done{Message: key + " is now " + page.Number(after.GetValue()), Command: command}, err
 }
 
+// planRemove builds the confirmation dialog for deleting a counter.
 func planRemove(r *page.Request) (page.Plan, error) {
 	key := r.Text("key")
 	c, err := pb.NewCountersClient(r.Conn).Get(r.Context(), &pb.GetRequest{Key: key})

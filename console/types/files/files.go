@@ -19,11 +19,11 @@ var templates embed.FS
 
 const pageSize = 50
 
-// Section returns the section.
+// Section returns the console's pages and actions for files.
 func Section() page.Section {
 	return page.Section{
 		Title: "Files", Area: files.Area, Templates: templates, Search: search,
-		Funcs: map[string]any{"fileTone": tone, "hasPreview": hasPreview},
+		Funcs: map[string]any{"fileTone": badgeClass, "hasPreview": hasPreview},
 		Views: []page.View{
 			{Path: "files", Title: "Spaces", Template: "file-spaces", Tab: true, Load: listSpaces},
 			{Path: "file-traffic", Title: "Traffic", Template: "file-traffic", Tab: true, Live: page.Numbers, Shared: true, Load: traffic},
@@ -38,8 +38,8 @@ func Section() page.Section {
 
 func api(r *page.Request) pb.FilesClient { return pb.NewFilesClient(r.Conn) }
 
-// tone returns the class of the badge for the state of a file or a step, or for a verdict.
-func tone(state string) string {
+// badgeClass returns the CSS class of the badge for a file state, step state or scan verdict.
+func badgeClass(state string) string {
 	switch state {
 	case pb.Refused, pb.Failed, pb.Infected:
 		return "bad"
@@ -51,6 +51,7 @@ func tone(state string) string {
 	return ""
 }
 
+// hasPreview reports whether a file has a JPEG thumbnail, and is either clean or has no scan step.
 func hasPreview(f *pb.FileInfo) bool {
 	isThumbnail := func(d *pb.DerivedFile) bool { return d.Name == pb.Thumbnail && d.ContentType == "image/jpeg" }
 	return (f.Scan == "" || f.Scan == pb.Clean) && slices.ContainsFunc(f.Derived, isThumbnail)
@@ -120,6 +121,7 @@ func search(r *page.Request, text string) ([]page.Hit, error) {
 	return []page.Hit{{Kind: "Space of files", Title: space.Space, URL: page.URL("file-space", "space", space.Space)}}, nil
 }
 
+// planDelete builds the confirmation dialog for deleting a file.
 func planDelete(r *page.Request) (page.Plan, error) {
 	f, err := api(r).GetFile(r.Context(), &pb.FileRequest{FileId: r.Get("id")})
 	return page.Plan{

@@ -47,7 +47,7 @@ func add(tx *fsm.Tx, req *pb.AddRequest) (*pb.Change, error) {
 
 	sum := old.GetValue() + delta
 
-	// A sum that has wrapped around lies on the wrong side of the old value.
+	// Detect overflow: a sum that has wrapped around moves in the opposite direction to delta.
 	tooHigh := delta > 0 && sum < old.GetValue()
 	tooLow := delta < 0 && sum > old.GetValue()
 	switch {

@@ -11,14 +11,14 @@ import (
 
 // The rules of the operations are tested against the model in cluster-tests/models/types/counters.
 
-func TestEncodingsStayTheSame(t *testing.T) {
+func TestEncodingsMatchGoldenFiles(t *testing.T) {
 	messagetest.Golden(t, "row", &pb.StoredCounter{Value: -5, ExpiresAtMs: 1_700_000_000_000})
 	messagetest.Golden(t, "add", &pb.AddRequest{Key: "a/b", Delta: new(int64(-1)), Ttl: 1.5, Min: new(int64(0)), Max: new(int64(9))})
 	messagetest.Golden(t, "set", &pb.SetRequest{Key: "a/b", Value: new(int64(7)), Ttl: 60, IfValue: new(int64(0))})
 	messagetest.Golden(t, "delete", &pb.DeleteRequest{Key: "a/b"})
 }
 
-func TestCountersKeepTheirValuesInSplitsAndRestores(t *testing.T) {
+func TestCountersSurviveSplitsAndRestores(t *testing.T) {
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
 		var rounds int64
 		return func(c messagetest.Cluster) {
@@ -27,14 +27,14 @@ func TestCountersKeepTheirValuesInSplitsAndRestores(t *testing.T) {
 				key := fmt.Sprint("key", i)
 				got, err := messagetest.Do[pb.Change](c.At(routing.Slot(key)), pb.OpAdd, &pb.AddRequest{Key: key, Ttl: 3600})
 				if err != nil || got.Value != rounds {
-					t.Fatalf("%s: got %v, %v, want %d", key, got, err, rounds)
+					t.Fatalf("Add(%s) = %v, %v, want value %d", key, got, err, rounds)
 				}
 			}
 		}
 	})
 }
 
-func TestAnExpiredCounterLeavesNothingBehind(t *testing.T) {
+func TestSweepDeletesExpiredCounterAndIndexEntry(t *testing.T) {
 	s := messagetest.New(t, Type())
 	for range 3 {
 		if _, err := messagetest.Do[pb.Change](s, pb.OpAdd, &pb.AddRequest{Key: "a", Ttl: 1}); err != nil {

@@ -38,7 +38,7 @@ func StateOf(f *state.File) string {
 		return pb.Refused
 	case f.Phase == state.Phase_UPLOADING, f.Kind == state.Kind_PARTIAL:
 		return pb.Uploading
-	case !IsVerified(f), slices.ContainsFunc(f.Steps, func(s *state.Step) bool { return isOpen(s) && s.Name != pb.Digest }):
+	case !IsVerified(f), slices.ContainsFunc(f.Steps, func(s *state.Step) bool { return isUnfinished(s) && s.Name != pb.Digest }):
 		return pb.Processing
 	}
 	return pb.Ready
@@ -79,8 +79,8 @@ func Allow(f *state.File, ref *state.Ref) error {
 	return nil
 }
 
-// findOwn returns the file if the client may change it.
-func findOwn(r message.Reader, ref *state.Ref) (*state.File, error) {
+// findWritable returns the file if the client may change it.
+func findWritable(r message.Reader, ref *state.Ref) (*state.File, error) {
 	f, err := find(r, ref)
 	if err == nil && ref.User != "" && ref.User != f.Owner {
 		return nil, fsm.Errorf(fsm.NotFound, "the user has no such file: only its owner can change it")
@@ -90,29 +90,31 @@ func findOwn(r message.Reader, ref *state.Ref) (*state.File, error) {
 
 func readFile(v *fsm.View, ref *state.Ref) (*state.File, error) { return find(v, ref) }
 
+// readRow returns a file's row in any phase, without access checks. In the result, Accepted reports whether the file exists, that is,
+// has neither expired nor been deleted.
 func readRow(v *fsm.View, ref *state.Ref) (*state.Appended, error) {
 	f, err := files.Borrow(v, string(ref.File))
 	return &state.Appended{File: f, Accepted: exists(f, v.Now())}, err
 }
 
-// change calls edit, which must modify only f. It then stores f and updates all derived state: indexes, usage totals, the pending
+// mutate calls edit, which must modify only f. It then stores f and updates all derived state: indexes, usage totals, the pending
 // webhook event, the leader's outbox and the expiry.
-func change(tx *fsm.Tx, f *state.File, edit func()) error {
-	keys := indexKeys(f)
-	share := tallyOf(f)
+func mutate(tx *fsm.Tx, f *state.File, edit func()) error {
+	oldKeys := indexKeys(f)
+	oldTally := tallyOf(f)
 	wasReady := StateOf(f) == pb.Ready
 	edit()
 
 	if f.Announce && !wasReady && StateOf(f) == pb.Ready {
-		notify(tx, f, pb.EventReady)
+		queueWebhook(tx, f, pb.EventReady)
 	}
 
-	reindex(tx, keys, indexKeys(f))
+	reindex(tx, oldKeys, indexKeys(f))
 	if err := countAsPending(tx, f); err != nil {
 		return err
 	}
 
-	if err := updateUsage(tx, f.Space, share, tallyOf(f)); err != nil {
+	if err := updateUsage(tx, f.Space, oldTally, tallyOf(f)); err != nil {
 		return err
 	}
 
@@ -120,11 +122,12 @@ func change(tx *fsm.Tx, f *state.File, edit func()) error {
 	return nil
 }
 
-// save stores a file whose indexes and totals are up to date.
+// save stores a file and schedules its next sweep, or deletes the row if it is no longer needed. The file's indexes and usage totals
+// must be up to date.
 func save(tx *fsm.Tx, f *state.File) {
 	if canDeleteRow(f) {
 		files.Delete(tx, string(f.Id))
-		todos.Delete(tx, string(f.Id))
+		outbox.Delete(tx, string(f.Id))
 		return
 	}
 
@@ -141,7 +144,7 @@ func canDeleteRow(f *state.File) bool {
 	return f.Phase == state.Phase_DELETED && len(f.Segments) == 0 && f.Notice == ""
 }
 
-// The names in Update.Fields.
+// The field names that can appear in Update.Fields.
 const (
 	FieldName        = "name"
 	FieldTags        = "tags"
@@ -152,7 +155,7 @@ const (
 )
 
 func update(tx *fsm.Tx, req *state.Update) (*state.File, error) {
-	f, err := findOwn(tx, req.Ref)
+	f, err := findWritable(tx, req.Ref)
 	if err != nil {
 		return nil, err
 	}
@@ -161,7 +164,7 @@ func update(tx *fsm.Tx, req *state.Update) (*state.File, error) {
 		return nil, err
 	}
 
-	return f, change(tx, f, func() {
+	return f, mutate(tx, f, func() {
 		for _, field := range req.Fields {
 			switch field {
 			case FieldName:
@@ -187,16 +190,16 @@ func checkTimes(tx *fsm.Tx, f *state.File, req *state.Update) error {
 	setsRetention := slices.Contains(req.Fields, FieldRetainUntil)
 	expiry := req.Changes.ExpiresAt
 
-	postpones := f.ExpiresAt != 0 && (expiry == 0 || expiry > f.ExpiresAt)
-	shortens := f.RetainUntil > int64(tx.Now()) && req.Changes.RetainUntil < f.RetainUntil
+	postponesExpiry := f.ExpiresAt != 0 && (expiry == 0 || expiry > f.ExpiresAt)
+	shortensRetention := f.RetainUntil > int64(tx.Now()) && req.Changes.RetainUntil < f.RetainUntil
 	switch {
 	case (setsExpiry || setsRetention) && (!IsComplete(f) || !IsVerified(f)):
 		return fsm.Errorf(fsm.Conflict, "expires_at and retain_until need a file whose upload is complete and whose digest is checked")
 	case setsExpiry && expiry != 0 && expiry <= int64(tx.Now()):
 		return fsm.Errorf(fsm.Invalid, "expires_at is in the past: delete the file instead")
-	case setsExpiry && postpones && req.Ref.User != "":
+	case setsExpiry && postponesExpiry && req.Ref.User != "":
 		return fsm.Errorf(fsm.Conflict, "a ticket can only make expires_at earlier")
-	case setsRetention && shortens && !pattern.Allows(req.AdminOf, f.Space):
+	case setsRetention && shortensRetention && !pattern.Allows(req.AdminOf, f.Space):
 		return fsm.Errorf(fsm.Conflict, "only an admin of the space can make retain_until earlier")
 	}
 
@@ -212,8 +215,8 @@ func deleteFile(tx *fsm.Tx, ref *state.Ref) (*state.Empty, error) {
 	}
 
 	isUnattached := exists(f, tx.Now()) && !isListed(f) && f.Deadline != 0
-	if namesCaller := ref.User != "" || len(ref.Spaces) > 0; namesCaller || !isUnattached {
-		if f, err = findOwn(tx, ref); err != nil {
+	if isRestricted := ref.User != "" || len(ref.Spaces) > 0; isRestricted || !isUnattached {
+		if f, err = findWritable(tx, ref); err != nil {
 			return nil, err
 		}
 	}
@@ -230,7 +233,7 @@ func remove(tx *fsm.Tx, f *state.File) error {
 		return err
 	}
 
-	return change(tx, f, func() {
+	return mutate(tx, f, func() {
 		wasServed := IsComplete(f)
 		releaseKey(tx, f)
 		f.Phase = state.Phase_DELETED
@@ -251,7 +254,7 @@ func remove(tx *fsm.Tx, f *state.File) error {
 		f.HashState = nil
 
 		if wasServed {
-			notify(tx, f, pb.EventDeleted)
+			queueWebhook(tx, f, pb.EventDeleted)
 		}
 	})
 }

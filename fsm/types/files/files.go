@@ -1,5 +1,9 @@
 // Package files is the state machine of file uploads.
 //
+// A file's content is a sequence of parts, each stored as one blob. Parts are listed in rows called pages, and the pages of one
+// upload form a segment. A file that is joined (concatenated) from partial uploads has one segment for each. Processing steps, such
+// as a virus scan, run after the upload and can attach derived files, such as thumbnails.
+//
 // A file's id begins with its slot, and all of its rows and blobs are in that slot. An append is rejected unless its offset matches
 // the stored one, so uploads need no locks. The append that reaches the declared length also finishes the file and schedules its
 // steps. See docs/design/files.md for the design.
@@ -32,13 +36,13 @@ const (
 	OpUsage  = 68 // ReadUsage → Totals
 	OpTodo   = 69 // Ids → Ids
 	OpShared = 70 // ShareRef → File
-	OpKeyed  = 71 // Ref, with a key for the file → File
+	OpKeyed  = 71 // Ref, whose File field holds an idempotency key → File
 )
 
 // Level is the feature level in which files were added.
 const Level = 9
 
-// Day is in milliseconds.
+// Day is the length of a day in milliseconds.
 const Day = 24 * 3600 * 1000
 
 // UploadLifetime is how long an unfinished upload is kept after its last byte, in milliseconds.
@@ -53,9 +57,9 @@ const IDSize = blobs.IDSize
 
 // Limits that keep the row of a file small.
 const (
-	// PartsPerPage is the number of parts in a row, and maxPages the number of such rows of a file.
+	// PartsPerPage is the maximum number of parts in a page, and maxPages is the maximum number of pages in a file.
 	PartsPerPage, maxPages = 64, 1024
-	// MaxPartials is the number of uploads that can be joined.
+	// MaxPartials is the maximum number of partial uploads that can be joined into one file.
 	MaxPartials = 100
 	maxDerived  = 32
 	maxShares   = 100
@@ -63,17 +67,17 @@ const (
 )
 
 var (
-	files = message.Table[state.File, *state.File]{Prefix: 'f'}   // id
-	pages = message.Table[state.Page, *state.Page]{Prefix: 'p'}   // upload, number
-	todos = message.Table[state.Empty, *state.Empty]{Prefix: 'w'} // id
-	index = message.Table[state.Empty, *state.Empty]{Prefix: 'i'} // see indexKeys
-	keyed = message.Table[state.Keyed, *state.Keyed]{             // File.Key
+	files  = message.Table[state.File, *state.File]{Prefix: 'f'}   // by file id
+	pages  = message.Table[state.Page, *state.Page]{Prefix: 'p'}   // by upload id and page number
+	outbox = message.Table[state.Empty, *state.Empty]{Prefix: 'w'} // the leader's outbox: ids of files with pending work
+	index  = message.Table[state.Empty, *state.Empty]{Prefix: 'i'} // see indexKeys
+	keyed  = message.Table[state.Keyed, *state.Keyed]{             // by idempotency key (File.Key)
 		Prefix: 'k', Until: func(k *state.Keyed) fsm.Time { return fsm.Time(k.KeepUntil) },
 	}
 
-	// These tables have no slot.
-	usages = message.Table[state.Usage, *state.Usage]{Prefix: 'u'} // space
-	days   = message.Table[state.Day, *state.Day]{                 // space, NUL, day
+	// These tables hold per-shard totals, so their rows have no slot.
+	usages = message.Table[state.Usage, *state.Usage]{Prefix: 'u'} // by space
+	days   = message.Table[state.Day, *state.Day]{                 // daily totals; see dayKey
 		Prefix: 'd', Until: func(d *state.Day) fsm.Time { return fsm.Time(d.KeepUntil) },
 	}
 )

@@ -19,59 +19,63 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 )
 
+// idOf derives a deterministic id from its arguments.
 func idOf(name ...any) []byte {
 	sum := sha256.Sum256(fmt.Appendln(nil, name...))
 	return sum[:IDSize]
 }
 
-// world has shards, which check the invariants of the type after each entry.
-type world struct {
+// testCluster is a set of in-memory shards that check the state machine's invariants after each entry.
+type testCluster struct {
 	t *testing.T
 	messagetest.Cluster
-	blobs int
+	blobs int // number of blobs staged so far
 }
 
-func newWorld(t *testing.T) *world {
-	return &world{t: t, Cluster: messagetest.NewCluster(t, Type(), 1)}
+func newTestCluster(t *testing.T) *testCluster {
+	return &testCluster{t: t, Cluster: messagetest.NewCluster(t, Type(), 1)}
 }
 
-func try[R any, P message.Of[R], Q any, PQ message.Of[Q]](w *world, op uint8, q PQ) (P, error) {
+// try executes an operation on the shard that owns the request's slot.
+func try[R any, P message.Of[R], Q any, PQ message.Of[Q]](w *testCluster, op uint8, req PQ) (P, error) {
 	w.t.Helper()
-	slots, _ := touches(op, q)
-	return messagetest.Do[R, P](w.At(slots.First), op, q)
+	slots, _ := touches(op, req)
+	return messagetest.Do[R, P](w.At(slots.First), op, req)
 }
 
-func do[R any, P message.Of[R], Q any, PQ message.Of[Q]](w *world, op uint8, q PQ) P {
+// do executes an operation, and fails the test on error.
+func do[R any, P message.Of[R], Q any, PQ message.Of[Q]](w *testCluster, op uint8, req PQ) P {
 	w.t.Helper()
-	r, err := try[R, P](w, op, q)
+	r, err := try[R, P](w, op, req)
 	if err != nil {
 		w.t.Fatalf("operation %d: %v", op, err)
 	}
 	return r
 }
 
-func (w *world) create(id []byte, size int64) {
+func (w *testCluster) create(id []byte, size int64) {
 	do[state.File](w, OpCreate, &state.Create{File: &state.File{Id: id, Space: "s", Owner: "ann", Size: size, Tags: []string{"t"}}})
 }
 
 // stage stores a blob of one byte in the slot of a file.
-func (w *world) stage(file []byte) *state.Part {
+func (w *testCluster) stage(file []byte) *state.Part {
 	w.blobs++
 	id := append([]byte{file[0], file[1]}, idOf("blob", w.blobs)[2:]...)
 	do[blobstate.Nothing](w, blobs.OpWrite, &blobstate.Write{Blob: id, Record: &blobstate.Record{Size: 1, Checksums: []uint32{7}}, Data: []byte{1}})
 	return &state.Part{Blob: id, Size: 1}
 }
 
-func (w *world) append(id []byte, offset, size int64) *state.Appended {
-	q := &state.Append{File: id, Offset: offset, Part: w.stage(id), ContentType: "text/plain"}
+// append appends one byte at offset to an upload whose total length is size. The last byte finishes the file.
+func (w *testCluster) append(id []byte, offset, size int64) *state.Appended {
+	req := &state.Append{File: id, Offset: offset, Part: w.stage(id), ContentType: "text/plain"}
 	if offset+1 == size {
-		q.Ending = &state.Ending{Sha256: idOf("digest"), Steps: []*state.Step{{Name: pb.Scan, State: pb.Waiting}}, Lifetime: 10 * Day}
+		req.Ending = &state.Ending{Sha256: idOf("digest"), Steps: []*state.Step{{Name: pb.Scan, State: pb.Waiting}}, Lifetime: 10 * Day}
 	}
-	return do[state.Appended](w, OpAppend, q)
+	return do[state.Appended](w, OpAppend, req)
 }
 
-// passDays lets the leaders send all notices meanwhile, and returns the number of rows that are left.
-func (w *world) passDays(n int) (rows int) {
+// passDays advances shard time by n days, acknowledging pending webhook events as a leader would. It returns the number of rows left.
+func (w *testCluster) passDays(n int) (rows int) {
 	for range n {
 		for _, s := range w.Cluster {
 			todo, _ := messagetest.Do[state.Ids](s, OpTodo, &state.Ids{})
@@ -85,14 +89,14 @@ func (w *world) passDays(n int) (rows int) {
 	return rows
 }
 
-func TestAnUploadLastsWhileBytesArriveAndAnAbandonedOneLeavesNothing(t *testing.T) {
-	w := newWorld(t)
+func TestAppendExtendsUploadAndAbandonedUploadExpires(t *testing.T) {
+	w := newTestCluster(t)
 	slow := idOf("slow")
 	abandoned := idOf("abandoned")
 	w.create(slow, 4)
 	w.create(abandoned, 4)
 	w.append(abandoned, 0, 4)
-	w.stage(abandoned) // its node has crashed
+	w.stage(abandoned) // never appended, as if the node had crashed
 
 	for offset := range int64(4) {
 		w.Pass(Day - 1)
@@ -112,11 +116,12 @@ func TestAnUploadLastsWhileBytesArriveAndAnAbandonedOneLeavesNothing(t *testing.
 	}
 }
 
-// The model is the offset of each file. Whatever happens in between, the shard must agree, and keep no row in the end.
+// The model tracks the offset of each file. The shard must agree with it after any sequence of commands, and must have no rows left
+// once everything has expired.
 func TestRandomCommandsKeepOffsetsAndLeaveNoOrphan(t *testing.T) {
 	const count, size = 6, 3
 	for seed := range uint64(20) {
-		w := newWorld(t)
+		w := newTestCluster(t)
 		rng := rand.New(rand.NewPCG(seed, 0))
 
 		offsets := make(map[int]int64)
@@ -133,7 +138,7 @@ func TestRandomCommandsKeepOffsetsAndLeaveNoOrphan(t *testing.T) {
 			switch rng.IntN(12) {
 			case 0:
 				if _, err := try[state.Empty](w, OpDelete, ref); (err == nil) != exists {
-					t.Fatalf("seed %d: a deletion got %v, although the model says that the file exists: %v", seed, err, exists)
+					t.Fatalf("seed %d: OpDelete = %v, want success: %v", seed, err, exists)
 				}
 				delete(offsets, i)
 			case 1:
@@ -149,7 +154,7 @@ func TestRandomCommandsKeepOffsetsAndLeaveNoOrphan(t *testing.T) {
 				offset := max(0, want+int64(rng.IntN(4)/3)*int64(rng.IntN(3)-1))
 				accepted := exists && offset == want && want < size
 				if got := w.append(ref.File, offset, size); got.Accepted != accepted {
-					t.Fatalf("seed %d: an append at %d to a file at %d was accepted: %v", seed, offset, want, got.Accepted)
+					t.Fatalf("seed %d: append at offset %d to a file at offset %d: unexpected Accepted = %v", seed, offset, want, got.Accepted)
 				}
 				if accepted {
 					offsets[i]++
@@ -166,7 +171,7 @@ func TestRandomCommandsKeepOffsetsAndLeaveNoOrphan(t *testing.T) {
 func TestUploadsAndUsageSurviveSplitsAndRestores(t *testing.T) {
 	const count, size = 12, 3
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
-		w := &world{t: t}
+		w := &testCluster{t: t}
 		var offset int64
 		return func(c messagetest.Cluster) {
 			w.Cluster = c
@@ -175,7 +180,7 @@ func TestUploadsAndUsageSurviveSplitsAndRestores(t *testing.T) {
 					w.create(idOf(i), size)
 				}
 				if got := w.append(idOf(i), offset, size); got.Accepted != (offset < size) {
-					t.Fatalf("the byte at %d was accepted: %v", offset, got.Accepted)
+					t.Fatalf("append at offset %d: unexpected Accepted = %v", offset, got.Accepted)
 				}
 			}
 
@@ -199,14 +204,14 @@ func TestUploadsAndUsageSurviveSplitsAndRestores(t *testing.T) {
 				want = &state.Usage{Types: []*state.TypeUsage{{ContentType: "text/plain", Files: count, Bytes: count * size}}}
 			}
 			if !proto.Equal(usage, want) || day.Started != count || found != count {
-				t.Errorf("got {%v}, {%v} and %d files, want {%v} and %d", usage, day, found, want, count)
+				t.Errorf("got usage {%v}, daily totals {%v} and %d search results, want usage {%v} and %d files", usage, day, found, want, count)
 			}
 		}
 	})
 }
 
-// createKeyed reports whether a creation with an idempotency key has made its file.
-func (w *world) createKeyed(id, replaces []byte) bool {
+// createKeyed sends a create command with an idempotency key, and reports whether the command created a new file.
+func (w *testCluster) createKeyed(id, replaces []byte) bool {
 	f := &state.File{Id: id, Key: keyOf(id), Space: "s", Size: 1}
 	return bytes.Equal(do[state.File](w, OpCreate, &state.Create{File: f, Replaces: replaces}).Id, id)
 }
@@ -214,10 +219,11 @@ func (w *world) createKeyed(id, replaces []byte) bool {
 // keyOf returns the same key for all files of a slot.
 func keyOf(id []byte) []byte { return inSlotOf(id, "key") }
 
+// inSlotOf derives an id from name that is in the same slot as id.
 func inSlotOf(id []byte, name string) []byte { return append([]byte{id[0], id[1]}, idOf(name)[2:]...) }
 
-func TestOnlyARequestThatKnowsOfADeletionCanUseTheKeyAgain(t *testing.T) {
-	w := newWorld(t)
+func TestCreateReusesKeyOnlyIfRequestNamesDeletedFile(t *testing.T) {
+	w := newTestCluster(t)
 	first := idOf("first")
 	second := inSlotOf(first, "second")
 	late := inSlotOf(first, "late")
@@ -234,7 +240,7 @@ func TestOnlyARequestThatKnowsOfADeletionCanUseTheKeyAgain(t *testing.T) {
 
 	w.Pass(tombstoneLifetime)
 	if got := do[state.File](w, OpKeyed, &state.Ref{File: keyOf(first)}); !bytes.Equal(got.Id, second) {
-		t.Errorf("after the time of the tombstone, the key has the file {%v}, want the second", got)
+		t.Errorf("after the tombstone's lifetime: OpKeyed = {%v}, want the second file", got)
 	}
 
 	do[state.Empty](w, OpDelete, &state.Ref{File: second})
@@ -247,21 +253,21 @@ func TestOnlyARequestThatKnowsOfADeletionCanUseTheKeyAgain(t *testing.T) {
 	}
 }
 
-func TestADeletionLeavesNoTombstoneWhileANodeIsOlder(t *testing.T) {
-	w := newWorld(t)
+func TestDeleteWritesNoTombstoneBelowTombstoneLevel(t *testing.T) {
+	w := newTestCluster(t)
 	first := idOf("first")
 	w.Cluster[0].Level = tombstoneLevel - 1
 	w.createKeyed(first, nil)
 
 	do[state.Empty](w, OpDelete, &state.Ref{File: first})
 	if !w.createKeyed(inSlotOf(first, "second"), nil) {
-		t.Error("a creation was rejected that an older node accepts")
+		t.Error("create with a reused key was rejected, but an older node would accept it")
 	}
 }
 
-func TestATombstoneSurvivesSplitsAndRestoresAndThenExpires(t *testing.T) {
+func TestTombstoneSurvivesSplitsAndRestoresUntilExpiry(t *testing.T) {
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
-		w := &world{t: t}
+		w := &testCluster{t: t}
 		round := 0
 		return func(c messagetest.Cluster) {
 			w.Cluster = c
@@ -276,7 +282,7 @@ func TestATombstoneSurvivesSplitsAndRestoresAndThenExpires(t *testing.T) {
 
 				_, err := try[state.File](w, OpKeyed, &state.Ref{File: keyOf(id)})
 				if isKept := err == nil; isKept != (round <= 3) {
-					t.Fatalf("round %d: the search for a tombstone got the error %v", round, err)
+					t.Fatalf("round %d: OpKeyed = %v, want a tombstone only in the first three rounds", round, err)
 				}
 			}
 
@@ -287,9 +293,9 @@ func TestATombstoneSurvivesSplitsAndRestoresAndThenExpires(t *testing.T) {
 	})
 }
 
-func TestALargeFileIsDroppedInSteps(t *testing.T) {
+func TestSweepDropsAllPagesOfDeletedFile(t *testing.T) {
 	const size = 2*PartsPerPage + 1
-	w := newWorld(t)
+	w := newTestCluster(t)
 	id := idOf("large")
 	w.create(id, size)
 
@@ -308,9 +314,9 @@ func TestALargeFileIsDroppedInSteps(t *testing.T) {
 	}
 }
 
-// Old logs and databases must stay readable, so the files may only grow.
-func TestStoredFormatsStayTheSame(t *testing.T) {
-	w := newWorld(t)
+// Old logs and databases must stay readable, so the golden files may only be extended.
+func TestStoredFormatsMatchGoldenFiles(t *testing.T) {
+	w := newTestCluster(t)
 	id := idOf("golden")
 	w.create(id, 1)
 	w.append(id, 0, 1)

@@ -12,8 +12,8 @@ const tombstoneLevel = 13
 // tombstoneLifetime is in milliseconds. It exceeds the time for which a command can be in flight.
 const tombstoneLifetime = 2 * fsm.MaxDeadline
 
-// findKeyed returns the file with an idempotency key, or nil. The file may have expired. For a tombstone, it returns a file with
-// only its id and the phase DELETED.
+// findKeyed looks up a file by its idempotency key, and returns nil if there is none. The file may have expired. For a tombstone, it
+// returns a file with only its id and the phase DELETED.
 func findKeyed(r message.Reader, key []byte) (*state.File, error) {
 	if len(key) == 0 {
 		return nil, nil

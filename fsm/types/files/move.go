@@ -48,6 +48,7 @@ func rowSlot(key, _ []byte) (slot uint16, ok bool) {
 // inherit leaves all totals with the parent of a split.
 func inherit(_, _ []byte) ([]byte, bool) { return nil, false }
 
+// load implements fsm.Type.Load. Only the source shard's heir adds the totals, so that they are counted once.
 func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	if blobs.Owns(key) {
 		return blobs.Load(tx, key, value)
@@ -63,8 +64,8 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 		return pages.Load(tx, key, value)
 	case table == keyed.Prefix && len(k) == IDSize:
 		return keyed.Load(tx, key, value)
-	case table == todos.Prefix && len(k) == IDSize:
-		return todos.Load(tx, key, value)
+	case table == outbox.Prefix && len(k) == IDSize:
+		return outbox.Load(tx, key, value)
 	case table == index.Prefix && len(k) > CursorSize:
 		return index.Load(tx, key, value)
 	case table == blobs.PendingPrefix:
@@ -110,7 +111,7 @@ func loadFile(tx *fsm.Tx, id string, value []byte) error {
 type inventory struct {
 	view                      *fsm.View
 	blobs                     map[string]int64 // sizes by id
-	pages, todos, keys, keyed int
+	pages, todos, keys, keyed int              // expected row counts; keys is for the index
 }
 
 // check implements fsm.Type.Check. Every kept blob, and every row except a tombstone, must belong to exactly one file.
@@ -126,7 +127,7 @@ func check(r kv.Reader, _ fsm.Time) error {
 	}
 
 	return errors.Join(
-		in.expect(pages.Prefix, in.pages), in.expect(todos.Prefix, in.todos), in.expect(index.Prefix, in.keys),
+		in.expect(pages.Prefix, in.pages), in.expect(outbox.Prefix, in.todos), in.expect(index.Prefix, in.keys),
 		in.expect(keyed.Prefix, in.keyed), blobs.Check(in.view, in.blobs),
 	)
 }
@@ -140,6 +141,7 @@ func (in *inventory) addTombstones() error {
 	})
 }
 
+// add checks one file's invariants, and counts the rows and blobs that the file refers to.
 func (in *inventory) add(f *state.File) error {
 	var size int64
 	for _, segment := range f.Segments {
@@ -149,7 +151,7 @@ func (in *inventory) add(f *state.File) error {
 		size += segment.Size
 	}
 
-	if bytesOf(f) != (tally{}) && size != f.Offset {
+	if storageTallyOf(f) != (tally{}) && size != f.Offset {
 		return fmt.Errorf("a file has the offset %d, but parts of %d bytes", f.Offset, size)
 	}
 	if f.Todo {
@@ -159,7 +161,7 @@ func (in *inventory) add(f *state.File) error {
 		in.keyed++
 	}
 
-	hasWork := f.Notice != "" || slices.ContainsFunc(f.Steps, isOpen)
+	hasWork := f.Notice != "" || slices.ContainsFunc(f.Steps, isUnfinished)
 	if hasWork && !f.Todo && f.CheckAt == 0 {
 		return errors.New("a file has work that no leader will look at")
 	}

@@ -8,7 +8,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 )
 
-func (w *world) pendingBytes() (sum int64) {
+func (w *testCluster) pendingBytes() (sum int64) {
 	for _, shard := range w.Cluster {
 		totals, err := messagetest.Do[state.Totals](shard, OpUsage, &state.ReadUsage{Space: "s"})
 		if err != nil {
@@ -19,8 +19,8 @@ func (w *world) pendingBytes() (sum int64) {
 	return sum
 }
 
-func TestOnlyFilesDeletedAfterTheUpgradeCountAsPending(t *testing.T) {
-	w := newWorld(t)
+func TestPendingBytesExcludeFilesDeletedBeforeUpgrade(t *testing.T) {
+	w := newTestCluster(t)
 	for _, level := range []int{fsm.IsolationLevel - 1, fsm.IsolationLevel} {
 		w.Cluster[0].Level = level
 		id := idOf(level)
@@ -40,7 +40,7 @@ func TestOnlyFilesDeletedAfterTheUpgradeCountAsPending(t *testing.T) {
 
 func TestPendingBytesSurviveSplitsAndRestores(t *testing.T) {
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
-		w := &world{t: t}
+		w := &testCluster{t: t}
 		round := 0
 		return func(c messagetest.Cluster) {
 			w.Cluster = c

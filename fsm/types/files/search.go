@@ -10,7 +10,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 )
 
-// The indexes of a space.
+// The secondary indexes of a space. Each value is the byte that identifies the index in a key.
 const (
 	byTime   = 'a'
 	byOwner  = 'o'
@@ -34,7 +34,7 @@ func indexPrefix(space string, by byte, value string) string {
 	return space + "\x00" + string(by) + value + "\x00"
 }
 
-// indexKeys returns the sorted keys of a file in the index. Each ends with its cursor.
+// indexKeys returns all of a file's index keys, sorted. Each key ends with the file's cursor.
 func indexKeys(f *state.File) (keys []string) {
 	if !isListed(f) || f.Phase == state.Phase_DELETED {
 		return nil
@@ -91,6 +91,7 @@ func prefixFor(req *state.Search) string {
 	return indexPrefix(req.Space, byTime, "")
 }
 
+// matches reports whether a file satisfies all filters of a search. A type filter that ends in "/" matches all subtypes.
 func matches(f *state.File, req *state.Search) bool {
 	has := func(wanted string, values ...string) bool { return wanted == "" || slices.Contains(values, wanted) }
 	family, _, _ := strings.Cut(f.ContentType, "/")
@@ -101,6 +102,7 @@ func matches(f *state.File, req *state.Search) bool {
 // One search scans at most maxScanned files, and stops once its result reaches maxResultBytes bytes.
 const maxScanned, maxResultBytes = 5000, 512 << 10
 
+// search scans one index from the cursor req.After. If it stops before the end, the result's Last is the cursor at which to continue.
 func search(v *fsm.View, req *state.Search) (*state.Found, error) {
 	prefix := append([]byte{index.Prefix}, prefixFor(req)...)
 	upper := bytes.Clone(prefix)

@@ -11,7 +11,7 @@ import (
 
 var errNoShare = fsm.Errorf(fsm.NotFound, "the share has expired, is used up or was revoked")
 
-// IsUsable reports whether a share, which may be nil, allows another download.
+// IsUsable reports whether a share (a secret download URL) allows another download. s may be nil.
 func IsUsable(s *state.Share, now fsm.Time) bool {
 	if s.GetExpiresAt() <= int64(now) {
 		return false
@@ -29,7 +29,7 @@ func ShareOf(f *state.File, id []byte) *state.Share {
 }
 
 func addShare(tx *fsm.Tx, req *state.AddShare) (*state.Share, error) {
-	f, err := findOwn(tx, req.Ref)
+	f, err := findWritable(tx, req.Ref)
 	if err != nil {
 		return nil, err
 	}
@@ -50,7 +50,7 @@ func addShare(tx *fsm.Tx, req *state.AddShare) (*state.Share, error) {
 
 // dropShare revokes a share. It succeeds even if the share does not exist.
 func dropShare(tx *fsm.Tx, req *state.ShareRef) (*state.Empty, error) {
-	f, err := findOwn(tx, req.Ref)
+	f, err := findWritable(tx, req.Ref)
 	if err != nil {
 		return nil, err
 	}
@@ -71,6 +71,7 @@ func findShared(r message.Reader, req *state.ShareRef) (*state.File, error) {
 
 func readShared(v *fsm.View, req *state.ShareRef) (*state.File, error) { return findShared(v, req) }
 
+// useShare counts one download against a share's limit.
 func useShare(tx *fsm.Tx, req *state.ShareRef) (*state.Empty, error) {
 	f, err := findShared(tx, req)
 	if err != nil {

@@ -9,14 +9,15 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// The leader polls running tasks and retries webhook events with exponential backoff. The delay is a quarter of their age, within
-// these bounds in milliseconds.
-const minCheck, maxCheck = 2000, 5 * 60 * 1000
+// The leader polls running tasks and retries webhook events with exponential backoff. The delay is a quarter of the time since the
+// upload finished or the event occurred, clamped to these bounds in milliseconds.
+const minCheckDelay, maxCheckDelay = 2000, 5 * 60 * 1000
 
 // EventPrefix is the prefix of the event that tells the leader that a file has pending work. The file id follows it.
 const EventPrefix = "f"
 
-func isOpen(s *state.Step) bool { return s.State == pb.Waiting || s.State == pb.Running }
+// isUnfinished reports whether a step has no result yet.
+func isUnfinished(s *state.Step) bool { return s.State == pb.Waiting || s.State == pb.Running }
 
 // StepOf returns the step with a name, or nil.
 func StepOf(f *state.File, name string) *state.Step {
@@ -30,33 +31,36 @@ func StepOf(f *state.File, name string) *state.Step {
 // DueSteps returns the steps that should have a task. All steps wait for the scan, except digest, which does not decode the content.
 func DueSteps(f *state.File) (due []*state.Step) {
 	scan := StepOf(f, pb.Scan)
-	isScanning := scan != nil && isOpen(scan)
+	isScanning := scan != nil && isUnfinished(scan)
 	for _, s := range f.Steps {
 		mayRun := !isScanning || s == scan || s.Name == pb.Digest
-		if isOpen(s) && mayRun {
+		if isUnfinished(s) && mayRun {
 			due = append(due, s)
 		}
 	}
 	return due
 }
 
-// wake adds a file to the leader's outbox and notifies the leader.
-func wake(tx *fsm.Tx, f *state.File) {
+// wakeLeader adds a file to the leader's outbox and notifies the leader. Incrementing the revision prevents an OpChecked that is
+// already in flight from removing the file again.
+func wakeLeader(tx *fsm.Tx, f *state.File) {
 	f.Todo = true
 	f.CheckAt = 0
 	f.Revision++
-	todos.Keep(tx, string(f.Id), &state.Empty{})
+	outbox.Keep(tx, string(f.Id), &state.Empty{})
 	tx.Emit(append([]byte(EventPrefix), f.Id...))
 }
 
-// notify sets the file's pending webhook event, replacing any earlier one. The leader drops the event if the space has no webhook.
-func notify(tx *fsm.Tx, f *state.File, event string) {
+// queueWebhook sets the file's pending webhook event, replacing any earlier one. The leader drops the event if the space has no webhook.
+func queueWebhook(tx *fsm.Tx, f *state.File, event string) {
 	f.Notice, f.NoticeSince = event, int64(tx.Now())
-	wake(tx, f)
+	wakeLeader(tx, f)
 }
 
+// report stores the result of a step. The first result wins, with one exception: a worker's result replaces the failure that the leader
+// recorded for an abandoned task, so that an operator can retry the task.
 func report(tx *fsm.Tx, req *state.Report) (*state.File, error) {
-	f, err := findOwn(tx, req.Ref)
+	f, err := findWritable(tx, req.Ref)
 	if err != nil {
 		return nil, err
 	}
@@ -66,9 +70,9 @@ func report(tx *fsm.Tx, req *state.Report) (*state.File, error) {
 	case step == nil:
 		return nil, fsm.Errorf(fsm.NotFound, "the file has no step %+q", req.Step.Name)
 	case inject.On(inject.ReplaceResult):
-	case !isOpen(step) && (!step.Abandoned || req.Step.Abandoned || StateOf(f) == pb.Refused):
+	case !isUnfinished(step) && (!step.Abandoned || req.Step.Abandoned || StateOf(f) == pb.Refused):
 		return f, nil
-	case isOpen(step) && !slices.Contains(DueSteps(f), step):
+	case isUnfinished(step) && !slices.Contains(DueSteps(f), step):
 		return nil, fsm.Errorf(fsm.Conflict, "the step must wait for the scan")
 	}
 
@@ -77,13 +81,13 @@ func report(tx *fsm.Tx, req *state.Report) (*state.File, error) {
 		return nil, fsm.Errorf(fsm.Invalid, "with the words of other steps, the file would have more than %d", maxWords)
 	}
 
-	if differs(f.ExpectedSha256, req.Sha256) {
+	if digestMismatch(f.ExpectedSha256, req.Sha256) {
 		if err := reject(tx, f, ReasonDigest); err != nil {
 			return nil, err
 		}
 	}
 
-	return f, change(tx, f, func() {
+	return f, mutate(tx, f, func() {
 		step.State = req.Step.State
 		step.Reason = req.Step.Reason
 		step.Metadata = req.Step.Metadata
@@ -95,7 +99,7 @@ func report(tx *fsm.Tx, req *state.Report) (*state.File, error) {
 			f.Sha256 = req.Sha256
 		case pb.Scan:
 			f.Scan = req.Scan
-			wake(tx, f)
+			wakeLeader(tx, f)
 		}
 
 		if req.Scan == pb.Infected {
@@ -109,7 +113,7 @@ func report(tx *fsm.Tx, req *state.Report) (*state.File, error) {
 
 func skipOpenSteps(f *state.File) {
 	for _, s := range f.Steps {
-		if isOpen(s) {
+		if isUnfinished(s) {
 			s.State = pb.Skipped
 			s.Reason = "the file was refused"
 		}
@@ -121,6 +125,7 @@ func IsVerified(f *state.File) bool {
 	return len(f.ExpectedSha256) == 0 || slices.Equal(f.ExpectedSha256, f.Sha256)
 }
 
+// checked records the work that the leader has done for a file: the tasks it enqueued, and the webhook event it delivered or dropped.
 func checked(tx *fsm.Tx, req *state.Checked) (*state.Empty, error) {
 	f, err := files.Borrow(tx, string(req.File))
 	if err != nil || f == nil {
@@ -128,7 +133,7 @@ func checked(tx *fsm.Tx, req *state.Checked) (*state.Empty, error) {
 	}
 
 	for _, started := range req.Started {
-		if s := StepOf(f, started.Name); s != nil && isOpen(s) {
+		if s := StepOf(f, started.Name); s != nil && isUnfinished(s) {
 			s.State = pb.Running
 			s.Task = started.Task
 		}
@@ -142,13 +147,14 @@ func checked(tx *fsm.Tx, req *state.Checked) (*state.Empty, error) {
 		}
 	}
 
+	// Remove the file from the outbox, unless more work has arrived since the leader read it.
 	if req.Revision == f.Revision {
 		f.Todo = false
-		todos.Delete(tx, string(f.Id))
-		if f.Notice != "" || slices.ContainsFunc(f.Steps, isOpen) {
+		outbox.Delete(tx, string(f.Id))
+		if f.Notice != "" || slices.ContainsFunc(f.Steps, isUnfinished) {
 			now := int64(tx.Now())
 			age := now - max(f.FinishedAt, f.NoticeSince)
-			f.CheckAt = now + min(max(age/4, minCheck), maxCheck)
+			f.CheckAt = now + min(max(age/4, minCheckDelay), maxCheckDelay)
 		}
 	}
 
@@ -159,9 +165,10 @@ func checked(tx *fsm.Tx, req *state.Checked) (*state.Empty, error) {
 // TodoPage is the maximum number of ids that OpTodo returns.
 const TodoPage = 1000
 
+// listTodo returns a page of the leader's outbox. after holds the last id of the previous page, or is empty.
 func listTodo(v *fsm.View, after *state.Ids) (*state.Ids, error) {
 	found := &state.Ids{}
-	err := todos.Each(v, string(slices.Concat(after.Ids...)), func(id string, _ *state.Empty) bool {
+	err := outbox.Each(v, string(slices.Concat(after.Ids...)), func(id string, _ *state.Empty) bool {
 		found.Ids = append(found.Ids, []byte(id))
 		return len(found.Ids) < TodoPage
 	})

@@ -10,8 +10,8 @@ import (
 
 // hasGarbage reports whether a deleted or rejected file still has blobs to drop.
 func hasGarbage(f *state.File) bool {
-	isOver := f.Phase == state.Phase_DELETED || f.Phase == state.Phase_REFUSED
-	return isOver && len(f.Segments) > 0
+	isDiscarded := f.Phase == state.Phase_DELETED || f.Phase == state.Phase_REFUSED
+	return isDiscarded && len(f.Segments) > 0
 }
 
 // countAsPending adds the bytes of a file that was just deleted or rejected to the pending deletions of its space.
@@ -30,14 +30,14 @@ func countAsPending(tx *fsm.Tx, f *state.File) error {
 
 // nextSweep returns when the file must next be swept, or 0 for never.
 func nextSweep(f *state.File, now fsm.Time) int64 {
-	end := EndOf(f)
+	expiry := EndOf(f)
 	switch {
 	case hasGarbage(f):
 		return int64(now)
-	case end == 0 || f.CheckAt == 0:
-		return max(end, f.CheckAt)
+	case expiry == 0 || f.CheckAt == 0:
+		return max(expiry, f.CheckAt)
 	}
-	return min(end, f.CheckAt)
+	return min(expiry, f.CheckAt)
 }
 
 func sweeps(key []byte) bool {
@@ -58,6 +58,8 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	return blobs.Sweep(tx, key)
 }
 
+// sweepFile runs a file's timers: it deletes an expired file, wakes the leader for a due check, and drops the blobs of a deleted or
+// rejected file.
 func sweepFile(tx *fsm.Tx, id string) error {
 	f, err := files.Borrow(tx, id)
 	now := int64(tx.Now())
@@ -66,11 +68,11 @@ func sweepFile(tx *fsm.Tx, id string) error {
 	}
 
 	f.SweepAt = 0
-	if end := EndOf(f); end != 0 && end <= now {
+	if expiry := EndOf(f); expiry != 0 && expiry <= now {
 		return remove(tx, f)
 	}
 	if f.CheckAt != 0 && f.CheckAt <= now {
-		wake(tx, f)
+		wakeLeader(tx, f)
 	}
 
 	if hasGarbage(f) {

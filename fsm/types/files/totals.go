@@ -12,21 +12,23 @@ import (
 // DaysKept is the number of days for which daily totals are kept.
 const DaysKept = 30
 
-// tally is one file's contribution to the usage of its space.
+// tally is one file's contribution to the usage of its space. files and bytes count complete files, otherBytes counts unfinished
+// uploads and derived files, and notices counts pending webhook events.
 type tally struct {
 	contentType                                  string
 	files, bytes, otherBytes, uploading, notices int64
 }
 
 func tallyOf(f *state.File) tally {
-	t := bytesOf(f)
+	t := storageTallyOf(f)
 	if f.Notice != "" {
 		t.notices = 1
 	}
 	return t
 }
 
-func bytesOf(f *state.File) tally {
+// storageTallyOf returns a file's tally without its webhook event. An unfinished upload counts with its declared length.
+func storageTallyOf(f *state.File) tally {
 	claimed := max(f.Size, f.Offset)
 	switch {
 	case f.Phase == state.Phase_DELETED, f.Phase == state.Phase_REFUSED, f.Kind == state.Kind_PARTIAL && f.Joined:
@@ -39,7 +41,7 @@ func bytesOf(f *state.File) tally {
 	return tally{contentType: f.ContentType, files: 1, bytes: f.Size}
 }
 
-// usage returns the tally, multiplied by 1 or -1.
+// usage converts the tally to a usage delta. sign is 1 to add the tally, or -1 to subtract it.
 func (t tally) usage(sign int64) *state.Usage {
 	return &state.Usage{
 		OtherBytes: sign * t.otherBytes, Uploading: sign * t.uploading, Notices: sign * t.notices,
@@ -99,7 +101,7 @@ func dayKey(space string, day uint32) string {
 	return string(binary.BigEndian.AppendUint32([]byte(space+"\x00"), day))
 }
 
-// countDay changes today's totals for a file. Partial and derived files do not count.
+// countDay applies count to today's totals for the file's space. It ignores partial uploads and derived files.
 func countDay(tx *fsm.Tx, f *state.File, count func(*state.Day)) error {
 	if f.Kind != state.Kind_WHOLE {
 		return nil
@@ -137,8 +139,8 @@ func readUsage(v *fsm.View, req *state.ReadUsage) (*state.Totals, error) {
 	}
 
 	totals := &state.Totals{Usage: usage, PendingBytes: pending}
-	for back := range req.Days {
-		d, err := days.Get(v, dayKey(req.Space, uint32(v.Now()/Day)-back))
+	for daysAgo := range req.Days {
+		d, err := days.Get(v, dayKey(req.Space, uint32(v.Now()/Day)-daysAgo))
 		if err != nil {
 			return nil, err
 		}

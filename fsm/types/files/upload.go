@@ -13,9 +13,9 @@ import (
 
 // The reasons for which the state machine rejects a file. They are stored in rows, so they must not change.
 const (
-	ReasonDigest = "its SHA-256 differs from the one that the uploader has given"
-	reasonParts  = "it has too many parts: send more bytes with each request"
-	reasonParent = "its file is gone, or has too many derived files"
+	ReasonDigest       = "its SHA-256 differs from the one that the uploader has given"
+	reasonTooManyParts = "it has too many parts: send more bytes with each request"
+	reasonCannotAttach = "its file is gone, or has too many derived files"
 )
 
 func pageKey(upload []byte, number int) string {
@@ -30,6 +30,8 @@ func readPage(v *fsm.View, req *state.PageRef) (*state.Page, error) {
 	return page, err
 }
 
+// create creates a file, joining the partial uploads in req.Partials if there are any. If the idempotency key is already in use, it
+// returns the existing file or its tombstone instead.
 func create(tx *fsm.Tx, req *state.Create) (*state.File, error) {
 	f, now := req.File, int64(tx.Now())
 	old, err := findKeyed(tx, f.Key)
@@ -57,7 +59,7 @@ func create(tx *fsm.Tx, req *state.Create) (*state.File, error) {
 
 	for _, partial := range partials {
 		// Keep the partial upload's row without its content, so that a retry can find it.
-		err := change(tx, partial, func() {
+		err := mutate(tx, partial, func() {
 			f.Segments = append(f.Segments, partial.Segments...)
 			partial.Segments = nil
 			partial.Head = nil
@@ -89,6 +91,7 @@ func create(tx *fsm.Tx, req *state.Create) (*state.File, error) {
 	return f, nil
 }
 
+// lifetimeOf returns how long an unfinished upload is kept after its last byte.
 func lifetimeOf(f *state.File) fsm.Millis {
 	if f.SingleRequest {
 		return singleRequestLifetime
@@ -117,11 +120,13 @@ func findPartials(tx *fsm.Tx, f *state.File, ids [][]byte) (partials []*state.Fi
 	}
 
 	if allPages > maxPages {
-		return nil, fsm.Errorf(fsm.Invalid, "cannot join the uploads: %s", reasonParts)
+		return nil, fsm.Errorf(fsm.Invalid, "cannot join the uploads: %s", reasonTooManyParts)
 	}
 	return partials, nil
 }
 
+// appendPart appends a staged blob to an upload. The result has no file if the upload is gone, and Accepted is false if the offset or
+// length does not match. In both cases the blob is discarded.
 func appendPart(tx *fsm.Tx, req *state.Append) (*state.Appended, error) {
 	f, err := files.Borrow(tx, string(req.File))
 	if err != nil {
@@ -148,7 +153,7 @@ func appendPart(tx *fsm.Tx, req *state.Append) (*state.Appended, error) {
 		return &state.Appended{File: f, Accepted: true}, reject(tx, f, rejection)
 	}
 
-	err = change(tx, f, func() {
+	err = mutate(tx, f, func() {
 		f.Offset += req.Part.GetSize()
 		f.HashState = req.HashState
 		f.Head = req.Head
@@ -204,7 +209,7 @@ func addPart(tx *fsm.Tx, f *state.File, part *state.Part) (rejection string, err
 
 	needsPage := page == nil || len(page.Parts) == PartsPerPage
 	if needsPage && len(segment.Pages) == maxPages {
-		return reasonParts, nil
+		return reasonTooManyParts, nil
 	}
 	if inject.On(inject.LosePart) {
 		return "", blobs.Discard(tx, part.Blob)
@@ -229,13 +234,13 @@ func addPart(tx *fsm.Tx, f *state.File, part *state.Part) (rejection string, err
 	return "", nil
 }
 
-// reject rejects a file and drops its content. The row remains for a day, so that the uploader can read the reason.
+// reject moves a file to the phase REFUSED and drops its content. The row remains for a day, so that the uploader can read the reason.
 func reject(tx *fsm.Tx, f *state.File, reason string) error {
 	if err := removeDerived(tx, f); err != nil {
 		return err
 	}
 
-	return change(tx, f, func() {
+	return mutate(tx, f, func() {
 		f.Phase, f.Reason, f.Deadline = state.Phase_REFUSED, reason, int64(tx.Now())+UploadLifetime
 		f.HashState = nil
 		f.Head = nil
@@ -245,18 +250,19 @@ func reject(tx *fsm.Tx, f *state.File, reason string) error {
 	})
 }
 
-func differs(expected, digest []byte) bool {
+// digestMismatch reports whether both digests are known and differ.
+func digestMismatch(expected, digest []byte) bool {
 	return len(expected) > 0 && len(digest) > 0 && !bytes.Equal(expected, digest)
 }
 
 // finish completes a file after its last byte has been stored.
 func finish(tx *fsm.Tx, f *state.File, end *state.Ending) error {
-	if differs(f.ExpectedSha256, end.Sha256) {
+	if digestMismatch(f.ExpectedSha256, end.Sha256) {
 		return reject(tx, f, ReasonDigest)
 	}
 
 	now := int64(tx.Now())
-	err := change(tx, f, func() {
+	err := mutate(tx, f, func() {
 		f.Phase = state.Phase_FINISHED
 		f.FinishedAt = now
 		f.Sha256 = end.Sha256
@@ -274,8 +280,8 @@ func finish(tx *fsm.Tx, f *state.File, end *state.Ending) error {
 			f.ExpirySetAt = now
 		}
 
-		if slices.ContainsFunc(f.Steps, isOpen) {
-			wake(tx, f)
+		if slices.ContainsFunc(f.Steps, isUnfinished) {
+			wakeLeader(tx, f)
 		}
 	})
 	if err != nil {
@@ -311,10 +317,10 @@ func attach(tx *fsm.Tx, f *state.File) error {
 		return remove(tx, f)
 	}
 	if !exists(parent, tx.Now()) || !IsComplete(parent) || len(parent.Derived) == maxDerived {
-		return reject(tx, f, reasonParent)
+		return reject(tx, f, reasonCannotAttach)
 	}
 
 	parent.Derived = append(parent.Derived, &state.Derived{Name: f.Name, Id: f.Id, Size: f.Size, ContentType: f.ContentType})
 	save(tx, parent)
-	return change(tx, f, func() { f.Deadline = 0 })
+	return mutate(tx, f, func() { f.Deadline = 0 })
 }

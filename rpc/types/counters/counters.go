@@ -1,4 +1,4 @@
-// Package counters is the service for counters. It checks requests, and passes them to the state machine as they are.
+// Package counters is the service for counters. It validates requests and passes them unchanged to the state machine.
 package counters
 
 import (
@@ -14,10 +14,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 )
 
-// Area is the area of the grants for counters.
+// Area is the grant area for counters. Its patterns match counter keys.
 const Area = "counters"
 
-const maxKey = 512
+const maxKey = 512 // bytes
 
 // Type declares the data type.
 var Type = serve.Type{
@@ -60,18 +60,18 @@ func checkSet(req *pb.SetRequest) error {
 	var c check.Fields
 	c.Add(checkKey(req))
 	c.Between("ttl", req.Ttl, 0, check.Century)
-	if req.Value == nil { // a forgotten field must not reset a counter
+	if req.Value == nil { // omitting the value must not reset the counter to 0
 		c.Failf("value is required")
 	}
 	return c.Err
 }
 
 func (s service) list(ctx context.Context, req *pb.ListRequest) (_ *pb.ListResponse, err error) {
-	r := &pb.ListResponse{}
+	resp := &pb.ListResponse{}
 	query := fsm.Call{Type: pb.TypeID, Op: pb.OpList}
-	own := tenant.From(ctx, serve.Read, Area)
-	r.NextPageToken, err = serve.List(ctx, s.node, query, req, own.Patterns(), func(key string, c *pb.StoredCounter) {
-		r.Counters = append(r.Counters, counters.Show(key, c))
+	readable := tenant.From(ctx, serve.Read, Area)
+	resp.NextPageToken, err = serve.List(ctx, s.node, query, req, readable.Patterns(), func(key string, c *pb.StoredCounter) {
+		resp.Counters = append(resp.Counters, counters.Show(key, c))
 	})
-	return r, err
+	return resp, err
 }

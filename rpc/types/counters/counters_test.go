@@ -15,51 +15,51 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/counters"
 )
 
-func start(t *testing.T) *servetest.Cluster {
+func startCluster(t *testing.T) *servetest.Cluster {
 	c := servetest.New(t, nil, counters.Type)
 	t.Cleanup(c.Close)
 	return c
 }
 
-const base = "/api/v1/counters"
+const basePath = "/api/v1/counters"
 
-func TestJSONCarriesEveryValueExactly(t *testing.T) {
-	c := start(t)
+func TestJSONPreservesInt64Precision(t *testing.T) {
+	c := startCluster(t)
 	for _, value := range []string{"9223372036854775807", "-9223372036854775808", "9007199254740993", "0"} {
 		for _, sent := range []string{value, `"` + value + `"`} {
-			c.REST("PUT", base+"/n", `{"value": `+sent+`}`)
-			if _, got := c.REST("GET", base+"/n", ""); got["value"] != value {
-				t.Errorf("set %s: got %v", sent, got)
+			c.REST("PUT", basePath+"/n", `{"value": `+sent+`}`)
+			if _, got := c.REST("GET", basePath+"/n", ""); got["value"] != value {
+				t.Errorf("GET after setting %s = %v, want the same value", sent, got)
 			}
 		}
 	}
 }
 
 func TestKeysInPathsMayContainSlashes(t *testing.T) {
-	c := start(t)
+	c := startCluster(t)
 	for _, key := range []string{"a/b/c", "user:42", "a/add", "add", "a b?#%", "größe", strings.Repeat("k", 512)} {
 		escaped := url.PathEscape(key)
 		for i, path := range []string{escaped, strings.ReplaceAll(escaped, "%2F", "/")} {
-			if status, got := c.REST("POST", base+"/"+path+"/add", ""); got["value"] != fmt.Sprint(i+1) {
+			if status, got := c.REST("POST", basePath+"/"+path+"/add", ""); got["value"] != fmt.Sprint(i+1) {
 				t.Errorf("add to %s: got %d %v, want %d", path, status, got, i+1)
 			}
-			if _, got := c.REST("GET", base+"/"+path, ""); got["key"] != key {
+			if _, got := c.REST("GET", basePath+"/"+path, ""); got["key"] != key {
 				t.Errorf("get %s: got %v, want the key %q", path, got, key)
 			}
 		}
 	}
 
 	for _, key := range []string{"/a", "a/", "a//b", "a/../b"} { // only an escaped slash keeps these as they are
-		c.REST("POST", base+"/"+url.PathEscape(key)+"/add", "")
-		if _, got := c.REST("GET", base+"/"+url.PathEscape(key), ""); got["key"] != key || got["value"] != "1" {
+		c.REST("POST", basePath+"/"+url.PathEscape(key)+"/add", "")
+		if _, got := c.REST("GET", basePath+"/"+url.PathEscape(key), ""); got["key"] != key || got["value"] != "1" {
 			t.Errorf("get %s: got %v, want the value 1", key, got)
 		}
 	}
 }
 
-func TestInvalidRequestsSayWhatIsWrongAndStoreNothing(t *testing.T) {
-	c := start(t)
-	for request, says := range map[string]string{
+func TestInvalidRequestsReturnDetailAndStoreNothing(t *testing.T) {
+	c := startCluster(t)
+	for request, wantDetail := range map[string]string{
 		`POST /k/add {"ttl": -1}`:                       "ttl is -1",
 		`POST /k/add {"ttl": 1e18}`:                     "ttl is",
 		`POST /k/add {"min": 2, "max": 1}`:              "min is 2",
@@ -79,20 +79,20 @@ func TestInvalidRequestsSayWhatIsWrongAndStoreNothing(t *testing.T) {
 		`GET ?page_size=1001 `:           "maximum",
 	} {
 		parts := strings.SplitN(request, " ", 3)
-		status, got := c.REST(parts[0], base+parts[1], parts[2])
-		if status != 400 || !strings.Contains(fmt.Sprint(got["detail"]), says) {
-			t.Errorf("%.60s: got %d %v, want 400 with %q: the service must check each request", request, status, got, says)
+		status, got := c.REST(parts[0], basePath+parts[1], parts[2])
+		if status != 400 || !strings.Contains(fmt.Sprint(got["detail"]), wantDetail) {
+			t.Errorf("%.60s: got %d %v, want 400 with %q: the service must check each request", request, status, got, wantDetail)
 		}
 	}
 
-	if _, got := c.REST("GET", base, ""); len(got["counters"].([]any)) != 0 {
+	if _, got := c.REST("GET", basePath, ""); len(got["counters"].([]any)) != 0 {
 		t.Errorf("got %v, want no counters", got)
 	}
 }
 
-func TestPagesListEachKeyThatTheCallerMayReadOnceAndInOrder(t *testing.T) {
+func TestListPaginatesReadableKeysInOrder(t *testing.T) {
 	names := rapid.StringMatching(`[ab/é]{1,3}`)
-	c := start(t)
+	c := startCluster(t)
 	var all []string
 	for i := range 60 {
 		key := names.Example(i)
@@ -109,14 +109,14 @@ func TestPagesListEachKeyThatTheCallerMayReadOnceAndInOrder(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		grants := rapid.SliceOfN(rapid.StringMatching(`read:counters:([ab/é]{1,2}|[ab/é]{0,2}\*)`), 1, 4).Draw(rt, "grants")
 		caller := servetest.Principal(t, "ann", grants...)
-		q := &pb.ListRequest{Prefix: rapid.StringMatching(`[ab/é]{0,2}`).Draw(rt, "prefix"), PageSize: rapid.Uint32Range(1, 9).Draw(rt, "size")}
+		req := &pb.ListRequest{Prefix: rapid.StringMatching(`[ab/é]{0,2}`).Draw(rt, "prefix"), PageSize: rapid.Uint32Range(1, 9).Draw(rt, "size")}
 		want := slices.DeleteFunc(slices.Clone(all), func(key string) bool {
-			return !strings.HasPrefix(key, q.Prefix) || !caller.May(access.Read, counters.Area, key)
+			return !strings.HasPrefix(key, req.Prefix) || !caller.May(access.Read, counters.Area, key)
 		})
 
 		var got []string
 		for {
-			page, err := pb.NewCountersClient(c.As(caller).Conn).List(t.Context(), q)
+			page, err := pb.NewCountersClient(c.As(caller).Conn).List(t.Context(), req)
 			if err != nil {
 				rt.Fatal(err)
 			}
@@ -125,10 +125,10 @@ func TestPagesListEachKeyThatTheCallerMayReadOnceAndInOrder(t *testing.T) {
 				got = append(got, counter.Key)
 			}
 
-			if q.PageToken = page.NextPageToken; q.PageToken == "" {
+			if req.PageToken = page.NextPageToken; req.PageToken == "" {
 				break
 			}
-			if len(page.Counters) != int(q.PageSize) || len(got) >= len(want) {
+			if len(page.Counters) != int(req.PageSize) || len(got) >= len(want) {
 				rt.Fatalf("got a page of %d with a token after %d of %d keys, want full pages and no empty one", len(page.Counters), len(got), len(want))
 			}
 		}

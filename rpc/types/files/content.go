@@ -24,12 +24,12 @@ import (
 )
 
 const (
-	cacheTime   = 365 * 24 * time.Hour
-	neverCached = "private, no-store"
-	// maxRanges limits the work for a request, because each range reads a whole block.
+	maxCacheAge         = 365 * 24 * time.Hour
+	cacheControlNoStore = "private, no-store"
+	// maxRanges limits the ranges in a Range header, because each range reads a whole block. With more, the header is ignored.
 	maxRanges = 8
-	// maxThumbnail is in bytes.
-	maxThumbnail = 1 << 20
+	// maxThumbnailBytes is the size of the largest thumbnail that GetThumbnail returns.
+	maxThumbnailBytes = 1 << 20
 )
 
 // errWaiting is returned for a file whose scan or digest verification is pending. The client should retry.
@@ -75,7 +75,7 @@ func (s *service) content(w http.ResponseWriter, r *http.Request) error {
 	}
 
 	settings := s.spaces.Of(f.Space)
-	caching := neverCached
+	caching := cacheControlNoStore
 	if settings.Public {
 		w.Header().Set("Access-Control-Allow-Origin", "*")
 	}
@@ -104,16 +104,16 @@ func (s *service) content(w http.ResponseWriter, r *http.Request) error {
 	}
 	defer content.Close()
 
-	return send(w, r, f, content, caching)
+	return serveFile(w, r, f, content, caching)
 }
 
-// cacheControl returns the Cache-Control value for a public file that expires at end, in Unix milliseconds. 0 means never.
-func cacheControl(end int64) string {
-	left := cacheTime
-	if end != 0 {
-		left = min(left, max(time.Until(time.UnixMilli(end)), 0))
+// cacheControl returns the Cache-Control value for a public file that expires at expiresAt, in Unix milliseconds. 0 means never.
+func cacheControl(expiresAt int64) string {
+	maxAge := maxCacheAge
+	if expiresAt != 0 {
+		maxAge = min(maxAge, max(time.Until(time.UnixMilli(expiresAt)), 0))
 	}
-	return fmt.Sprintf("public, max-age=%d, immutable", left/time.Second)
+	return fmt.Sprintf("public, max-age=%d, immutable", maxAge/time.Second)
 }
 
 // findReadable returns a file if its space is public or the client may read it.
@@ -131,6 +131,7 @@ func (s *service) findReadable(ctx context.Context, id string) (*state.File, err
 		err = machine.Allow(f, ref)
 	}
 
+	// An unauthenticated client gets the same error whether the file is private or does not exist.
 	if kind := serve.KindOf(err); err != nil && p == nil && (kind == serve.NotFound || kind == serve.Invalid) {
 		return nil, serve.ErrNoCredential
 	}
@@ -145,6 +146,7 @@ func (s *service) findDerived(ctx context.Context, f *state.File, name string) (
 	return s.store.Find(ctx, derived.Id)
 }
 
+// withRetryAfter sets the Retry-After header if err is errWaiting, and returns err.
 func withRetryAfter(w http.ResponseWriter, err error) error {
 	if err == errWaiting { //nolint:errorlint // it is never wrapped
 		w.Header().Set("Retry-After", "2")
@@ -154,7 +156,7 @@ func withRetryAfter(w http.ResponseWriter, err error) error {
 
 var errShareGone = &store.RejectedError{Status: http.StatusGone, Reason: "the share has expired, is used up or was revoked"}
 
-// shared serves the URL of a share.
+// shared serves a download through a share URL.
 func (s *service) shared(w http.ResponseWriter, r *http.Request) error {
 	if err := s.signer.AwaitKey(r.Context()); err != nil {
 		return err
@@ -197,7 +199,7 @@ func (s *service) shared(w http.ResponseWriter, r *http.Request) error {
 			return shareError(err)
 		}
 	}
-	return send(w, r, f, content, neverCached)
+	return serveFile(w, r, f, content, cacheControlNoStore)
 }
 
 func shareError(err error) error {
@@ -214,20 +216,22 @@ func isSafeInline(contentType string) bool {
 	return slices.Contains(raster, contentType) || strings.HasPrefix(contentType, "audio/") || strings.HasPrefix(contentType, "video/")
 }
 
+// disposition returns the Content-Disposition header for a file.
 func disposition(f *state.File) string {
 	kind := "attachment"
 	if isSafeInline(f.ContentType) {
 		kind = "inline"
 	}
 
-	name := f.Name[strings.LastIndexAny(f.Name, `/\`)+1:] // a name is never a path
+	name := f.Name[strings.LastIndexAny(f.Name, `/\`)+1:] // strip any directories
 	if strings.Trim(name, ".") == "" {
 		return kind
 	}
 	return cmp.Or(mime.FormatMediaType(kind, map[string]string{"filename": name}), kind)
 }
 
-func send(w http.ResponseWriter, r *http.Request, f *state.File, content *store.Reader, caching string) error {
+// serveFile writes the response to a download, with support for ranges and conditional requests. caching is the Cache-Control value.
+func serveFile(w http.ResponseWriter, r *http.Request, f *state.File, content *store.Reader, caching string) error {
 	if strings.Count(r.Header.Get("Range"), ",") >= maxRanges || r.Header.Get("Range") == "bytes=-0" { // for "bytes=-0", net/http would send an invalid Content-Range
 		r.Header.Del("Range")
 	}
@@ -239,22 +243,22 @@ func send(w http.ResponseWriter, r *http.Request, f *state.File, content *store.
 	}}
 
 	blobs.ServeContent(delayed, r, time.UnixMilli(f.FinishedAt), content)
-	if err := content.Err(); err != nil && !delayed.begun {
+	if err := content.Err(); err != nil && !delayed.headerSent {
 		return err
 	}
 
-	// After a later error, the body is shorter than Content-Length, which every client reports.
-	delayed.begin()
+	// If a read failed after the headers were sent, the client notices because the body is shorter than Content-Length.
+	delayed.sendHeader()
 	return nil
 }
 
-// delayedHeaderWriter delays the response headers until the first body write, so that a failure of the first read can still be reported with
-// an error status.
+// delayedHeaderWriter delays the response headers until the first body write, so that a failure of the first read can still be reported
+// with an error status.
 type delayedHeaderWriter struct {
-	to     http.ResponseWriter
-	header http.Header
-	status int
-	begun  bool
+	to         http.ResponseWriter
+	header     http.Header
+	status     int
+	headerSent bool
 }
 
 // Header implements http.ResponseWriter.
@@ -265,16 +269,16 @@ func (w *delayedHeaderWriter) WriteHeader(status int) { w.status = status }
 
 // Write implements http.ResponseWriter.
 func (w *delayedHeaderWriter) Write(p []byte) (int, error) {
-	w.begin()
+	w.sendHeader()
 	return w.to.Write(p)
 }
 
-func (w *delayedHeaderWriter) begin() {
-	if w.begun {
+func (w *delayedHeaderWriter) sendHeader() {
+	if w.headerSent {
 		return
 	}
 
-	w.begun = true
+	w.headerSent = true
 	for name, values := range w.header {
 		// Error responses, such as a failed precondition, must not be cached.
 		if name != "Cache-Control" || w.status < http.StatusBadRequest {
@@ -285,6 +289,7 @@ func (w *delayedHeaderWriter) begin() {
 	w.to.WriteHeader(w.status)
 }
 
+// thumbnail implements GetThumbnail. The response is empty unless the file has a JPEG thumbnail of at most maxThumbnailBytes.
 func (s *service) thumbnail(ctx context.Context, req *pb.FileRequest) (*pb.FileThumbnail, error) {
 	ref, err := refTo(req.FileId, access.From(ctx), serve.Read)
 	if err != nil {
@@ -298,7 +303,7 @@ func (s *service) thumbnail(ctx context.Context, req *pb.FileRequest) (*pb.FileT
 		return nil, serve.Errorf(serve.Conflict, "%v", err)
 	}
 
-	if d := machine.DerivedOf(f, pb.Thumbnail); d.GetContentType() != "image/jpeg" || d.Size > maxThumbnail {
+	if d := machine.DerivedOf(f, pb.Thumbnail); d.GetContentType() != "image/jpeg" || d.Size > maxThumbnailBytes {
 		return &pb.FileThumbnail{}, nil
 	}
 	if f, err = s.findDerived(ctx, f, pb.Thumbnail); err != nil {

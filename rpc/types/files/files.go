@@ -24,7 +24,7 @@ import (
 // Area is the grant area for files. Its patterns match space names.
 const Area = secret.Area
 
-// The patterns of the routes that are not generated from the service.
+// The HTTP routes that have handwritten handlers instead of generated REST gateways.
 const (
 	putRoute        = "POST /api/v1/spaces/{space}/files"
 	createRoute     = "POST /api/v1/spaces/{space}/uploads"
@@ -52,6 +52,7 @@ var Type = serve.Type{
 	Open:      open,
 }
 
+// routes returns the routes that browsers may call directly: with a ticket, or with a signed upload or share URL.
 func routes() []serve.Route {
 	all := []serve.Route{
 		{Pattern: putRoute, Ticket: true},
@@ -95,52 +96,53 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 		}
 	}()
 
-	bytes, err := blobs.Open(env, new(machine.Type()))
+	blobStore, err := blobs.Open(env, new(machine.Type()))
 	if err != nil {
 		return nil, err
 	}
+	closers = append(closers, blobStore.Close)
 
-	closers = append(closers, bytes.Close)
 	s := &service{node: env.Node}
 	if s.signer, err = secret.Open(env); err != nil {
 		return nil, err
 	}
-
 	closers = append(closers, s.signer.Close)
-	if s.spaces, err = space.Open(env, s.signer, bytes.HasBucket()); err != nil {
+
+	if s.spaces, err = space.Open(env, s.signer, blobStore.HasBucket()); err != nil {
 		return nil, err
 	}
 
-	s.store = store.New(env, bytes, s.spaces)
+	s.store = store.New(env, blobStore, s.spaces)
 	closers = append(closers, s.spaces.Close, s.store.Close)
 	if s.tus, err = tus.New(env.Table, s.store, s.spaces, s.signer); err != nil {
 		return nil, err
 	}
 
-	jobs := leader.Start(env, bytes, s.spaces, s.signer)
+	jobs := leader.Start(env, blobStore, s.spaces, s.signer)
 	closers = append(closers, jobs.Close)
 
 	return &serve.Service{
-		Ops: s.ops(), Redeem: s.spaces.Redeem, Metrics: append(s.store.Metrics(), bytes.Metrics(), jobs.Metrics()),
-		Caps: []serve.Cap{s.spaces.Cap()}, Effects: s.spaces.Effects, HealthIssues: bytes.HealthIssues, Close: closeAll,
+		Ops: s.ops(), Redeem: s.spaces.Redeem, Metrics: append(s.store.Metrics(), blobStore.Metrics(), jobs.Metrics()),
+		Caps: []serve.Cap{s.spaces.Cap()}, Effects: s.spaces.Effects, HealthIssues: blobStore.HealthIssues, Close: closeAll,
 		HeldWork: s.spaces.HeldWork, RotateSigningKey: s.signer.Rotate,
 	}, nil
 }
 
 func (s *service) ops() []serve.Op {
 	const getSpace = pb.Files_GetSpace_FullMethodName
-	named := (*pb.FileSpaceRequest).GetSpace
-	inPath := func(r *http.Request) string { return r.PathValue("space") }
+	spaceOfRequest := (*pb.FileSpaceRequest).GetSpace
+	spaceInPath := func(r *http.Request) string { return r.PathValue("space") }
 	ops := []serve.Op{
 		serve.On(serve.Handled("PutSpace", 0, serve.Admin, serve.ConfigChange, s.spaces.Put), (*pb.FileSpace).GetSpace).ComparedBy(getSpace),
-		serve.On(serve.Handled("GetSpace", 0, serve.Read, serve.Traffic, s.spaces.Get), named),
-		serve.On(serve.Handled("DeleteSpace", 0, serve.Admin, serve.ConfigChange, s.deleteSpace), named).ComparedBy(getSpace),
+		serve.On(serve.Handled("GetSpace", 0, serve.Read, serve.Traffic, s.spaces.Get), spaceOfRequest),
+		serve.On(serve.Handled("DeleteSpace", 0, serve.Admin, serve.ConfigChange, s.deleteSpace), spaceOfRequest).ComparedBy(getSpace),
 		serve.Handled("ListSpaces", 0, serve.Read, serve.Traffic, s.spaces.List).Filtered(),
-		serve.On(serve.Handled("GetUsage", 0, serve.Read, serve.Traffic, s.usage), named),
+		serve.On(serve.Handled("GetUsage", 0, serve.Read, serve.Traffic, s.usage), spaceOfRequest),
 		serve.On(serve.Handled("CreateTicket", 0, serve.Write, serve.Traffic, s.createTicket), (*pb.FileTicketRequest).GetSpace),
 		serve.On(serve.Handled("ListFiles", 0, serve.Read, serve.DataRead, s.list), (*pb.ListFilesRequest).GetSpace),
 
-		// The shard checks the space of a file, so that other tenants cannot tell whether it exists.
+		// These requests name only a file, so the shard authorizes them against the file's space. It returns NotFound to other tenants,
+		// which hides whether the file exists.
 		serve.Planned("GetFile", 0, serve.Read, serve.Traffic, s.planGet).Filtered(),
 		serve.Handled("GetThumbnail", 0, serve.Read, serve.Traffic, s.thumbnail).Filtered(),
 		serve.Planned("UpdateFile", 0, serve.Write, serve.DataChange, s.planUpdate).Filtered(),
@@ -149,10 +151,10 @@ func (s *service) ops() []serve.Op {
 		serve.Planned("DeleteShare", 0, serve.Write, serve.DataChange, planDeleteShare).Filtered(),
 		serve.Planned("ReportStep", 0, serve.Admin, serve.Traffic, s.planReport).Filtered(),
 
-		serve.On(serve.HTTP(putRoute, serve.Write, serve.Traffic, withStatus(s.put)), inPath),
-		serve.On(serve.HTTP(createRoute, serve.Write, serve.Traffic, s.tus.Create), inPath),
+		serve.On(serve.HTTP(putRoute, serve.Write, serve.Traffic, withStatus(s.put)), spaceInPath),
+		serve.On(serve.HTTP(createRoute, serve.Write, serve.Traffic, s.tus.Create), spaceInPath),
 		serve.HTTP(putDerivedRoute, serve.Admin, serve.Traffic, withStatus(s.putDerived)).Filtered(),
-		serve.On(serve.HTTP(describeRoute, serve.Read, serve.Traffic, s.tus.Describe), inPath),
+		serve.On(serve.HTTP(describeRoute, serve.Read, serve.Traffic, s.tus.Describe), spaceInPath),
 		serve.HTTP(contentRoute, serve.Read, serve.Traffic, withStatus(s.content)).Public(),
 		serve.HTTP(derivedRoute, serve.Read, serve.Traffic, withStatus(s.content)).Public(),
 		serve.HTTP(shareRoute, serve.Read, serve.Traffic, withStatus(s.shared)).Public(),

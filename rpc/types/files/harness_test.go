@@ -41,24 +41,26 @@ const (
 	oneDay     = 24 * time.Hour
 )
 
-// node is a cluster in memory and in virtual time, with the space "s".
+// node is an in-memory cluster that runs in virtual time and has one space, "s".
 type node struct {
 	*servetest.Cluster
 	t           *testing.T
-	bucket      *s3mem.Backend // nil if the bytes are in the cluster
-	bucketFails atomic.Bool
-	caller      *access.Principal
+	bucket      *s3mem.Backend    // nil if the bytes are in the cluster
+	bucketFails atomic.Bool       // makes the bucket respond with 403
+	caller      *access.Principal // principal of all requests; nil means no credential
 	service     *serve.Service
 
 	mu        sync.Mutex
 	listeners map[string]*memnet.Listener // by address
 }
 
+// setup configures the node of a test.
 type setup struct {
-	inBucket bool
-	memory   int
+	inBucket bool // store content in a fake S3 bucket
+	memory   int  // value of --memory in bytes; 0 means the default
 }
 
+// run runs test against a new node, and then checks the shards' invariants.
 func (s setup) run(t *testing.T, test func(n *node)) {
 	t.Setenv("AWS_ACCESS_KEY_ID", "id")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "secret")
@@ -94,15 +96,16 @@ func (s setup) run(t *testing.T, test func(n *node)) {
 		n.Cluster = servetest.New(t, nil, queues.Type, typ)
 		defer n.Close()
 
-		n.space("")
+		n.putSpace("")
 		test(n)
-		n.pass(time.Second)
+		n.advance(time.Second)
 		n.blobRows()
 	})
 }
 
 func withNode(t *testing.T, test func(n *node)) { setup{}.run(t, test) }
 
+// inBothStores runs test twice: with content stored in the cluster, and in a bucket.
 func inBothStores(t *testing.T, test func(n *node)) {
 	t.Run("cluster", func(t *testing.T) { withNode(t, test) })
 	t.Run("bucket", func(t *testing.T) { setup{inBucket: true}.run(t, test) })
@@ -138,8 +141,8 @@ func (n *node) serve(address string, h http.Handler) {
 	n.t.Cleanup(func() { _ = server.Close() })
 }
 
-// pass lets time pass, sweeps the shards, and waits until the node is idle.
-func (n *node) pass(d time.Duration) {
+// advance advances virtual time, sweeps the shards, and waits until the node is idle.
+func (n *node) advance(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()
 	for _, shard := range n.Shards {
@@ -148,7 +151,7 @@ func (n *node) pass(d time.Duration) {
 	synctest.Wait()
 }
 
-// blobRows checks the invariants of the shards, and returns the number of rows of blobs and of objects in the bucket.
+// blobRows checks the shards' invariants, and returns the number of blob rows plus the number of objects in the bucket.
 func (n *node) blobRows() (count int) {
 	n.t.Helper()
 	for _, shard := range n.Shards {
@@ -174,8 +177,9 @@ func (n *node) objects() []*gofakes3.Content {
 	return list.Contents
 }
 
-// jump sets the shards some days ahead of the test's clock, which is faster than to let them pass, and wakes their leaders.
-func (n *node) jump(days fsm.Time) {
+// jumpDays sets shard time the given number of days ahead of the test's clock, and wakes the leaders. This is faster than advancing the
+// clock.
+func (n *node) jumpDays(days fsm.Time) {
 	time.Sleep(time.Second)
 	for _, shard := range n.Shards {
 		shard.SweepUntil(servetest.Now() + days*fsm.Time(oneDay.Milliseconds()))
@@ -184,11 +188,12 @@ func (n *node) jump(days fsm.Time) {
 	time.Sleep(time.Second)
 }
 
-// expectNoBytes checks that nothing is left of any blob once all times are up.
-func (n *node) expectNoBytes() {
+// expectNoBlobs skips past all expiry and retention periods, and checks that no blob rows or objects remain.
+func (n *node) expectNoBlobs() {
 	n.t.Helper()
+	// The three jumps expire unfinished uploads, then their dropped blobs, and then the objects in the trash.
 	for _, days := range []fsm.Time{2, 3, 11} {
-		n.jump(days)
+		n.jumpDays(days)
 	}
 
 	if got := n.blobRows(); got != 0 {
@@ -200,68 +205,69 @@ func (n *node) expectNoBytes() {
 type response struct {
 	*httptest.ResponseRecorder
 	n    *node
-	what string
+	what string // method and URL, for failure messages
 }
 
-// send sends a request for a URL, or for a path below /api/v1. header has names and values in turn.
+// send sends a request for a URL, or for a path below /api/v1. header holds alternating names and values.
 func (n *node) send(handler http.Handler, method, target string, body io.Reader, header ...string) response {
 	if !strings.HasPrefix(target, "http") {
 		target = "/api/v1" + target
 	}
 
-	q := httptest.NewRequestWithContext(access.With(n.t.Context(), n.caller), method, target, body)
-	q.Host = "example.com"
+	req := httptest.NewRequestWithContext(access.With(n.t.Context(), n.caller), method, target, body)
+	req.Host = "example.com"
 
 	for i := 0; i < len(header); i += 2 {
-		q.Header.Set(header[i], header[i+1])
+		req.Header.Set(header[i], header[i+1])
 	}
 
 	w := httptest.NewRecorder()
-	handler.ServeHTTP(w, q)
+	handler.ServeHTTP(w, req)
 	return response{w, n, method + " " + target}
 }
 
-// do uses the listener of the API.
+// do sends a request to the API listener.
 func (n *node) do(method, target string, body io.Reader, header ...string) response {
 	return n.send(n.Server.HTTP, method, target, body, header...)
 }
 
-// visit uses the listener --public, where callers have no rights of their own.
-func (n *node) visit(method, target string, body io.Reader, header ...string) response {
+// doPublic sends a request to the --public listener, where a client has no rights without a ticket or a signed URL.
+func (n *node) doPublic(method, target string, body io.Reader, header ...string) response {
 	return n.send(n.Server.Routes, method, target, body, header...)
 }
 
-func (n *node) call(method, path, format string, args ...any) response {
+// doJSON sends a request with a formatted JSON body to the API listener.
+func (n *node) doJSON(method, path, format string, args ...any) response {
 	return n.do(method, path, strings.NewReader(fmt.Sprintf(format, args...)))
 }
 
-// as runs f with a key that has one grant.
-func (n *node) as(grant string, f func()) {
+// withGrant runs f as a client whose API key has only the given grant.
+func (n *node) withGrant(grant string, f func()) {
 	n.caller = servetest.Principal(n.t, "caller", grant)
 	defer func() { n.caller = nil }()
 	f()
 }
 
-// is checks the status, and pairs of a header and its value.
-func (a response) is(status int, header ...string) response {
-	a.n.t.Helper()
-	if a.Code != status {
-		a.n.t.Fatalf("%s: got status %d, want %d: %.300s", a.what, a.Code, status, a.Body)
+// wantStatus checks the status code and the given headers, which are alternating names and values.
+func (resp response) wantStatus(status int, header ...string) response {
+	resp.n.t.Helper()
+	if resp.Code != status {
+		resp.n.t.Fatalf("%s: got status %d, want %d: %.300s", resp.what, resp.Code, status, resp.Body)
 	}
 
 	for i := 0; i < len(header); i += 2 {
-		if got := a.Header().Get(header[i]); got != header[i+1] {
-			a.n.t.Errorf("%s: got %s %q, want %q", a.what, header[i], got, header[i+1])
+		if got := resp.Header().Get(header[i]); got != header[i+1] {
+			resp.n.t.Errorf("%s: got %s %q, want %q", resp.what, header[i], got, header[i+1])
 		}
 	}
-	return a
+	return resp
 }
 
-// field returns a value of the JSON of a successful response, by a path such as steps.0.state.
-func (a response) field(path string) string {
-	a.n.t.Helper()
+// field returns the value at a path, such as steps.0.state, in the JSON body of a successful response.
+func (resp response) field(path string) string {
+	resp.n.t.Helper()
 	var value any
-	a.n.must(json.Unmarshal(a.is(http.StatusOK).Body.Bytes(), &value))
+	resp.n.must(json.Unmarshal(resp.wantStatus(http.StatusOK).Body.Bytes(), &value))
 
 	for name := range strings.SplitSeq(path, ".") {
 		switch parent := value.(type) {
@@ -279,30 +285,31 @@ func (a response) field(path string) string {
 	return fmt.Sprint(value)
 }
 
-// has checks pairs of a path and its value. A path that ends with a list and .count gives the length.
-func (a response) has(pairs ...string) response {
-	a.n.t.Helper()
+// wantFields checks the JSON body against alternating paths and values. The suffix .count after a list yields the list's length.
+func (resp response) wantFields(pairs ...string) response {
+	resp.n.t.Helper()
 	for i := 0; i < len(pairs); i += 2 {
-		if got := a.field(pairs[i]); got != pairs[i+1] {
-			a.n.t.Errorf("%s: got %s %q, want %q", a.what, pairs[i], got, pairs[i+1])
+		if got := resp.field(pairs[i]); got != pairs[i+1] {
+			resp.n.t.Errorf("%s: got %s %q, want %q", resp.what, pairs[i], got, pairs[i+1])
 		}
 	}
-	return a
+	return resp
 }
 
-func (a response) equals(want []byte) {
-	a.n.t.Helper()
-	if got := a.Body.Bytes(); !bytes.Equal(got, want) {
-		a.n.t.Errorf("%s: got %d bytes with the digest %s, want %d with %s", a.what, len(got), digest(got), len(want), digest(want))
+func (resp response) wantBody(want []byte) {
+	resp.n.t.Helper()
+	if got := resp.Body.Bytes(); !bytes.Equal(got, want) {
+		resp.n.t.Errorf("%s: got %d bytes with the digest %s, want %d with %s", resp.what, len(got), digest(got), len(want), digest(want))
 	}
 }
 
-// space replaces the space "s". fields are members in JSON.
-func (n *node) space(fields string) {
+// putSpace replaces the settings of the space "s". fields is a JSON object without its braces.
+func (n *node) putSpace(fields string) {
 	n.t.Helper()
-	n.call("PUT", "/spaces/s", "{%s}", fields).is(http.StatusOK)
+	n.doJSON("PUT", "/spaces/s", "{%s}", fields).wantStatus(http.StatusOK)
 }
 
+// put uploads a file in a single request.
 func (n *node) put(query string, data []byte) (id string) {
 	n.t.Helper()
 	return n.do("POST", "/spaces/s/files?"+query, bytes.NewReader(data)).field("file_id")
@@ -315,11 +322,11 @@ func (n *node) usage() response            { return n.do("GET", "/spaces/s/usage
 // expectFile checks the description and the content of a file.
 func (n *node) expectFile(id string, data []byte) {
 	n.t.Helper()
-	n.file(id).has("state", "ready", "size", fmt.Sprint(len(data)), "sha256", digest(data))
-	n.content(id).is(http.StatusOK).equals(data)
+	n.file(id).wantFields("state", "ready", "size", fmt.Sprint(len(data)), "sha256", digest(data))
+	n.content(id).wantStatus(http.StatusOK).wantBody(data)
 }
 
-// upload is the URL of a tus upload.
+// upload is a test's handle on a tus upload.
 type upload struct {
 	n       *node
 	url, id string
@@ -329,10 +336,10 @@ func (n *node) tryCreate(header ...string) response {
 	return n.do("POST", "/spaces/s/uploads", nil, append(header, "Tus-Resumable", "1.0.0")...)
 }
 
-func (a response) upload() upload {
-	a.n.t.Helper()
-	a.is(http.StatusCreated)
-	return upload{a.n, a.Header().Get("Location"), a.Header().Get(pb.HeaderFileID)}
+func (resp response) upload() upload {
+	resp.n.t.Helper()
+	resp.wantStatus(http.StatusCreated)
+	return upload{resp.n, resp.Header().Get("Location"), resp.Header().Get(pb.HeaderFileID)}
 }
 
 func (n *node) create(size int, header ...string) upload {
@@ -340,24 +347,24 @@ func (n *node) create(size int, header ...string) upload {
 	return n.tryCreate(append(header, "Upload-Length", fmt.Sprint(size))...).upload()
 }
 
-func (u upload) head() response { return u.n.visit("HEAD", u.url, nil, "Tus-Resumable", "1.0.0") }
+func (u upload) head() response { return u.n.doPublic("HEAD", u.url, nil, "Tus-Resumable", "1.0.0") }
 
 func (u upload) expectOffset(want int) {
 	u.n.t.Helper()
-	u.head().is(http.StatusOK, "Upload-Offset", fmt.Sprint(want))
+	u.head().wantStatus(http.StatusOK, "Upload-Offset", fmt.Sprint(want))
 }
 
 func (u upload) stream(offset int, body io.Reader, header ...string) response {
 	header = append(header, "Tus-Resumable", "1.0.0", "Content-Type", "application/offset+octet-stream", "Upload-Offset", fmt.Sprint(offset))
-	return u.n.visit("PATCH", u.url, body, header...)
+	return u.n.doPublic("PATCH", u.url, body, header...)
 }
 
 func (u upload) patch(offset int, data []byte, header ...string) response {
 	return u.stream(offset, bytes.NewReader(data), header...)
 }
 
-// begin starts a PATCH whose body the test writes.
-func (u upload) begin(offset int) (*io.PipeWriter, <-chan response) {
+// startPatch starts a PATCH request in the background. It returns a writer for the body, and a channel for the response.
+func (u upload) startPatch(offset int) (*io.PipeWriter, <-chan response) {
 	r, w := io.Pipe()
 	responded := make(chan response, 1)
 	go func() {
@@ -371,7 +378,7 @@ func metadata(key, value string) []string {
 	return []string{"Upload-Metadata", key + " " + base64.StdEncoding.EncodeToString([]byte(value))}
 }
 
-// random returns bytes of no known type, which differ by their number.
+// random returns size pseudorandom bytes that match no known content type. The same size always yields the same bytes.
 func random(size int) []byte {
 	data := make([]byte, size)
 	_, _ = rand.NewChaCha8(sha256.Sum256(fmt.Append(nil, size))).Read(data)
@@ -381,4 +388,4 @@ func random(size int) []byte {
 
 func digest(data []byte) string { return fmt.Sprintf("%x", sha256.Sum256(data)) }
 
-const pngStart = "\x89PNG\r\n\x1a\n\x00\x00\x00\x0dIHDR"
+const pngHeader = "\x89PNG\r\n\x1a\n\x00\x00\x00\x0dIHDR"

@@ -24,17 +24,18 @@ import (
 )
 
 const (
-	maxTags, maxReaders = 32, 100
-	maxLabel            = 64 // bytes of a tag or a word
-	hour, day           = 3600, 24 * 3600
+	maxTags, maxReaders     = 32, 100
+	maxLabel                = 64 // bytes of a tag or a word
+	hourSeconds, daySeconds = 3600, 24 * 3600
 )
 
-// fileStep returns a serve.Step that responds with the description of the resulting file.
+// fileStep returns a serve.Step that executes op and responds with the resulting file's FileInfo. A serve.Step is a call to a shard,
+// not a processing step.
 func (s *service) fileStep(op uint8, req proto.Message, ref *state.Ref) serve.Step {
 	return store.Step(op, req, func(f *state.File) proto.Message { return s.show(f, ref.User) })
 }
 
-func deleted(*state.Empty) proto.Message { return &pb.FileDeletion{} }
+func deletionResponse(*state.Empty) proto.Message { return &pb.FileDeletion{} }
 
 func (s *service) planGet(req *pb.FileRequest, who serve.Who) (serve.Step, error) {
 	ref, err := refTo(req.FileId, who.Principal, serve.Read)
@@ -49,7 +50,7 @@ func planDelete(req *pb.FileRequest, who serve.Who) (serve.Step, error) {
 	if err != nil {
 		return serve.Step{}, err
 	}
-	return store.Step(machine.OpDelete, ref, deleted), nil
+	return store.Step(machine.OpDelete, ref, deletionResponse), nil
 }
 
 // checkNames validates a list of at most maxCount names of up to maxSize bytes, and returns it sorted and deduplicated.
@@ -121,7 +122,7 @@ func (s *service) planShare(req *pb.CreateFileShareRequest, who serve.Who) (serv
 
 	var c check.Fields
 	add := &state.AddShare{Ref: ref, Share: make([]byte, secret.ShareIDSize), MaxDownloads: req.MaxDownloads}
-	add.Lifetime = c.Millis("expires_in", cmp.Or(req.ExpiresIn, day), 1, check.Century)
+	add.Lifetime = c.Millis("expires_in", cmp.Or(req.ExpiresIn, daySeconds), 1, check.Century)
 	_, _ = rand.Read(add.Share) // never fails
 
 	return store.Step(machine.OpAddShare, add, func(share *state.Share) proto.Message {
@@ -141,7 +142,7 @@ func planDeleteShare(req *pb.FileShareRequest, who serve.Who) (serve.Step, error
 	if err != nil || len(share) != secret.ShareIDSize {
 		return serve.Step{}, serve.Invalidf("share_id must be 16 hexadecimal digits")
 	}
-	return store.Step(machine.OpDropShare, &state.ShareRef{Ref: ref, Share: share}, deleted), nil
+	return store.Step(machine.OpDropShare, &state.ShareRef{Ref: ref, Share: share}, deletionResponse), nil
 }
 
 func (s *service) planReport(req *pb.FileStepReport, who serve.Who) (serve.Step, error) {
@@ -159,6 +160,7 @@ func (s *service) planReport(req *pb.FileStepReport, who serve.Who) (serve.Step,
 		report.Words = append(report.Words, strings.ToLower(word))
 	}
 
+	// A scan reports its verdict in place of a state. The verdict is stored separately, and the step itself counts as done.
 	states := []string{pb.Done, pb.Skipped, pb.Failed}
 	if req.Name == pb.Scan {
 		states, step.State, report.Scan = []string{pb.Clean, pb.Infected, pb.Unscanned}, pb.Done, req.State
@@ -179,7 +181,7 @@ func (s *service) planReport(req *pb.FileStepReport, who serve.Who) (serve.Step,
 func (s *service) createTicket(ctx context.Context, req *pb.FileTicketRequest) (*pb.FileTicket, error) {
 	var c check.Fields
 	c.Add(check.Name("user_id", req.UserId, store.MaxUser))
-	lifetime := c.Millis("expires_in", cmp.Or(req.ExpiresIn, hour), 1, 7*day)
+	lifetime := c.Millis("expires_in", cmp.Or(req.ExpiresIn, hourSeconds), 1, 7*daySeconds)
 	c.Between("max_bytes", float64(req.MaxBytes), 0, 1<<60)
 
 	_, err := s.spaces.Find(ctx, req.Space)

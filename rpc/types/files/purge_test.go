@@ -6,28 +6,28 @@ import (
 	"time"
 )
 
-func TestDeletedBytesGoAtOnceWhileAShardIsLowOnSpace(t *testing.T) {
+func TestDroppedBlobsArePurgedWhenShardIsLowOnSpace(t *testing.T) {
 	withNode(t, func(n *node) {
 		data := random(300_000)
 		kept := n.put("", data)
-		rowsOfOne := n.blobRows()
+		rowsPerFile := n.blobRows()
 
-		n.do("DELETE", "/files/"+n.put("", data), nil).is(http.StatusOK)
-		n.pass(time.Minute)
-		withDeleted := 2*rowsOfOne + 1 // one row has the sum of the deleted bytes
+		n.do("DELETE", "/files/"+n.put("", data), nil).wantStatus(http.StatusOK)
+		n.advance(time.Minute)
+		withDeleted := 2*rowsPerFile + 1 // plus the row that counts the bytes pending deletion
 		if got := n.blobRows(); got != withDeleted {
 			t.Errorf("with enough space: got %d rows, want %d, because downloads may be in progress", got, withDeleted)
 		}
 
 		n.Low.Store(true)
 		n.Full.Store(true)
-		n.pass(10 * time.Second)
-		if got := n.blobRows(); got != rowsOfOne {
-			t.Errorf("on a full disk: got %d rows, want the %d of the other file", got, rowsOfOne)
+		n.advance(10 * time.Second)
+		if got := n.blobRows(); got != rowsPerFile {
+			t.Errorf("on a full disk: got %d rows, want the %d of the other file", got, rowsPerFile)
 		}
 
-		// The end of the grace period finds nothing to do.
-		n.pass(time.Hour)
+		// When the grace period ends, the sweep must cope with the blob being gone already.
+		n.advance(time.Hour)
 		n.expectFile(kept, data)
 	})
 }

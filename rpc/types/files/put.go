@@ -64,8 +64,8 @@ func withLength(f *state.File, r *http.Request) *state.File {
 	return f
 }
 
-// fill appends the rest of a body, and finishes the file.
-func fill(r *http.Request, u *store.Upload) error {
+// writeBody appends the rest of the request body to an upload, and finishes the file.
+func writeBody(r *http.Request, u *store.Upload) error {
 	if _, err := u.Write(r.Context(), r.Body); err != nil {
 		return err
 	}
@@ -78,24 +78,25 @@ func fill(r *http.Request, u *store.Upload) error {
 	return nil
 }
 
-// receive stores a body that cannot be resumed.
+// receive stores the body of a request that has no idempotency key. Such an upload cannot be resumed, so it is deleted on failure.
 func (s *service) receive(r *http.Request, f *state.File) (*state.File, error) {
 	f.SingleRequest = true
 	u, err := s.store.Create(r.Context(), withLength(f, r), "")
 	mayExist := err == nil || serve.KindOf(err) == serve.OutcomeUnknown
 	if err == nil {
-		err = fill(r, u)
+		err = writeBody(r, u)
 	}
 	if err == nil {
 		return u.File, nil
 	}
 	if mayExist {
-		_ = s.store.Resume(f).Delete(r.Context()) // otherwise it uses the quota until it expires
+		_ = s.store.Resume(f).Delete(r.Context()) // best effort: on failure, the upload counts against the quota until it expires
 	}
 	return nil, err
 }
 
-// receiveIdempotent is like receive, for a request with an idempotency key. It resumes where an earlier attempt stopped.
+// receiveIdempotent stores the body of a request that has an idempotency key. On a retry, it verifies the bytes that are already stored
+// and appends the rest.
 func (s *service) receiveIdempotent(r *http.Request, f *state.File) (*state.File, error) {
 	u, err := s.store.Create(r.Context(), withLength(f, r), r.Header.Get(pb.HeaderReplaces))
 	if err != nil {
@@ -110,7 +111,7 @@ func (s *service) receiveIdempotent(r *http.Request, f *state.File) (*state.File
 		return nil, store.ErrKeyUsed
 	}
 
-	err = fill(r, u)
+	err = writeBody(r, u)
 	return u.File, err
 }
 

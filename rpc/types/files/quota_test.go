@@ -10,40 +10,40 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/quota"
 )
 
-func TestANewSpaceHasAQuota(t *testing.T) {
+func TestNewSpaceHasDefaultQuota(t *testing.T) {
 	inBothStores(t, func(n *node) {
-		n.usage().has("quota_bytes", fmt.Sprint(quota.Default(n.bucket != nil)))
+		n.usage().wantFields("quota_bytes", fmt.Sprint(quota.Default(n.bucket != nil)))
 	})
 }
 
-func TestDeletedBytesAreShownAndBoundedUntilTheyAreGone(t *testing.T) {
+func TestPendingDeletionBytesAreReportedAndLimited(t *testing.T) {
 	inBothStores(t, func(n *node) {
-		n.space(`"quota_bytes": 1000`)
-		ticket := "Bearer " + n.call("POST", "/spaces/s/tickets", `{"user_id": "eve"}`).field("ticket")
+		n.putSpace(`"quota_bytes": 1000`)
+		ticket := "Bearer " + n.doJSON("POST", "/spaces/s/tickets", `{"user_id": "eve"}`).field("ticket")
 		upload := func() response {
-			return n.visit("POST", "/spaces/s/files", bytes.NewReader(random(500)), "Authorization", ticket)
+			return n.doPublic("POST", "/spaces/s/files", bytes.NewReader(random(500)), "Authorization", ticket)
 		}
 
 		for range 4 {
-			n.visit("DELETE", "/files/"+upload().field("file_id"), nil, "Authorization", ticket).is(http.StatusOK)
-			n.pass(time.Second)
+			n.doPublic("DELETE", "/files/"+upload().field("file_id"), nil, "Authorization", ticket).wantStatus(http.StatusOK)
+			n.advance(time.Second)
 		}
-		n.usage().has("used_bytes", "0", "pending_deletion_bytes", "2000")
-		upload().is(http.StatusRequestEntityTooLarge)
+		n.usage().wantFields("used_bytes", "0", "pending_deletion_bytes", "2000")
+		upload().wantStatus(http.StatusRequestEntityTooLarge)
 
-		// The ticket has not used up the room of clients with a key.
+		// Clients with an API key have a higher limit for pending deletions, so they can still upload.
 		for range 2 {
-			n.do("DELETE", "/files/"+n.put("", random(500)), nil).is(http.StatusOK)
-			n.pass(time.Second)
+			n.do("DELETE", "/files/"+n.put("", random(500)), nil).wantStatus(http.StatusOK)
+			n.advance(time.Second)
 		}
-		n.do("POST", "/spaces/s/files", bytes.NewReader(random(500))).is(http.StatusRequestEntityTooLarge)
+		n.do("POST", "/spaces/s/files", bytes.NewReader(random(500))).wantStatus(http.StatusRequestEntityTooLarge)
 
 		// An object stays in the bucket after its blob has expired.
-		n.pass(11 * time.Minute)
+		n.advance(11 * time.Minute)
 		if n.bucket != nil {
-			n.usage().has("pending_deletion_bytes", "3000")
+			n.usage().wantFields("pending_deletion_bytes", "3000")
 		}
-		n.expectNoBytes()
-		n.usage().has("pending_deletion_bytes", "0")
+		n.expectNoBlobs()
+		n.usage().wantFields("pending_deletion_bytes", "0")
 	})
 }

@@ -22,6 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/files/store"
 )
 
+// planSearch validates a list request and converts it to a shard query. user is the ticket's user, or "" for other credentials.
 func (s *service) planSearch(ctx context.Context, req *pb.ListFilesRequest, user string) (*state.Search, error) {
 	var c check.Fields
 	_, err := s.spaces.Find(ctx, req.Space)
@@ -95,7 +96,7 @@ func merge(page, found *state.Found, limit int) {
 			return
 		}
 
-		// The description of a file is larger than its row, because of the URLs.
+		// Use only a quarter of the page limit, because a FileInfo with its URLs is larger than the row.
 		if i == limit || size >= serve.MaxPageBytes/4 {
 			page.Last = machine.CursorOf(all[i-1])
 			return

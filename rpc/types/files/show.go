@@ -64,6 +64,7 @@ func (s *service) show(f *state.File, user string) *pb.FileInfo {
 		info.Derived = append(info.Derived, s.showDerived(f, d))
 	}
 
+	// A user who is only a reader must not see the other readers or the shares.
 	if isOnlyReader := user != "" && user != f.Owner; isOnlyReader {
 		return info
 	}
@@ -78,6 +79,7 @@ func (s *service) show(f *state.File, user string) *pb.FileInfo {
 	return info
 }
 
+// showDerived converts a derived file of f to its API representation.
 func (s *service) showDerived(f *state.File, d *state.Derived) *pb.DerivedFile {
 	return &pb.DerivedFile{Name: d.Name, Size: d.Size, ContentType: d.ContentType, Url: s.signer.ContentURL(s.spaces.Of(f.Space), f.Id, d.Name)}
 }

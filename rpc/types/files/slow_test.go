@@ -10,7 +10,7 @@ import (
 	"testing/synctest"
 )
 
-// slowClient takes nothing of a response until it is resumed.
+// slowClient is a ResponseWriter whose writes block until resumed is closed.
 type slowClient struct {
 	*httptest.ResponseRecorder
 	resumed <-chan struct{}
@@ -21,10 +21,10 @@ func (c slowClient) Write(p []byte) (int, error) {
 	return c.ResponseRecorder.Write(p)
 }
 
-// The downloads have more bytes read ahead than the node keeps, so most of them must fetch their block again.
-func TestSlowDownloadsLeaveRoomForOthersAndStillFinish(t *testing.T) {
+// Together, the downloads read ahead more than the cache holds, so most of them must fetch their block again.
+func TestSlowDownloadsFinishWithoutBlockingOtherRequests(t *testing.T) {
 	setup{memory: 128 * mib}.run(t, func(n *node) {
-		n.space(`"public": true`)
+		n.putSpace(`"public": true`)
 		data := random(mib + 1000)
 		id := n.put("", data)
 
@@ -39,8 +39,8 @@ func TestSlowDownloadsLeaveRoomForOthersAndStillFinish(t *testing.T) {
 			downloads.Go(func() { n.Server.Routes.ServeHTTP(clients[i], r) })
 		}
 		synctest.Wait()
-		n.do("GET", "/spaces/s/files", nil).is(http.StatusOK)
-		n.content(id).equals(data)
+		n.do("GET", "/spaces/s/files", nil).wantStatus(http.StatusOK)
+		n.content(id).wantBody(data)
 
 		close(resume)
 		downloads.Wait()

@@ -14,54 +14,54 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 )
 
-// lease lets the leaders work, and takes all tasks of steps.
+// lease gives the leaders time to enqueue tasks, and then leases all tasks in the files queue.
 func (n *node) lease() response {
-	n.pass(time.Second)
-	return n.call("POST", "/lease", `{"queue": "files", "max": 100, "worker_id": "w", "lease_seconds": 3600}`)
+	n.advance(time.Second)
+	return n.doJSON("POST", "/lease", `{"queue": "files", "max": 100, "worker_id": "w", "lease_seconds": 3600}`)
 }
 
 func (n *node) report(id, step, state string) response {
-	return n.call("POST", "/files/"+id+"/steps/"+step, `{"state": %q, "reason": "Test.Marker"}`, state)
+	return n.doJSON("POST", "/files/"+id+"/steps/"+step, `{"state": %q, "reason": "Test.Marker"}`, state)
 }
 
 func TestEachStepGetsOneTaskAndOneResult(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.space(`"steps": ["image", "scan", "video", "own"]`)
-		u := n.create(len(pngStart))
-		u.patch(0, []byte(pngStart)).is(http.StatusNoContent)
-		u.patch(len(pngStart), nil).is(http.StatusNoContent) // a client that has lost the response
-		n.lease().has("tasks.count", "1", "tasks.0.type", "scan")
-		n.report(u.id, "own", "done").is(http.StatusConflict)
-		n.report(u.id, "scan", "done").is(http.StatusBadRequest)
-		n.report(u.id, "scan", "clean").has("state", "processing", "steps.2.state", "skipped")
-		n.report(u.id, "scan", "infected").has("scan", "clean")
+		n.putSpace(`"steps": ["image", "scan", "video", "own"]`)
+		u := n.create(len(pngHeader))
+		u.patch(0, []byte(pngHeader)).wantStatus(http.StatusNoContent)
+		u.patch(len(pngHeader), nil).wantStatus(http.StatusNoContent) // a client that has lost the response
+		n.lease().wantFields("tasks.count", "1", "tasks.0.type", "scan")
+		n.report(u.id, "own", "done").wantStatus(http.StatusConflict)
+		n.report(u.id, "scan", "done").wantStatus(http.StatusBadRequest)
+		n.report(u.id, "scan", "clean").wantFields("state", "processing", "steps.2.state", "skipped")
+		n.report(u.id, "scan", "infected").wantFields("scan", "clean")
 
 		for _, shard := range n.Shards {
 			shard.Gap()
 		}
 
-		n.lease().has("tasks.count", "2")
-		n.pass(time.Minute)
-		n.lease().has("tasks.count", "0")
-		n.report(u.id, "own", "failed").has("state", "processing")
-		n.report(u.id, "own", "done").has("steps.3.state", "failed")
-		n.report(u.id, "image", "done").has("state", "ready")
+		n.lease().wantFields("tasks.count", "2")
+		n.advance(time.Minute)
+		n.lease().wantFields("tasks.count", "0")
+		n.report(u.id, "own", "failed").wantFields("state", "processing")
+		n.report(u.id, "own", "done").wantFields("steps.3.state", "failed")
+		n.report(u.id, "image", "done").wantFields("state", "ready")
 	})
 }
 
-func TestOnlyCleanFilesAreServedInASpaceThatScans(t *testing.T) {
+func TestSpaceWithScanStepServesOnlyCleanFiles(t *testing.T) {
 	withNode(t, func(n *node) {
 		earlier := n.put("", []byte("hello"))
-		n.space(`"steps": ["scan"], "public": true`)
+		n.putSpace(`"steps": ["scan"], "public": true`)
 
 		files := map[string]string{"earlier": earlier}
 		for _, verdict := range []string{"waiting", "clean", "unscanned", "infected"} {
 			if files[verdict] = n.put("", []byte("hello")); verdict != "waiting" {
-				n.report(files[verdict], "scan", verdict).has("scan", verdict)
+				n.report(files[verdict], "scan", verdict).wantFields("scan", verdict)
 			}
 		}
 
-		expect := func(served ...string) {
+		expectServed := func(served ...string) {
 			n.t.Helper()
 			for verdict, id := range files {
 				want := http.StatusForbidden
@@ -69,73 +69,73 @@ func TestOnlyCleanFilesAreServedInASpaceThatScans(t *testing.T) {
 					want = http.StatusOK
 				}
 
-				n.content(id).is(want)
+				n.content(id).wantStatus(want)
 				if n.caller == nil {
-					n.visit("GET", n.call("POST", "/files/"+id+"/shares", "{}").field("url"), nil).is(want)
+					n.doPublic("GET", n.doJSON("POST", "/files/"+id+"/shares", "{}").field("url"), nil).wantStatus(want)
 				}
 			}
 		}
 
-		expect("clean")
-		n.content(files["waiting"]).is(http.StatusForbidden, "Retry-After", "2")
-		n.as("write:files", func() {
-			n.do("GET", "/files/"+files["waiting"]+"/content?unscanned=true", nil).is(http.StatusForbidden)
+		expectServed("clean")
+		n.content(files["waiting"]).wantStatus(http.StatusForbidden, "Retry-After", "2")
+		n.withGrant("write:files", func() {
+			n.do("GET", "/files/"+files["waiting"]+"/content?unscanned=true", nil).wantStatus(http.StatusForbidden)
 		})
 
-		n.as("admin:files:s", func() {
-			expect("clean", "waiting", "unscanned", "earlier")
-			n.do("GET", "/files/"+files["infected"]+"/content?unscanned=true", nil).is(http.StatusOK, "Cache-Control", "private, no-store")
+		n.withGrant("admin:files:s", func() {
+			expectServed("clean", "waiting", "unscanned", "earlier")
+			n.do("GET", "/files/"+files["infected"]+"/content?unscanned=true", nil).wantStatus(http.StatusOK, "Cache-Control", "private, no-store")
 		})
 
-		n.space(`"steps": ["scan"], "serve_unscanned": true`)
-		expect("clean", "unscanned", "earlier")
+		n.putSpace(`"steps": ["scan"], "serve_unscanned": true`)
+		expectServed("clean", "unscanned", "earlier")
 	})
 }
 
-func TestAStepEndsWithItsTask(t *testing.T) {
+func TestStepFailsIfTaskDiesAndIsRequeuedIfTaskIsDeleted(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.space(`"steps": ["scan", "own"]`)
+		n.putSpace(`"steps": ["scan", "own"]`)
 		id := n.put("", []byte("hello"))
 		task := n.lease()
-		n.call("POST", "/tasks/"+task.field("tasks.0.task_id")+"/fail", `{"lease_token": %q, "error": "no memory", "permanent": true}`, task.field("tasks.0.lease_token"))
-		n.pass(3 * time.Second)
-		n.pass(time.Second)
-		n.file(id).has("scan", "unscanned", "steps.0.state", "failed", "steps.0.reason", "its task is dead without a result: no memory")
-		n.report(id, "scan", "clean").has("scan", "clean", "steps.0.state", "done") // an operator has retried the task
-		n.report(id, "scan", "infected").has("scan", "clean")
+		n.doJSON("POST", "/tasks/"+task.field("tasks.0.task_id")+"/fail", `{"lease_token": %q, "error": "no memory", "permanent": true}`, task.field("tasks.0.lease_token"))
+		n.advance(3 * time.Second)
+		n.advance(time.Second)
+		n.file(id).wantFields("scan", "unscanned", "steps.0.state", "failed", "steps.0.reason", "its task is dead without a result: no memory")
+		n.report(id, "scan", "clean").wantFields("scan", "clean", "steps.0.state", "done") // an operator has retried the task
+		n.report(id, "scan", "infected").wantFields("scan", "clean")
 
 		deleted := n.file(id).field("steps.1.task_id")
-		n.do("DELETE", "/tasks/"+deleted, nil).is(http.StatusOK)
-		n.pass(3 * time.Second)
-		n.lease().has("tasks.count", "1", "tasks.0.type", "own")
+		n.do("DELETE", "/tasks/"+deleted, nil).wantStatus(http.StatusOK)
+		n.advance(3 * time.Second)
+		n.lease().wantFields("tasks.count", "1", "tasks.0.type", "own")
 	})
 }
 
-func TestTheFirstDerivedFileOfANameStaysUntilItsFileIsDeleted(t *testing.T) {
+func TestDerivedFileIsImmutableAndDeletedWithParent(t *testing.T) {
 	inBothStores(t, func(n *node) {
 		id := n.put("", []byte("hello"))
 		path := "/files/" + id + "/derived/thumbnail.jpg"
-		n.do("PUT", path, bytes.NewReader([]byte("first"))).has("size", "5")
-		n.do("PUT", path, bytes.NewReader([]byte("second"))).has("size", "5")
-		n.as("write:files", func() { n.do("PUT", path, strings.NewReader("third")).is(http.StatusForbidden) })
-		n.do("GET", path, nil).is(http.StatusOK).equals([]byte("first"))
-		n.usage().has("files", "1", "bytes", "5", "used_bytes", "10")
-		n.do("DELETE", "/files/"+id, nil).is(http.StatusOK)
-		n.usage().has("used_bytes", "0")
-		n.expectNoBytes()
+		n.do("PUT", path, bytes.NewReader([]byte("first"))).wantFields("size", "5")
+		n.do("PUT", path, bytes.NewReader([]byte("second"))).wantFields("size", "5")
+		n.withGrant("write:files", func() { n.do("PUT", path, strings.NewReader("third")).wantStatus(http.StatusForbidden) })
+		n.do("GET", path, nil).wantStatus(http.StatusOK).wantBody([]byte("first"))
+		n.usage().wantFields("files", "1", "bytes", "5", "used_bytes", "10")
+		n.do("DELETE", "/files/"+id, nil).wantStatus(http.StatusOK)
+		n.usage().wantFields("used_bytes", "0")
+		n.expectNoBlobs()
 	})
 }
 
-func TestAWebhookGetsTheURLsToPurgeOnceItWorks(t *testing.T) {
+func TestWebhookEventsAreRetriedAndIncludeCDNURLs(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.space(fmt.Sprintf(`"public": true, "cdn_url": "https://cdn.example", "webhook_url": "http://hook.example:80", "webhook_secret": %q`, webhook.NewSecret()))
-		n.as("admin:files:s", func() {
-			n.call("PUT", "/spaces/s", `{"webhook_url": "http://10.0.0.1"}`).is(http.StatusForbidden)
-			n.call("PUT", "/spaces/s", `{"public": true, "cdn_url": "https://cdn.example"}`).has("webhook_url", "", "webhook_secret", "")
+		n.putSpace(fmt.Sprintf(`"public": true, "cdn_url": "https://cdn.example", "webhook_url": "http://hook.example:80", "webhook_secret": %q`, webhook.NewSecret()))
+		n.withGrant("admin:files:s", func() {
+			n.doJSON("PUT", "/spaces/s", `{"webhook_url": "http://10.0.0.1"}`).wantStatus(http.StatusForbidden)
+			n.doJSON("PUT", "/spaces/s", `{"public": true, "cdn_url": "https://cdn.example"}`).wantFields("webhook_url", "", "webhook_secret", "")
 		})
 		id := n.put("", []byte("hello"))
-		n.do("PUT", "/files/"+id+"/derived/a.txt", strings.NewReader("a")).is(http.StatusOK)
-		n.pass(time.Second)
+		n.do("PUT", "/files/"+id+"/derived/a.txt", strings.NewReader("a")).wantStatus(http.StatusOK)
+		n.advance(time.Second)
 
 		var mu sync.Mutex
 		var got []string
@@ -150,12 +150,12 @@ func TestAWebhookGetsTheURLsToPurgeOnceItWorks(t *testing.T) {
 			defer mu.Unlock()
 			got = append(got, fmt.Sprint(event.Type, " ", event.Data.URLs, r.Header.Get("Webhook-Signature") != "", err))
 		}))
-		n.pass(3 * time.Second)
-		n.do("DELETE", "/files/"+id, nil).is(http.StatusOK)
+		n.advance(3 * time.Second)
+		n.do("DELETE", "/files/"+id, nil).wantStatus(http.StatusOK)
 		for range 10 {
-			n.pass(time.Minute)
+			n.advance(time.Minute)
 		}
-		n.do("DELETE", "/spaces/s", nil).is(http.StatusOK)
+		n.do("DELETE", "/spaces/s", nil).wantStatus(http.StatusOK)
 		urls := fmt.Sprintf("[https://cdn.example/api/v1/files/%s/content https://cdn.example/api/v1/files/%[1]s/derived/a.txt] true <nil>", id)
 		mu.Lock()
 		defer mu.Unlock()
@@ -165,21 +165,21 @@ func TestAWebhookGetsTheURLsToPurgeOnceItWorks(t *testing.T) {
 	})
 }
 
-func TestASpaceStaysUntilItsWebhookHasAllEvents(t *testing.T) {
+func TestDeleteSpaceFailsWhileWebhookEventsArePending(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.space(`"webhook_url": "http://down.example"`)
-		n.do("DELETE", "/files/"+n.put("", nil), nil).is(http.StatusOK)
-		n.pass(time.Minute)
-		n.do("DELETE", "/spaces/s", nil).is(http.StatusConflict)
-		n.space("")
-		n.do("DELETE", "/spaces/s", nil).is(http.StatusOK)
+		n.putSpace(`"webhook_url": "http://down.example"`)
+		n.do("DELETE", "/files/"+n.put("", nil), nil).wantStatus(http.StatusOK)
+		n.advance(time.Minute)
+		n.do("DELETE", "/spaces/s", nil).wantStatus(http.StatusConflict)
+		n.putSpace("")
+		n.do("DELETE", "/spaces/s", nil).wantStatus(http.StatusOK)
 	})
 }
 
-func TestASpaceThatLosesItsScanOrItsTypesWarns(t *testing.T) {
+func TestPutSpaceWarnsWhenScanOrTypesAreRemoved(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.space(`"steps": ["scan"], "types": ["image/*"]`)
-		n.call("PUT", "/spaces/s", `{}`).is(http.StatusOK).has(
+		n.putSpace(`"steps": ["scan"], "types": ["image/*"]`)
+		n.doJSON("PUT", "/spaces/s", `{}`).wantStatus(http.StatusOK).wantFields(
 			"warnings.0", "new files are no longer scanned: to keep the step scan, give it again",
 			"warnings.1", "the space now accepts files of any type: to keep its types, give them again",
 		)

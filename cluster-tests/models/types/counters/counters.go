@@ -1,4 +1,4 @@
-// Package counters has the reference model and the load of counters.
+// Package counters provides the reference model and the workload with which cluster tests check counters.
 package counters
 
 import (
@@ -17,7 +17,7 @@ import (
 
 const name = "counters"
 
-// Type describes counters.
+// Type returns the model and workload for counters.
 func Type() models.Type {
 	newLoad := func() models.Load { return load{} }
 	return models.Type{Name: name, ID: pb.TypeID, Model: newModel, Sim: newLoad, Chaos: newLoad}
@@ -25,7 +25,7 @@ func Type() models.Type {
 
 type counter struct {
 	value   int64
-	expires fsm.Time
+	expires fsm.Time // 0 means never
 }
 
 func (c counter) expiresAt() *timestamppb.Timestamp {
@@ -50,7 +50,7 @@ func newModel() models.Model {
 	return m
 }
 
-// current returns the zero value for a counter that does not exist.
+// current returns a counter and whether it exists. A missing or expired counter is returned as the zero value.
 func (m *model) current(at *models.Moment, key string) (counter, bool) {
 	if c, exists := m.Get(at, key); exists {
 		return c, true
@@ -58,57 +58,60 @@ func (m *model) current(at *models.Moment, key string) (counter, bool) {
 	return counter{}, false
 }
 
-func created(at *models.Moment, value int64, ttl float64) counter {
+// newCounter returns a counter created at the given moment. ttl is in seconds, and 0 means no expiry.
+func newCounter(at *models.Moment, value int64, ttl float64) counter {
 	if ttl == 0 {
 		return counter{value: value}
 	}
-	lasts := time.Duration(ttl * float64(time.Second)).Round(time.Millisecond)
-	return counter{value, at.Now + fsm.Time(max(1, lasts.Milliseconds()))}
+	lifetime := time.Duration(ttl * float64(time.Second)).Round(time.Millisecond)
+	return counter{value, at.Now + fsm.Time(max(1, lifetime.Milliseconds()))}
 }
 
-func (m *model) add(at *models.Moment, q *pb.AddRequest) (*pb.Change, error) {
-	c, exists := m.current(at, q.Key)
-	sum := big.NewInt(1)
-	if q.Delta != nil {
-		sum.SetInt64(*q.Delta)
-	}
+func (m *model) add(at *models.Moment, req *pb.AddRequest) (*pb.Change, error) {
+	c, exists := m.current(at, req.Key)
 
+	// Arbitrary precision keeps the model independent of the state machine's overflow detection.
+	sum := big.NewInt(1)
+	if req.Delta != nil {
+		sum.SetInt64(*req.Delta)
+	}
 	sum.Add(sum, big.NewInt(c.value))
+
 	switch {
-	case q.Min != nil && sum.Cmp(big.NewInt(*q.Min)) < 0, q.Max != nil && sum.Cmp(big.NewInt(*q.Max)) > 0:
+	case req.Min != nil && sum.Cmp(big.NewInt(*req.Min)) < 0, req.Max != nil && sum.Cmp(big.NewInt(*req.Max)) > 0:
 		return c.change(false), nil
 	case !sum.IsInt64():
 		return nil, fsm.Errorf(fsm.Conflict, "overflow")
 	case exists:
 		c.value = sum.Int64()
 	default:
-		c = created(at, sum.Int64(), q.Ttl)
+		c = newCounter(at, sum.Int64(), req.Ttl)
 	}
 
-	m.Put(at, q.Key, c)
+	m.Put(at, req.Key, c)
 	return c.change(true), nil
 }
 
-func (m *model) set(at *models.Moment, q *pb.SetRequest) (*pb.Change, error) {
-	if old, _ := m.current(at, q.Key); q.IfValue != nil && *q.IfValue != old.value {
+func (m *model) set(at *models.Moment, req *pb.SetRequest) (*pb.Change, error) {
+	if old, _ := m.current(at, req.Key); req.IfValue != nil && *req.IfValue != old.value {
 		return old.change(false), nil
 	}
-	c := created(at, q.GetValue(), q.Ttl)
-	m.Put(at, q.Key, c)
+	c := newCounter(at, req.GetValue(), req.Ttl)
+	m.Put(at, req.Key, c)
 	return c.change(true), nil
 }
 
-func (m *model) remove(at *models.Moment, q *pb.DeleteRequest) (*pb.DeleteResponse, error) {
-	_, exists := m.current(at, q.Key)
+func (m *model) remove(at *models.Moment, req *pb.DeleteRequest) (*pb.DeleteResponse, error) {
+	_, exists := m.current(at, req.Key)
 	if exists {
-		m.Delete(q.Key)
+		m.Delete(req.Key)
 	}
 	return &pb.DeleteResponse{Deleted: exists}, nil
 }
 
-func (m *model) get(at *models.Moment, q *pb.GetRequest) (*pb.Counter, error) {
-	c, _ := m.current(at, q.Key)
-	return &pb.Counter{Key: q.Key, Value: c.value, ExpiresAt: c.expiresAt()}, nil
+func (m *model) get(at *models.Moment, req *pb.GetRequest) (*pb.Counter, error) {
+	c, _ := m.current(at, req.Key)
+	return &pb.Counter{Key: req.Key, Value: c.value, ExpiresAt: c.expiresAt()}, nil
 }
 
 // Divide implements models.Divider.
@@ -121,9 +124,9 @@ func (m *model) Divide(at uint16) (models.Model, func(string) bool) {
 
 // CommandSlots implements models.Divider.
 func (*model) CommandSlots(call fsm.Call) []uint16 {
-	var q pb.GetRequest                // all requests begin with the key
-	_ = proto.Unmarshal(call.Body, &q) // Apply reports unreadable commands
-	return []uint16{routing.Slot(q.Key)}
+	var req pb.GetRequest                // the key is the first field of every request
+	_ = proto.Unmarshal(call.Body, &req) // Apply reports unreadable commands
+	return []uint16{routing.Slot(req.Key)}
 }
 
 // QuerySlots implements models.Divider.

@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/counters"
 )
 
-func TestTheStateMachineAgreesWithTheModel(t *testing.T) {
+func TestStateMachineMatchesModel(t *testing.T) {
 	numbers := rapid.SampledFrom([]int64{0, 1, 1, -1, -1, 2, 5, math.MaxInt64, math.MaxInt64 - 1, math.MinInt64, math.MinInt64 + 1})
 	optional := rapid.OneOf(rapid.Just[*int64](nil), rapid.Ptr(numbers, false))
 	modelstest.Messages(t, counters.Type(), Type(), func(t *rapid.T) (uint8, proto.Message) {

@@ -13,16 +13,16 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// load is what test clients do. They share few keys, so that they get in each other's way.
+// load is the workload of the test clients. They share a few keys to create contention.
 type load struct{}
 
-const keys = 12
+const numKeys = 12
 
-func pick(by *models.Process) string { return fmt.Sprint("stock/", by.Rand.IntN(keys)) }
+func randomKey(proc *models.Process) string { return fmt.Sprint("stock/", proc.Rand.IntN(numKeys)) }
 
 // Callers implements models.Load.
 func (load) Callers() []models.Caller {
-	return []models.Caller{{Step: add}, {Step: replace}, {Step: get, Reads: true}}
+	return []models.Caller{{Step: add}, {Step: randomWrite}, {Step: get, Reads: true}}
 }
 
 func seconds(ttl float64) counters.TTL { return counters.TTL(ttl * float64(time.Second)) }
@@ -34,52 +34,53 @@ func timestamp(t time.Time) *timestamppb.Timestamp {
 	return timestamppb.New(t)
 }
 
-func recorded(c counters.Change, err error) (*pb.Change, error) {
+func toProtoChange(c counters.Change, err error) (*pb.Change, error) {
 	return &pb.Change{Value: c.Value, Applied: c.Applied, ExpiresAt: timestamp(c.ExpiresAt)}, err
 }
 
-func add(by *models.Process) error {
-	q := &pb.AddRequest{Key: pick(by), Delta: new(by.Rand.Int64N(7) - 3), Ttl: float64(by.Rand.IntN(3) * 10)}
-	options := []counters.AddOption{seconds(q.Ttl)}
+func add(proc *models.Process) error {
+	req := &pb.AddRequest{Key: randomKey(proc), Delta: new(proc.Rand.Int64N(7) - 3), Ttl: float64(proc.Rand.IntN(3) * 10)}
+	options := []counters.AddOption{seconds(req.Ttl)}
 
-	if by.Rand.IntN(2) == 0 {
-		q.Min = new(int64(0))
-		q.Max = new(int64(5))
-		options = append(options, counters.Min(*q.Min), counters.Max(*q.Max))
+	if proc.Rand.IntN(2) == 0 {
+		req.Min = new(int64(0))
+		req.Max = new(int64(5))
+		options = append(options, counters.Min(*req.Min), counters.Max(*req.Max))
 	}
 
-	return models.Send(by, name, pb.OpAdd, q, func(ctx context.Context, q *pb.AddRequest) (*pb.Change, error) {
-		return recorded(by.Client.Counters().Add(ctx, q.Key, *q.Delta, options...))
+	return models.Send(proc, name, pb.OpAdd, req, func(ctx context.Context, req *pb.AddRequest) (*pb.Change, error) {
+		return toProtoChange(proc.Client.Counters().Add(ctx, req.Key, *req.Delta, options...))
 	})
 }
 
-func replace(by *models.Process) error {
-	q := &pb.SetRequest{Key: pick(by), Value: new(by.Rand.Int64N(4)), Ttl: float64(by.Rand.IntN(2) * 5)}
-	options := []counters.SetOption{seconds(q.Ttl)}
+// randomWrite sends a Delete, a Set or an Add.
+func randomWrite(proc *models.Process) error {
+	req := &pb.SetRequest{Key: randomKey(proc), Value: new(proc.Rand.Int64N(4)), Ttl: float64(proc.Rand.IntN(2) * 5)}
+	options := []counters.SetOption{seconds(req.Ttl)}
 
-	switch by.Rand.IntN(8) {
+	switch proc.Rand.IntN(8) {
 	case 0:
-		return models.Send(by, name, pb.OpDelete, &pb.DeleteRequest{Key: q.Key}, func(ctx context.Context, q *pb.DeleteRequest) (*pb.DeleteResponse, error) {
-			deleted, err := by.Client.Counters().Delete(ctx, q.Key)
+		return models.Send(proc, name, pb.OpDelete, &pb.DeleteRequest{Key: req.Key}, func(ctx context.Context, req *pb.DeleteRequest) (*pb.DeleteResponse, error) {
+			deleted, err := proc.Client.Counters().Delete(ctx, req.Key)
 			return &pb.DeleteResponse{Deleted: deleted}, err
 		})
 	case 1:
-		q.Value = new(int64(math.MaxInt64)) // the next additions may overflow
+		req.Value = new(int64(math.MaxInt64)) // the next additions may overflow
 	case 2, 3:
-		q.IfValue = new(by.Rand.Int64N(3))
-		options = append(options, counters.IfValue(*q.IfValue))
+		req.IfValue = new(proc.Rand.Int64N(3))
+		options = append(options, counters.IfValue(*req.IfValue))
 	default:
-		return add(by)
+		return add(proc)
 	}
 
-	return models.Send(by, name, pb.OpSet, q, func(ctx context.Context, q *pb.SetRequest) (*pb.Change, error) {
-		return recorded(by.Client.Counters().Set(ctx, q.Key, *q.Value, options...))
+	return models.Send(proc, name, pb.OpSet, req, func(ctx context.Context, req *pb.SetRequest) (*pb.Change, error) {
+		return toProtoChange(proc.Client.Counters().Set(ctx, req.Key, *req.Value, options...))
 	})
 }
 
-func get(by *models.Process) error {
-	return models.Send(by, name, pb.OpGet, &pb.GetRequest{Key: pick(by)}, func(ctx context.Context, q *pb.GetRequest) (*pb.Counter, error) {
-		c, err := by.Client.Counters().Get(ctx, q.Key)
+func get(proc *models.Process) error {
+	return models.Send(proc, name, pb.OpGet, &pb.GetRequest{Key: randomKey(proc)}, func(ctx context.Context, req *pb.GetRequest) (*pb.Counter, error) {
+		c, err := proc.Client.Counters().Get(ctx, req.Key)
 		return &pb.Counter{Key: c.Key, Value: c.Value, ExpiresAt: timestamp(c.ExpiresAt)}, err
 	})
 }

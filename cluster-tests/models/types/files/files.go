@@ -34,45 +34,47 @@ const (
 
 // The names of the checker's counters.
 const (
-	lookedFiles = "files compared with what was uploaded"
-	lookedSteps = "steps with two reports"
+	statFilesCompared = "files compared with what was uploaded"
+	statStepsCompared = "steps with two reports"
 )
 
 // Type returns the data type.
 func Type() models.Type {
-	with := func(callers int) func() models.Load {
+	newLoad := func(callers int) func() models.Load {
 		return func() models.Load { return &load{callers: callers} }
 	}
 
 	// A transfer takes several requests but counts as one operation, and waits a long time for an unresponsive node.
-	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: with(1), Chaos: with(2 * models.RealCallers)}
+	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: newLoad(1), Chaos: newLoad(2 * models.RealCallers)}
 }
 
+// load is the workload. It records every upload for the final check.
 type load struct {
 	callers int
 
 	mu      sync.Mutex
 	uploads []*upload
-	large   int // how many of them have several blocks
+	large   int // number of uploads that span several blocks
 }
 
 // upload is a client's record of one file. The file's name is its number.
 type upload struct {
 	number, size int
 	id           string // empty unless the upload was acknowledged
-	// results holds the step's reason from the response to each report.
+	// results holds the step's reason as returned by each report, or "" if the report failed. The reason identifies the winning report.
 	results               []string
-	deleted, mayBeDeleted bool
-	problems              []error
+	deleted, mayBeDeleted bool    // a deletion was acknowledged; a deletion was attempted
+	problems              []error // unexpected results of upload attempts
 }
 
+// content returns the file's content, which is pseudorandom and determined by its number.
 func (u *upload) content() []byte {
 	data := make([]byte, u.size)
 	_, _ = rand.NewChaCha8(sha256.Sum256(fmt.Append(nil, u.number))).Read(data) // never fails
 	return data
 }
 
-// call is the Input of an operation.
+// call identifies an operation in the recorded history.
 type call struct {
 	What   string `json:"what"`
 	Upload int    `json:"upload"`
@@ -85,8 +87,8 @@ func (call) DataType() string { return name }
 func (c call) Describe() string { return fmt.Sprint(c.What, " of upload ", c.Upload) }
 
 // Prepare implements models.Preparer.
-func (*load) Prepare(ctx context.Context, by *models.Process) error {
-	_, err := by.Client.Files().PutSpace(ctx, &sdk.Space{Space: space, Steps: []string{step}})
+func (*load) Prepare(ctx context.Context, proc *models.Process) error {
+	_, err := proc.Client.Files().PutSpace(ctx, &sdk.Space{Space: space, Steps: []string{step}})
 	return err
 }
 
@@ -113,21 +115,21 @@ func (l *load) newUpload(rng *rand.Rand) *upload {
 	return u
 }
 
-// step uploads a file, reports its step twice at once, and may delete it.
-func (l *load) step(by *models.Process) error {
-	u := l.newUpload(by.Rand)
-	api := by.Client.Files()
-	err := u.upload(by)
+// step uploads a file, sends two concurrent reports for its processing step, and deletes the file half of the time.
+func (l *load) step(proc *models.Process) error {
+	u := l.newUpload(proc.Rand)
+	api := proc.Client.Files()
+	err := u.upload(proc)
 	if err != nil { // retry, as an application would after a restart
-		err = u.upload(by)
+		err = u.upload(proc)
 	}
 	if err != nil {
 		return err
 	}
 
 	results := make([]string, 2)
-	err = by.Together(len(results), func(by *models.Process, i int) error {
-		return by.Do(call{"report", u.number}, func(ctx context.Context) (any, error) {
+	err = proc.Together(len(results), func(proc *models.Process, i int) error {
+		return proc.Do(call{"report", u.number}, func(ctx context.Context) (any, error) {
 			f, err := api.Report(ctx, &sdk.Report{FileId: u.id, Name: step, State: pb.Done, Reason: fmt.Sprint("worker ", i)})
 			if err == nil {
 				results[i] = f.Steps[0].Reason
@@ -137,21 +139,22 @@ func (l *load) step(by *models.Process) error {
 	})
 
 	u.results = results
-	if err != nil || by.Rand.IntN(2) == 0 {
+	if err != nil || proc.Rand.IntN(2) == 0 {
 		return err
 	}
 
 	u.mayBeDeleted = true
-	err = by.Do(call{"deletion", u.number}, func(ctx context.Context) (any, error) { return nil, api.Delete(ctx, u.id) })
+	err = proc.Do(call{"deletion", u.number}, func(ctx context.Context) (any, error) { return nil, api.Delete(ctx, u.id) })
 	u.deleted = err == nil
 	return err
 }
 
-func (u *upload) upload(by *models.Process) error {
+// upload makes one attempt to upload the file. All attempts use the same idempotency key.
+func (u *upload) upload(proc *models.Process) error {
 	data := u.content()
 	o := sdk.UploadOptions{Name: fmt.Sprint(u.number), Key: fmt.Sprint(u.number), SHA256: fmt.Sprintf("%x", sha256.Sum256(data))}
-	return by.Do(call{"transfer", u.number}, func(ctx context.Context) (any, error) {
-		f, err := by.Client.Files().Upload(ctx, space, bytes.NewReader(data), int64(len(data)), o)
+	return proc.Do(call{"transfer", u.number}, func(ctx context.Context) (any, error) {
+		f, err := proc.Client.Files().Upload(ctx, space, bytes.NewReader(data), int64(len(data)), o)
 		switch {
 		case err == nil && f.Offset != int64(len(data)):
 			u.problems = append(u.problems, fmt.Errorf("its last offset was acknowledged, but it has %d of %d bytes", f.Offset, len(data)))
@@ -160,7 +163,7 @@ func (u *upload) upload(by *models.Process) error {
 		case errors.Is(err, client.ErrUnavailable), errors.Is(err, client.ErrOutcomeUnknown):
 			// A part of the upload may have been stored.
 			return nil, fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, err)
-		default: // the SDK also ends with an error if an offset goes back
+		default: // the SDK also returns an error if the offset decreases
 			u.problems = append(u.problems, err)
 		}
 		return u.id, err
@@ -168,9 +171,9 @@ func (u *upload) upload(by *models.Process) error {
 }
 
 // Finish implements models.Finisher.
-func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged) {
-	j.Looked = map[string]int{lookedFiles: 0, lookedSteps: 0}
-	api := by.Client.Files()
+func (l *load) Finish(ctx context.Context, proc *models.Process) (j models.Judged) {
+	j.Looked = map[string]int{statFilesCompared: 0, statStepsCompared: 0}
+	api := proc.Client.Files()
 	found := make(map[string][]*sdk.File)
 	for f, err := range api.List(ctx, &sdk.Query{Space: space, PageSize: 1000}) {
 		if err != nil {
@@ -181,7 +184,7 @@ func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged)
 	}
 
 	for _, u := range l.uploads {
-		j.Add(u.judge(found[fmt.Sprint(u.number)], func(id string) ([]byte, error) {
+		j.Add(u.verify(found[fmt.Sprint(u.number)], func(id string) ([]byte, error) {
 			content, err := api.Open(ctx, id)
 			if err != nil {
 				return nil, err
@@ -194,7 +197,8 @@ func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged)
 	return j
 }
 
-func (u *upload) judge(found []*sdk.File, read func(id string) ([]byte, error)) (j models.Judged) {
+// verify compares the client's record with found, the files that have the upload's name at the end of the run. read downloads a file.
+func (u *upload) verify(found []*sdk.File, read func(id string) ([]byte, error)) (j models.Judged) {
 	j.Looked = make(map[string]int)
 	violate := func(kind, format string, args ...any) {
 		j.Violations = append(j.Violations, models.Violationf(kind, "upload %d: %s", u.number, fmt.Sprintf(format, args...)))
@@ -217,7 +221,7 @@ func (u *upload) judge(found []*sdk.File, read func(id string) ([]byte, error)) 
 			continue
 		}
 
-		j.Looked[lookedFiles]++
+		j.Looked[statFilesCompared]++
 		if data, err := read(f.FileId); err != nil || !bytes.Equal(data, u.content()) {
 			violate(Lost, "got %d other bytes and the error %v", len(data), err)
 			continue
@@ -235,7 +239,7 @@ func (u *upload) judge(found []*sdk.File, read func(id string) ([]byte, error)) 
 	}
 
 	if results = slices.DeleteFunc(results, func(r string) bool { return r == "" }); len(results) > 1 {
-		j.Looked[lookedSteps]++
+		j.Looked[statStepsCompared]++
 		if len(slices.Compact(results)) > 1 {
 			violate(Twice, "its step has had several results")
 		}

@@ -8,8 +8,8 @@ import (
 	sdk "github.com/holdfastdb/holdfast/client/files"
 )
 
-func TestTheJudgeFindsEachBrokenPromise(t *testing.T) {
-	with := func(result string) *sdk.File {
+func TestVerifyDetectsEachViolation(t *testing.T) {
+	fileWithResult := func(result string) *sdk.File {
 		return &sdk.File{State: pb.Ready, Steps: []*pb.FileStep{{Reason: result}}}
 	}
 
@@ -18,18 +18,18 @@ func TestTheJudgeFindsEachBrokenPromise(t *testing.T) {
 		found  []*sdk.File
 		want   string
 	}{
-		"all is well":              {upload{id: "a", results: []string{"x", "x"}}, []*sdk.File{with("x")}, ""},
+		"all is well":              {upload{id: "a", results: []string{"x", "x"}}, []*sdk.File{fileWithResult("x")}, ""},
 		"the file is missing":      {upload{id: "a"}, nil, Lost},
-		"it has other bytes":       {upload{id: "a", size: 1}, []*sdk.File{with("")}, Lost},
+		"it has other bytes":       {upload{id: "a", size: 1}, []*sdk.File{fileWithResult("")}, Lost},
 		"an offset has gone back":  {upload{problems: []error{errors.New("offset")}}, nil, Lost},
-		"a result is missing":      {upload{id: "a", results: []string{"x", ""}}, []*sdk.File{with("")}, Lost},
+		"a result is missing":      {upload{id: "a", results: []string{"x", ""}}, []*sdk.File{fileWithResult("")}, Lost},
 		"a step is missing":        {upload{id: "a"}, []*sdk.File{{State: pb.Ready}}, Lost},
-		"a step has two results":   {upload{id: "a", results: []string{"x", ""}}, []*sdk.File{with("y")}, Twice},
-		"a retry has made another": {upload{id: "a"}, []*sdk.File{with(""), with("")}, Twice},
-		"a deleted file is back":   {upload{id: "a", deleted: true, mayBeDeleted: true}, []*sdk.File{with("")}, Twice},
+		"a step has two results":   {upload{id: "a", results: []string{"x", ""}}, []*sdk.File{fileWithResult("y")}, Twice},
+		"a retry has made another": {upload{id: "a"}, []*sdk.File{fileWithResult(""), fileWithResult("")}, Twice},
+		"a deleted file is back":   {upload{id: "a", deleted: true, mayBeDeleted: true}, []*sdk.File{fileWithResult("")}, Twice},
 	} {
 		got := ""
-		for _, v := range c.upload.judge(c.found, func(string) ([]byte, error) { return nil, nil }).Violations {
+		for _, v := range c.upload.verify(c.found, func(string) ([]byte, error) { return nil, nil }).Violations {
 			got += v.Kind
 		}
 		if got != c.want {

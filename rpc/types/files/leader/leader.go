@@ -27,48 +27,48 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/files/store"
 )
 
-// leadershipCheck is how often the node checks which shards it leads.
-const leadershipCheck = 250 * time.Millisecond
+// leadershipCheckInterval is how often the node checks which shards it leads.
+const leadershipCheckInterval = 250 * time.Millisecond
 
 // Leader runs the jobs for all shards that its node leads. It starts no goroutines until files are in use.
 type Leader struct {
-	node     serve.Node
-	log      *slog.Logger
-	tasks    queuespb.TasksClient
-	spaces   *space.Set
-	signer   *secret.Signer
-	webhooks *webhook.Client
-	notices  *prometheus.CounterVec
+	node            serve.Node
+	log             *slog.Logger
+	tasks           queuespb.TasksClient
+	spaces          *space.Set
+	signer          *secret.Signer
+	webhooks        *webhook.Client
+	webhookOutcomes *prometheus.CounterVec
 
 	stopWatch, stop func()
-	work            sync.WaitGroup
+	wg              sync.WaitGroup
 }
 
 // Start returns a Leader. The caller must call Close.
-func Start(env serve.Env, bytes *blobs.Store, spaces *space.Set, signer *secret.Signer) *Leader {
+func Start(env serve.Env, blobStore *blobs.Store, spaces *space.Set, signer *secret.Signer) *Leader {
 	l := &Leader{node: env.Node, log: env.Log, tasks: queuespb.NewTasksClient(env.API), spaces: spaces, signer: signer, webhooks: webhook.NewClient(env.Dial)}
-	l.notices = prometheus.NewCounterVec(prometheus.CounterOpts{
+	l.webhookOutcomes = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_files_webhooks_total", Help: "Calls to the webhooks of spaces: sent, failed, or failed for the last time (dropped).",
 	}, []string{"outcome"})
 	ctx, stop := context.WithCancel(context.Background())
 	l.stop = stop
 
 	l.stopWatch = leaderjob.WhenUsed(env.Node, secret.Settings.Name, func() {
-		l.work.Go(func() {
-			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheck}, l.lead, bytes.EmptyTrash, bytes.PurgeWhenLow)
+		l.wg.Go(func() {
+			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheckInterval}, l.lead, blobStore.EmptyTrash, blobStore.PurgeWhenLow)
 		})
 	})
 	return l
 }
 
 // Metrics returns the leader's metrics.
-func (l *Leader) Metrics() prometheus.Collector { return l.notices }
+func (l *Leader) Metrics() prometheus.Collector { return l.webhookOutcomes }
 
 // Close stops all jobs and waits for them to exit.
 func (l *Leader) Close() {
 	l.stopWatch()
 	l.stop()
-	l.work.Wait()
+	l.wg.Wait()
 	l.webhooks.Close()
 }
 
@@ -82,13 +82,14 @@ type term struct {
 	catalogSynced atomic.Bool
 }
 
-// findAll is a sentinel key in term.files that triggers a scan for all files with pending work.
-const findAll = ""
+// rescanKey is a sentinel key in term.files that triggers a scan for all files with pending work.
+const rescanKey = ""
 
+// lead is the leaderjob.Job for one shard. It processes the shard's outbox until this node loses leadership.
 func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 	t := &term{Leader: l, replica: r}
 	t.files = leaderjob.NewQueue(ctx, func(ctx context.Context, id string) (time.Duration, error) {
-		if id == findAll {
+		if id == rescanKey {
 			return leaderjob.Done, t.scan(ctx)
 		}
 		return leaderjob.Done, t.process(ctx, id, false)
@@ -100,7 +101,7 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
 		if len(events) == 0 { // events were lost, so rescan
-			t.files.Add(findAll)
+			t.files.Add(rescanKey)
 		}
 
 		for _, e := range events {
@@ -109,13 +110,14 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 			}
 		}
 	})
-
 	defer stop()
-	t.files.Add(findAll)
+
+	t.files.Add(rescanKey)
 	t.files.Wait()
 	t.deliveries.Wait()
 }
 
+// scan queues every file in the shard's outbox.
 func (t *term) scan(ctx context.Context) error {
 	for after := new(state.Ids); ; {
 		page, err := calls.Ask[state.Ids](ctx, t.replica, store.Call(machine.OpTodo, after))
@@ -134,9 +136,9 @@ func (t *term) scan(ctx context.Context) error {
 	}
 }
 
-// process performs the pending work for a file. If that includes a webhook delivery and mayCall is false, it moves the file to the
+// process performs the pending work for a file. If that includes a webhook delivery and mayDeliver is false, it moves the file to the
 // webhook queue.
-func (t *term) process(ctx context.Context, id string, mayCall bool) error {
+func (t *term) process(ctx context.Context, id string, mayDeliver bool) error {
 	row, err := calls.Ask[state.Appended](ctx, t.replica, store.Call(machine.OpRow, &state.Ref{File: []byte(id)}))
 	if serve.CodeOf(err) == fsm.Moved {
 		return nil // after a split, the new shard's leader handles the file
@@ -147,8 +149,8 @@ func (t *term) process(ctx context.Context, id string, mayCall bool) error {
 		return err
 	}
 
-	done := &state.Checked{File: f.Id, Revision: f.Revision}
-	if done.Started, err = t.reconcileSteps(ctx, f); err != nil {
+	outcome := &state.Checked{File: f.Id, Revision: f.Revision}
+	if outcome.Started, err = t.reconcileSteps(ctx, f); err != nil {
 		t.log.Debug("cannot start or check the steps of a file; will retry", "error", err)
 		return err
 	}
@@ -158,15 +160,15 @@ func (t *term) process(ctx context.Context, id string, mayCall bool) error {
 		switch {
 		case err != nil:
 			return err
-		case settings.WebhookUrl != "" && !mayCall:
+		case settings.WebhookUrl != "" && !mayDeliver:
 			t.deliveries.Add(id)
 			return nil
 		case settings.WebhookUrl == "" || t.deliverEvent(ctx, settings, f):
-			done.Noticed = f.Notice
+			outcome.Noticed = f.Notice
 		}
 	}
 
-	_, err = store.Do[state.Empty](ctx, t.node, machine.OpChecked, done)
+	_, err = store.Do[state.Empty](ctx, t.node, machine.OpChecked, outcome)
 	return err
 }
 

@@ -16,10 +16,10 @@ import (
 
 const (
 	maxAttempts = 5
-	// uniqueSeconds is the deduplication window. It prevents a slow leader from enqueuing a second task after the first has
-	// completed.
-	uniqueSeconds = 600
-	maxReason     = 300 // bytes
+	// dedupWindowSeconds is how long a task's unique key stays reserved. It prevents a slow leader from enqueuing a second task after
+	// the first has completed.
+	dedupWindowSeconds = 600
+	maxReason          = 300 // bytes
 )
 
 // reconcileSteps enqueues a task for each due step that has none, and fails the steps whose tasks finished without a report. It returns the
@@ -46,6 +46,7 @@ func (t *term) reconcileSteps(ctx context.Context, f *state.File) (started []*st
 	return started, nil
 }
 
+// enqueue enqueues the task for a step and returns its id. If the task already exists, enqueue returns the existing id.
 func (t *term) enqueue(ctx context.Context, f *state.File, step string) (task string, _ error) {
 	id := hex.EncodeToString(f.Id)
 	payload, err := json.Marshal(pb.Task{FileID: id, Space: f.Space})
@@ -54,10 +55,10 @@ func (t *term) enqueue(ctx context.Context, f *state.File, step string) (task st
 	}
 
 	resp, err := t.tasks.Enqueue(ctx, &queuespb.NewTask{
-		Queue: pb.Queue, Type: step, Payload: payload, MaxAttempts: new(uint32(maxAttempts)), UniqueKey: id + "/" + step, UniqueWindow: uniqueSeconds,
+		Queue: pb.Queue, Type: step, Payload: payload, MaxAttempts: new(uint32(maxAttempts)), UniqueKey: id + "/" + step, UniqueWindow: dedupWindowSeconds,
 	})
-	if holder := serve.HolderOf(err); holder != "" {
-		return holder, nil
+	if existingTask := serve.HolderOf(err); existingTask != "" {
+		return existingTask, nil
 	}
 	return resp.GetTaskId(), err
 }

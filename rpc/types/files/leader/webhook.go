@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// callTimeout limits a webhook request, and leaves visit enough time to store the outcome.
-	callTimeout = 5 * time.Second
+	// deliveryTimeout limits one delivery attempt, which leaves term.process enough time to store the outcome.
+	deliveryTimeout = 5 * time.Second
 	// maxRetryAge is how long an event is retried before it is dropped.
 	maxRetryAge = 3 * 24 * time.Hour
 )
@@ -36,16 +36,17 @@ type eventData struct {
 
 // deliverEvent delivers the file's pending webhook event. It returns true if the event was delivered or dropped, and false if it must be
 // retried.
-func (t *term) deliverEvent(ctx context.Context, settings *pb.FileSpace, f *state.File) (isOver bool) {
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+func (t *term) deliverEvent(ctx context.Context, settings *pb.FileSpace, f *state.File) (done bool) {
+	ctx, cancel := context.WithTimeout(ctx, deliveryTimeout)
 	defer cancel()
 
+	// After a restore, deliveries are held until an operator resumes them, and the operator may discard the older events.
 	dropBefore, err := serve.AwaitDeliveries(ctx, t.node, pb.TypeID)
 	if err != nil {
 		return false
 	}
 	if f.NoticeSince < int64(dropBefore) {
-		t.notices.WithLabelValues("dropped").Inc()
+		t.webhookOutcomes.WithLabelValues("dropped").Inc()
 		return true
 	}
 
@@ -54,22 +55,23 @@ func (t *term) deliverEvent(ctx context.Context, settings *pb.FileSpace, f *stat
 		return false
 	}
 
-	err = t.call(ctx, settings, f)
+	err = t.postEvent(ctx, settings, f)
 	switch age := time.Duration(int64(t.replica.Now())-f.NoticeSince) * time.Millisecond; {
 	case err == nil:
-		t.notices.WithLabelValues("sent").Inc()
+		t.webhookOutcomes.WithLabelValues("sent").Inc()
 	case age < maxRetryAge:
-		t.notices.WithLabelValues("failed").Inc()
+		t.webhookOutcomes.WithLabelValues("failed").Inc()
 		t.log.Debug("the webhook of a space has failed; will retry", "space", f.Space, "error", err)
 		return false
 	default:
-		t.notices.WithLabelValues("dropped").Inc()
+		t.webhookOutcomes.WithLabelValues("dropped").Inc()
 		t.log.Warn("the webhook of a space has failed for days; an event is dropped", "space", f.Space, "error", err)
 	}
 	return true
 }
 
-func (t *term) call(ctx context.Context, settings *pb.FileSpace, f *state.File) error {
+// postEvent sends the file's pending event to the space's webhook. The request is signed if the space has a webhook secret.
+func (t *term) postEvent(ctx context.Context, settings *pb.FileSpace, f *state.File) error {
 	data := eventData{FileID: hex.EncodeToString(f.Id), Space: f.Space, URLs: []string{t.signer.ContentURL(settings, f.Id, "")}}
 	for _, d := range f.Derived {
 		data.URLs = append(data.URLs, t.signer.ContentURL(settings, f.Id, d.Name))

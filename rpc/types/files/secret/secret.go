@@ -36,10 +36,10 @@ const ShareIDSize = 8
 // Settings holds the signing keys. They are created with the first space, so their presence also shows that files are in use.
 var Settings = ticket.Settings("key of file tickets")
 
-// Signer is safe for concurrent use.
+// Signer signs and verifies tickets, upload URLs and share URLs. It is safe for concurrent use.
 type Signer struct {
 	*ticket.Keeper
-	base string
+	baseURL string // the node's public URL
 }
 
 // Open watches the signing keys until Close is called.
@@ -69,21 +69,21 @@ func (s *Signer) KeyOf(ctx context.Context, f *state.File, key string) []byte {
 	return s.Derive("key", access.From(ctx).Name, f.Space, f.Owner, key)
 }
 
-// token returns ids with their signature.
+// token returns a signed token: ids in hex, a dot, and their HMAC in hex.
 func token(key []byte, purpose string, ids []byte) string {
 	return hex.EncodeToString(ids) + "." + hex.EncodeToString(derive(key, purpose, string(ids)))
 }
 
-// open verifies a token and returns the ids in it.
-func (s *Signer) open(purpose, given string, size int) (ids []byte, ok bool) {
+// verifyToken checks a token against all current signing keys, and returns the ids in it. size is their expected length in bytes.
+func (s *Signer) verifyToken(purpose, given string, size int) (ids []byte, ok bool) {
 	text, _, _ := strings.Cut(given, ".")
 	ids, err := hex.DecodeString(text)
 	if err != nil || len(ids) != size {
 		return nil, false
 	}
 
-	hasSigned := func(key []byte) bool { return hmac.Equal([]byte(given), []byte(token(key, purpose, ids))) }
-	return ids, slices.ContainsFunc(s.Keys(), hasSigned)
+	isSignedBy := func(key []byte) bool { return hmac.Equal([]byte(given), []byte(token(key, purpose, ids))) }
+	return ids, slices.ContainsFunc(s.Keys(), isSignedBy)
 }
 
 // UploadToken returns the signed token that follows UploadPath in an upload URL.
@@ -91,17 +91,17 @@ func (s *Signer) UploadToken(file []byte) string { return token(s.SigningKey(), 
 
 // UploadOf verifies an upload token and returns its file id.
 func (s *Signer) UploadOf(token string) (file []byte, ok bool) {
-	return s.open("upload", token, machine.IDSize)
+	return s.verifyToken("upload", token, machine.IDSize)
 }
 
 // ShareURL returns the URL of a share.
 func (s *Signer) ShareURL(file, share []byte) string {
-	return s.base + SharePath + token(s.SigningKey(), "share", []byte(string(file)+string(share)))
+	return s.baseURL + SharePath + token(s.SigningKey(), "share", []byte(string(file)+string(share)))
 }
 
 // ShareOf verifies the token that follows SharePath in a share URL, and returns the file id and share id.
 func (s *Signer) ShareOf(token string) (file, share []byte, ok bool) {
-	ids, ok := s.open("share", token, machine.IDSize+ShareIDSize)
+	ids, ok := s.verifyToken("share", token, machine.IDSize+ShareIDSize)
 	if !ok {
 		return nil, nil, false
 	}
@@ -110,7 +110,7 @@ func (s *Signer) ShareOf(token string) (file, share []byte, ok bool) {
 
 // ContentURL returns the URL of a file, or of one of its derived files if a name is given. Names need no escaping.
 func (s *Signer) ContentURL(space *pb.FileSpace, file []byte, derived string) string {
-	url := cmp.Or(space.CdnUrl, s.base) + "/api/v1/files/" + hex.EncodeToString(file)
+	url := cmp.Or(space.CdnUrl, s.baseURL) + "/api/v1/files/" + hex.EncodeToString(file)
 	if derived == "" {
 		return url + "/content"
 	}
@@ -126,7 +126,8 @@ type Holder struct {
 	MaxBytes int64
 }
 
-// Ticket returns a ticket for a user in a space.
+// Ticket returns a signed ticket for a user in a space. epoch is the space's random id, which invalidates the ticket if the space is
+// deleted and recreated.
 func (s *Signer) Ticket(space, epoch string, h Holder, expires time.Time) string {
 	details := []string{h.User, strconv.FormatInt(h.MaxBytes, 10), epoch}
 	return s.Sign(ticket.Ticket{Area: Area, Action: userAction, Name: space, Details: details, Expires: expires})
@@ -161,12 +162,12 @@ func ticketError(reason error) error {
 	return serve.Errorf(serve.Unauthenticated, "%v: get a new one from the service that has issued it", reason)
 }
 
-// HolderOf returns the Holder of a principal, which may be nil.
+// HolderOf returns the ticket user and size limit of a principal. p may be nil.
 func HolderOf(p *access.Principal) Holder {
 	if p == nil || len(p.Details) == 0 {
 		return Holder{}
 	}
-	maxBytes, _ := strconv.ParseInt(p.Details[1], 10, 64) // Ticket has written it
+	maxBytes, _ := strconv.ParseInt(p.Details[1], 10, 64) // cannot fail: Signer.Ticket formatted the value
 	return Holder{p.Details[0], maxBytes}
 }
 

@@ -24,7 +24,7 @@ const (
 	maxDays                       = 36_500
 )
 
-func builtIn() []string { return []string{pb.Scan, pb.Image, pb.Video, pb.Text} }
+func builtInSteps() []string { return []string{pb.Scan, pb.Image, pb.Video, pb.Text} }
 
 // CheckName validates the name of a space. It must not contain a wildcard, because tickets use it as a grant pattern.
 func CheckName(name string) error {
@@ -34,11 +34,11 @@ func CheckName(name string) error {
 	return check.Name("space", name, maxName)
 }
 
-var label = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$`)
+var labelPattern = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$`)
 
 // CheckLabel checks the name of a step or of a derived file.
 func CheckLabel(what, name string) error {
-	if !label.MatchString(name) {
+	if !labelPattern.MatchString(name) {
 		return serve.Invalidf("%s %.64q: use up to 64 letters, digits, dots, dashes and underscores, and begin with a letter or digit", what, name)
 	}
 	return nil
@@ -75,12 +75,13 @@ func normalize(s *pb.FileSpace) error {
 	}
 
 	normalizeImages(&c, s.Images)
-	checkClass(&c, s.StorageClass)
+	checkStorageClass(&c, s.StorageClass)
 	checkURLs(&c, s)
 	return c.Err
 }
 
-// NormalType returns the canonical name of a media type, or a pattern such as image/*.
+// NormalType validates a media type or a pattern such as image/*, and returns its canonical form. Only types that can be detected from
+// a file's content are valid.
 func NormalType(name string) (string, error) {
 	name = strings.ToLower(name)
 	if family, isPattern := strings.CutSuffix(name, "/*"); isPattern && slices.Contains([]string{"application", "audio", "font", "image", "model", "text", "video"}, family) {
@@ -126,7 +127,7 @@ func normalizeImages(c *check.Fields, images []*pb.ImageSize) {
 	}
 }
 
-func checkClass(c *check.Fields, class string) {
+func checkStorageClass(c *check.Fields, class string) {
 	switch {
 	case class == "":
 	case class == "GLACIER" || class == "DEEP_ARCHIVE":

@@ -1,4 +1,5 @@
-// Package space manages file spaces, which are stored as settings in the catalog.
+// Package space manages file spaces. A space is a named container for files, with settings such as a quota, allowed content types,
+// processing steps and a webhook. Spaces are stored in the catalog.
 package space
 
 import (
@@ -22,13 +23,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/files/secret"
 )
 
-// Settings are the spaces, by name.
+// Settings is the kind of catalog setting that stores the spaces, keyed by name.
 var Settings = serve.SettingKind[pb.StoredFileSpace, *pb.StoredFileSpace]{
 	Name: "space", Valid: func(s *pb.StoredFileSpace) bool { return s.Space != nil },
 	Delivers: func(s *pb.StoredFileSpace) bool { return s.Space.WebhookUrl != "" },
 }
 
-const epochSize = 8 // characters
+// epochSize is the length of a space's epoch: a random string that distinguishes it from an earlier space of the same name.
+const epochSize = 8
 
 // Set is this node's view of all spaces. It is safe for concurrent use.
 type Set struct {
@@ -201,6 +203,7 @@ func (s *Set) buildStored(ctx context.Context, space *pb.FileSpace, old *pb.Stor
 		return nil, err
 	}
 
+	// A tenant may create only its fair share of the maximum number of spaces.
 	if own := tenant.From(ctx, serve.Admin, secret.Area); old == nil && !own.All() {
 		if err := s.settings.CheckShare(func(other serve.Setting[*pb.StoredFileSpace]) bool { return own.Owns(other.Name) }); err != nil {
 			return nil, err
@@ -217,12 +220,12 @@ func (s *Set) buildStored(ctx context.Context, space *pb.FileSpace, old *pb.Stor
 // request keeps the existing one.
 func (s *Set) setWebhook(ctx context.Context, stored, old *pb.StoredFileSpace) (err error) {
 	space := stored.Space
-	given := stored.Space.WebhookSecret
+	newSecret := stored.Space.WebhookSecret
 	space.WebhookSecret = ""
 	space.WebhookPaused = false
 
 	if area := tenant.From(ctx, serve.Admin, secret.Area); !area.All() {
-		if space.WebhookUrl != "" || given != "" { // prevents server-side request forgery
+		if space.WebhookUrl != "" || newSecret != "" { // prevents server-side request forgery
 			return area.Allow("*")
 		}
 		space.WebhookUrl = old.GetSpace().GetWebhookUrl()
@@ -236,8 +239,8 @@ func (s *Set) setWebhook(ctx context.Context, stored, old *pb.StoredFileSpace) (
 	}
 
 	stored.SealedSecret, stored.Author = old.GetSealedSecret(), serve.Author(ctx, s.env.Node)
-	if given != "" {
-		stored.SealedSecret, err = s.env.Cipher.Encrypt([]byte(given), secretAssociatedData(space.Space))
+	if newSecret != "" {
+		stored.SealedSecret, err = s.env.Cipher.Encrypt([]byte(newSecret), secretAssociatedData(space.Space))
 	}
 	return err
 }
@@ -247,29 +250,30 @@ func (s *Set) setWebhook(ctx context.Context, stored, old *pb.StoredFileSpace) (
 func (s *Set) checkSteps(ctx context.Context, space, old *pb.FileSpace) error {
 	area := tenant.From(ctx, serve.Admin, secret.Area)
 	for _, step := range space.Steps {
-		if !slices.Contains(builtIn(), step) && !slices.Contains(old.GetSteps(), step) && !area.All() {
+		if !slices.Contains(builtInSteps(), step) && !slices.Contains(old.GetSteps(), step) && !area.All() {
 			return area.Allow("*")
 		}
 	}
 	return nil
 }
 
+// warn adds warnings to the response for settings that have no effect or a surprising one. old is nil for a new space.
 func (s *Set) warn(ctx context.Context, space, old *pb.FileSpace) {
-	scans := slices.Contains(space.Steps, pb.Scan)
+	hasScan := slices.Contains(space.Steps, pb.Scan)
 	if space.StorageClass != "" && !s.hasBucket {
 		serve.Warnf(ctx, "storage_class has no effect until the nodes are started with --bucket")
 	}
 	if len(space.Images) > 0 && !slices.Contains(space.Steps, pb.Image) {
 		serve.Warnf(ctx, "images has no effect without the step image")
 	}
-	if space.ServeUnscanned && !scans {
+	if space.ServeUnscanned && !hasScan {
 		serve.Warnf(ctx, "serve_unscanned has no effect on new files without the step scan")
 	}
-	if old != nil && scans && !slices.Contains(old.Steps, pb.Scan) && !space.ServeUnscanned {
+	if old != nil && hasScan && !slices.Contains(old.Steps, pb.Scan) && !space.ServeUnscanned {
 		serve.Warnf(ctx, "files that the space has already are not scanned, and so are no longer served: set serve_unscanned to serve them")
 	}
 
-	if slices.Contains(old.GetSteps(), pb.Scan) && !scans {
+	if slices.Contains(old.GetSteps(), pb.Scan) && !hasScan {
 		serve.Warnf(ctx, "new files are no longer scanned: to keep the step scan, give it again")
 	}
 	if len(old.GetTypes()) > 0 && len(space.Types) == 0 {
@@ -279,9 +283,9 @@ func (s *Set) warn(ctx context.Context, space, old *pb.FileSpace) {
 		serve.Warnf(ctx, "caches may still serve the files from when the space was public: purge them")
 	}
 
-	own := slices.DeleteFunc(slices.Clone(space.Steps), func(step string) bool { return slices.Contains(builtIn(), step) })
-	if len(own) > 0 {
-		serve.Warnf(ctx, "holdfast file worker does not know the steps %s: files stay processing until a worker of yours reports them", strings.Join(own, ", "))
+	customSteps := slices.DeleteFunc(slices.Clone(space.Steps), func(step string) bool { return slices.Contains(builtInSteps(), step) })
+	if len(customSteps) > 0 {
+		serve.Warnf(ctx, "holdfast file worker does not know the steps %s: files stay processing until a worker of yours reports them", strings.Join(customSteps, ", "))
 	}
 }
 
@@ -289,9 +293,9 @@ func (s *Set) warn(ctx context.Context, space, old *pb.FileSpace) {
 func (s *Set) Delete(ctx context.Context, name string) error { return s.settings.Delete(ctx, name) }
 
 // Effects implements serve.Service.Effects.
-func (s *Set) Effects(_ context.Context, by func(principal string) bool) (effects []serve.Effect, _ error) {
+func (s *Set) Effects(_ context.Context, matchesAuthor func(principal string) bool) (effects []serve.Effect, _ error) {
 	for _, stored := range s.settings.All() {
-		if stored.Value.Space.WebhookUrl != "" && by(stored.Value.Author) {
+		if stored.Value.Space.WebhookUrl != "" && matchesAuthor(stored.Value.Author) {
 			effects = append(effects, serve.Effect{
 				Area: secret.Area, Kind: webhookKind, Name: stored.Name, By: stored.Value.Author, Paused: stored.Value.Space.WebhookPaused,
 				Pause: func(ctx context.Context) error {

@@ -7,8 +7,8 @@ import (
 	"golang.org/x/sync/semaphore"
 )
 
-// maxBuffers is the maximum memory for the part buffers of all uploads on a node, in bytes.
-const maxBuffers = 256 << 20
+// maxBufferBytes is the maximum memory for the part buffers of all uploads on a node.
+const maxBufferBytes = 256 << 20
 
 // buffers limits the memory of part buffers. An upload acquires its bytes from every semaphore, in order.
 type buffers []*semaphore.Weighted
@@ -16,8 +16,8 @@ type buffers []*semaphore.Weighted
 // newBuffers returns the limits for uploads with an API key and for public uploads, given the value of --memory. Public uploads are
 // limited to half of the total. They acquire that limit first, so that waiting public uploads do not delay uploads with a key.
 func newBuffers(memory int) (keyed, public buffers) {
-	quarter := int64(cmp.Or(memory, 4*maxBuffers) / 4)
-	size := min(max(quarter, 2*maxPart), maxBuffers)
+	quarter := int64(cmp.Or(memory, 4*maxBufferBytes) / 4)
+	size := min(max(quarter, 2*maxPartSize), maxBufferBytes)
 
 	all := semaphore.NewWeighted(size)
 	return buffers{all}, buffers{semaphore.NewWeighted(size / 2), all}

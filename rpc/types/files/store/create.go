@@ -53,7 +53,7 @@ func checkReplaced(deleted []byte, replaces string) error {
 // Create assigns an id to a new file and stores its row, without content. If a file with the same idempotency key exists, Create
 // returns that upload instead. replaces is the value of the pb.HeaderReplaces header, and may be empty.
 func (s *Store) Create(ctx context.Context, f *state.File, replaces string) (*Upload, error) {
-	identify(f)
+	assignID(f)
 	req := &state.Create{File: f}
 	if earlier, err := s.findByKey(ctx, req); earlier != nil || err != nil { // a retry must succeed even if the quota is full
 		return earlier, err
@@ -80,8 +80,9 @@ func (s *Store) Create(ctx context.Context, f *state.File, replaces string) (*Up
 	return s.create(ctx, req)
 }
 
-// identify assigns the id of a new file. If the file has an idempotency key, it also sets the request fingerprint.
-func identify(f *state.File) {
+// assignID assigns the id of a new file. If the file has an idempotency key, it also sets the fingerprint with which a retry is
+// compared to the original request.
+func assignID(f *state.File) {
 	slot := uint16(rand.Uint32())
 	switch {
 	case f.Kind == state.Kind_DERIVED:
@@ -99,7 +100,7 @@ func identify(f *state.File) {
 	if f.Key != nil {
 		binary.BigEndian.PutUint16(f.Key, slot)
 		request := &state.File{Name: f.Name, Metadata: f.Metadata, ExpectedSha256: f.ExpectedSha256}
-		encoded, _ := request.MarshalVT() // it fails only if the message is changed meanwhile
+		encoded, _ := request.MarshalVT() // fails only if the message is modified concurrently
 		f.Fingerprint = new(sha256.Sum256(encoded))[:machine.IDSize]
 	}
 }
@@ -129,9 +130,9 @@ func (s *Store) findByKey(ctx context.Context, req *state.Create) (*Upload, erro
 
 // resumeRetry returns the upload of an earlier request if f is a retry of that request, and an error otherwise.
 func (s *Store) resumeRetry(f, earlier *state.File) (*Upload, error) {
-	otherLength := !f.Deferred && !earlier.Deferred && f.Size != earlier.Size
+	lengthDiffers := !f.Deferred && !earlier.Deferred && f.Size != earlier.Size
 	switch {
-	case otherLength, f.Kind != earlier.Kind, !bytes.Equal(f.Fingerprint, earlier.Fingerprint):
+	case lengthDiffers, f.Kind != earlier.Kind, !bytes.Equal(f.Fingerprint, earlier.Fingerprint):
 		return nil, ErrKeyUsed
 	case machine.StateOf(earlier) == pb.Refused:
 		return nil, fileRejected(earlier.Reason)
@@ -142,8 +143,8 @@ func (s *Store) resumeRetry(f, earlier *state.File) (*Upload, error) {
 // ErrKeyUsed is the error for a request that differs from an earlier one with its idempotency key, or with its partial uploads.
 var ErrKeyUsed = serve.Errorf(serve.Conflict, "the idempotency key or the partial uploads were already used for another file")
 
-// Join is like Create, but concatenates complete partial uploads of the same space and owner. f.Key must be derived from the list of
-// partial uploads.
+// Join creates a file by concatenating complete partial uploads of the same space and owner, without copying their content. f.Key must
+// be derived from the list of partial uploads, so that a retry returns the same file.
 func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File) (*Upload, error) {
 	req := &state.Create{File: f}
 	var head []byte
@@ -155,7 +156,7 @@ func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File)
 
 	f.Size = f.Offset
 	f.Joined = true
-	identify(f)
+	assignID(f)
 	if earlier, err := s.findByKey(ctx, req); earlier != nil || err != nil {
 		return earlier, err
 	}
@@ -176,7 +177,7 @@ func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File)
 func (s *Store) completeAtOnce(req *state.Create, head, digest []byte) error {
 	f := req.File
 	if f.Kind != state.Kind_PARTIAL {
-		f.ContentType = typeOf(head)
+		f.ContentType = detectType(head)
 	}
 
 	if reason := s.rejectionReason(f, f.ContentType, digest); reason != "" {

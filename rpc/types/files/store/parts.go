@@ -13,27 +13,27 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Sizes are bytes.
+// All sizes are in bytes.
 const (
-	// A part is flushed when it reaches maxPart, partTime after its first byte, or at the end of the body.
-	maxPart  = 8 << 20
-	partTime = 5 * time.Second
-	// readSize is the size of each read from the body, and the initial buffer size. The buffer grows by the factor growth.
-	readSize, growth = 16 << 10, 2
+	// A part is flushed when it reaches maxPartSize, flushInterval after its first byte, or at the end of the body.
+	maxPartSize   = 8 << 20
+	flushInterval = 5 * time.Second
+	// readSize is the size of each read from the body, and the initial buffer size. A full buffer grows by growthFactor.
+	readSize, growthFactor = 16 << 10, 2
 	// The first unpooledSize bytes of a buffer count only against the client's memory budget, not against the node's buffer pool, so
 	// small files never wait for other uploads.
 	unpooledSize = 64 << 10
 	// A part of at least minEarlyFlush is flushed instead of waiting for memory or evicting other requests.
 	minEarlyFlush = 1 << 20
-	// memoryWait is how long an upload without a buffer waits for one.
-	memoryWait = 30 * time.Second
+	// bufferWaitTimeout is how long an upload without a buffer waits for one.
+	bufferWaitTimeout = 30 * time.Second
 )
 
 // Write appends body to the upload, and returns the number of bytes stored. If reading the body fails, the bytes received so far are
 // still stored.
 func (u *Upload) Write(ctx context.Context, body io.Reader) (int64, error) {
-	ctx, end := u.store.detach(ctx)
-	defer end()
+	ctx, cancel := u.store.detach(ctx)
+	defer cancel()
 
 	claim := budget.From(ctx)
 	if err := claim.Reserve(ctx, readSize); err != nil {
@@ -42,15 +42,15 @@ func (u *Upload) Write(ctx context.Context, body io.Reader) (int64, error) {
 	defer claim.Add(-readSize)
 
 	start := u.File.Offset
-	piece := make([]byte, readSize)
-	p := &partWriter{ctx: ctx, upload: u, claim: claim, buffers: u.store.keyedBuffers, lock: make(chan struct{}, 1)}
+	chunk := make([]byte, readSize)
+	p := &partWriter{ctx: ctx, upload: u, claim: claim, buffers: u.store.apiKeyBuffers, lock: make(chan struct{}, 1)}
 	if serve.IsPublic(ctx) {
 		p.buffers = u.store.publicBuffers
 	}
 
 	for {
-		n, readErr := body.Read(piece)
-		err := p.add(piece[:n], readErr != nil)
+		n, readErr := body.Read(chunk)
+		err := p.add(chunk[:n], readErr != nil)
 		if err == nil && readErr == nil {
 			continue
 		}
@@ -68,28 +68,28 @@ type partWriter struct {
 	claim   *budget.Claim
 	buffers buffers
 
-	lock  chan struct{} // a mutex that may be held during blocking calls; guards upload and the fields below
-	data  []byte        // its capacity is reserved
-	began time.Time
-	timer *time.Timer
-	err   error
+	lock      chan struct{} // a mutex that may be held during blocking calls; guards upload and the fields below
+	data      []byte        // the current part; its capacity is reserved from claim and buffers
+	startedAt time.Time     // when the current part received its first byte
+	timer     *time.Timer
+	err       error
 }
 
-// add buffers piece, flushes full parts, and returns the first error of any part. After an error or the last piece, no memory is
+// add buffers chunk, flushes full parts, and returns the first error of any part. After an error or the last chunk, no memory is
 // reserved and no timer is pending.
-func (p *partWriter) add(piece []byte, isLast bool) error {
+func (p *partWriter) add(chunk []byte, isLast bool) error {
 	p.lock <- struct{}{}
 	defer func() { <-p.lock }()
 
-	for len(piece) > 0 && p.err == nil {
+	for len(chunk) > 0 && p.err == nil {
 		if len(p.data) == cap(p.data) {
 			p.grow()
 			continue
 		}
 
-		n := min(len(piece), cap(p.data)-len(p.data))
-		p.data = append(p.data, piece[:n]...)
-		piece = piece[n:]
+		n := min(len(chunk), cap(p.data)-len(p.data))
+		p.data = append(p.data, chunk[:n]...)
+		chunk = chunk[n:]
 		if len(p.data) == p.limit() {
 			p.flush()
 		}
@@ -105,9 +105,9 @@ func (p *partWriter) add(piece []byte, isLast bool) error {
 func (p *partWriter) limit() int {
 	f := p.upload.File
 	if f.Deferred {
-		return maxPart
+		return maxPartSize
 	}
-	return int(min(maxPart, f.Size-f.Offset))
+	return int(min(maxPartSize, f.Size-f.Offset))
 }
 
 // grow enlarges the buffer. If no memory is available, it flushes the part instead.
@@ -117,8 +117,8 @@ func (p *partWriter) grow() {
 		return
 	}
 
-	size := min(max(growth*cap(p.data), readSize), p.limit())
-	if len(p.data) >= minEarlyFlush && time.Since(p.began) < partTime/(maxPart/minEarlyFlush) { // fast client: allocate the full size to avoid copies
+	size := min(max(growthFactor*cap(p.data), readSize), p.limit())
+	if len(p.data) >= minEarlyFlush && time.Since(p.startedAt) < flushInterval/(maxPartSize/minEarlyFlush) { // fast client: allocate the full size to avoid copies
 		size = p.limit()
 	}
 
@@ -131,7 +131,7 @@ func (p *partWriter) grow() {
 	}
 
 	if p.data == nil {
-		p.began, p.timer = time.Now(), time.AfterFunc(partTime, p.expire)
+		p.startedAt, p.timer = time.Now(), time.AfterFunc(flushInterval, p.flushIfDue)
 	}
 	p.data = append(make([]byte, 0, size), p.data...)
 }
@@ -142,27 +142,27 @@ func pooled(capacity int) int64 { return int64(max(capacity-unpooledSize, 0)) }
 // reserve acquires the memory for a larger buffer from the client's budget and the node's buffer pool. The body is not read while it
 // waits, which applies backpressure.
 func (p *partWriter) reserve(capacity int) bool {
-	const poll = 50 * time.Millisecond
+	const pollInterval = 50 * time.Millisecond
 
-	take := p.claim.Try
-	wait := memoryWait
+	tryReserve := p.claim.Try
+	wait := bufferWaitTimeout
 	switch {
 	case len(p.data) >= minEarlyFlush:
-		take = p.claim.TrySpare
+		tryReserve = p.claim.TrySpare
 		wait = 0
 	case p.data != nil:
 		// Only an upload that has a buffer is protected from eviction. Otherwise uploads without one could fill the public budget
 		// and deadlock.
 		defer p.claim.Busy()()
-		wait = partTime - time.Since(p.began)
+		wait = flushInterval - time.Since(p.startedAt)
 	}
 
 	ctx, cancel := context.WithTimeout(p.ctx, wait)
 	defer cancel()
 
 	size := int64(capacity - cap(p.data))
-	for take(size) != nil {
-		if sleep.For(ctx, poll) != nil {
+	for tryReserve(size) != nil {
+		if sleep.For(ctx, pollInterval) != nil {
 			return false
 		}
 	}
@@ -174,10 +174,11 @@ func (p *partWriter) reserve(capacity int) bool {
 	return true
 }
 
-func (p *partWriter) expire() {
+// flushIfDue is the callback of the flush timer.
+func (p *partWriter) flushIfDue() {
 	p.lock <- struct{}{}
 	defer func() { <-p.lock }()
-	if time.Since(p.began) >= partTime { // otherwise the timer belongs to an earlier part
+	if time.Since(p.startedAt) >= flushInterval { // otherwise the timer belongs to an earlier part
 		p.flush()
 	}
 }

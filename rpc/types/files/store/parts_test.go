@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-func TestAPartThatIsLargeEnoughEvictsNothingToGrow(t *testing.T) {
+func TestReserveDoesNotEvictIfPartCanBeFlushed(t *testing.T) {
 	b := budget.New(192 << 20)
 	neighbor := b.Begin(access.Account{Name: "bob", Public: true})
 	neighbor.Add(b.Usage().PublicSize)
@@ -18,7 +18,7 @@ func TestAPartThatIsLargeEnoughEvictsNothingToGrow(t *testing.T) {
 	defer neighbor.Idle()()
 
 	p := &partWriter{ctx: t.Context(), claim: b.Begin(access.Account{Name: "ann", Public: true}), data: make([]byte, minEarlyFlush)}
-	if grew := p.reserve(maxPart); grew || b.Usage().Evicted != 0 {
-		t.Errorf("the buffer grew: %v, after %d evictions; want neither", grew, b.Usage().Evicted)
+	if grew := p.reserve(maxPartSize); grew || b.Usage().Evicted != 0 {
+		t.Errorf("reserve() = %v with %d evictions, want false with none", grew, b.Usage().Evicted)
 	}
 }

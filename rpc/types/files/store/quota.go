@@ -20,7 +20,7 @@ type Usage struct {
 	Days map[uint32]*state.Day
 }
 
-// Usage returns the usage of a space, with the totals of a number of days up to today.
+// Usage returns the usage of a space. days is the number of daily totals to include, counting back from today.
 func (s *Store) Usage(ctx context.Context, space string, days uint32) (*Usage, error) {
 	sum := &Usage{Usage: &state.Usage{}, Days: make(map[uint32]*state.Day)}
 	err := serve.EachShard(ctx, s.node, Call(machine.OpUsage, &state.ReadUsage{Space: space, Days: days}), func(_ uint32, result []byte) error {
@@ -41,7 +41,7 @@ func (s *Store) Usage(ctx context.Context, space string, days uint32) (*Usage, e
 	return sum, err
 }
 
-// UsedBytes returns what counts against the quota.
+// UsedBytes returns the number of bytes that count against the quota.
 func (u *Usage) UsedBytes() int64 {
 	used := u.OtherBytes
 	for _, t := range u.Types {

@@ -20,8 +20,8 @@ type Reader struct {
 	download *blobs.Download
 	offset   int64
 
-	page      *state.Page
-	pageStart int64
+	page      *state.Page // the most recently loaded list of parts
+	pageStart int64       // file offset of the first byte in page
 	err       atomic.Pointer[error]
 }
 
@@ -81,33 +81,34 @@ func (r *Reader) Read(p []byte) (int, error) {
 
 // readPart reads from the part that contains the current offset.
 func (r *Reader) readPart(p []byte) (int, error) {
-	part, within := r.locate()
+	part, partOffset := r.locate()
 	if part == nil {
 		if err := r.loadPage(); err != nil {
 			return 0, err
 		}
-		part, within = r.locate()
+		part, partOffset = r.locate()
 	}
 
 	if part == nil {
 		return 0, errGone
 	}
-	return r.download.Read(p, part.Blob, within)
+	return r.download.Read(p, part.Blob, partOffset)
 }
 
 // locate returns the part that contains the current offset, and the position within it. It returns nil if the part is not in the
 // loaded page.
-func (r *Reader) locate() (_ *state.Part, within int64) {
-	within = r.offset - r.pageStart
+func (r *Reader) locate() (_ *state.Part, partOffset int64) {
+	partOffset = r.offset - r.pageStart
 	for _, part := range r.page.GetParts() {
-		if within >= 0 && within < part.Size {
-			return part, within
+		if partOffset >= 0 && partOffset < part.Size {
+			return part, partOffset
 		}
-		within -= part.Size
+		partOffset -= part.Size
 	}
 	return nil, 0
 }
 
+// loadPage loads the page that contains the current offset.
 func (r *Reader) loadPage() (err error) {
 	var start int64
 	for _, segment := range r.file.Segments {

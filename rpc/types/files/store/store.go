@@ -1,4 +1,5 @@
-// Package store writes and reads the bytes of files. It divides a body into parts, stores each as a blob, and appends it to the file.
+// Package store writes and reads the content of files. It splits a request body into parts, stores each part as a blob, and appends the
+// blob to the file with a Raft command.
 package store
 
 import (
@@ -21,7 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/files/space"
 )
 
-// Store is safe for concurrent use.
+// Store creates uploads and opens files for reading. It enforces size limits, quotas and memory limits. It is safe for concurrent use.
 type Store struct {
 	node      serve.Node
 	blobs     *blobs.Store
@@ -29,22 +30,22 @@ type Store struct {
 	spaces    *space.Set
 	quotas    quota.Tracker
 
-	keyedBuffers, publicBuffers buffers
+	apiKeyBuffers, publicBuffers buffers
 
-	// life is cancelled by Close.
-	life  context.Context
-	close context.CancelFunc
+	// closeCtx is cancelled by Close.
+	closeCtx context.Context
+	cancel   context.CancelFunc
 
 	bytes   *prometheus.CounterVec
 	uploads *prometheus.CounterVec
 }
 
 // New returns a store. The caller must call Close.
-func New(env serve.Env, bytes *blobs.Store, spaces *space.Set) *Store {
-	s := &Store{node: env.Node, blobs: bytes, spaces: spaces}
-	s.keyedBuffers, s.publicBuffers = newBuffers(env.Memory)
-	s.downloads = blobs.NewDownloads(bytes, env.Memory)
-	s.life, s.close = context.WithCancel(context.Background())
+func New(env serve.Env, blobStore *blobs.Store, spaces *space.Set) *Store {
+	s := &Store{node: env.Node, blobs: blobStore, spaces: spaces}
+	s.apiKeyBuffers, s.publicBuffers = newBuffers(env.Memory)
+	s.downloads = blobs.NewDownloads(blobStore, env.Memory)
+	s.closeCtx, s.cancel = context.WithCancel(context.Background())
 	s.bytes = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_files_bytes_total", Help: "Bytes of files that this node has stored (in) and sent (out).",
 	}, []string{"direction"})
@@ -58,7 +59,7 @@ func New(env serve.Env, bytes *blobs.Store, spaces *space.Set) *Store {
 const eventStarted, eventFinished, eventRejected, eventTooLarge, eventOverQuota = "started", "finished", "refused", "too_large", "over_quota"
 
 // Close cancels the writes that are still running after their clients disconnected.
-func (s *Store) Close() { s.close() }
+func (s *Store) Close() { s.cancel() }
 
 // Metrics returns the store's metrics.
 func (s *Store) Metrics() []prometheus.Collector { return []prometheus.Collector{s.bytes, s.uploads} }
@@ -101,7 +102,7 @@ func Step[R any, P message.Of[R]](op uint8, req proto.Message, finish func(P) pr
 	return calls.Step(slot, Call(op, req), finish)
 }
 
-// Find returns a file of any kind, or a NotFound error.
+// Find returns a file of any kind, or a NotFound error. It does not check the client's access rights.
 func (s *Store) Find(ctx context.Context, id []byte) (*state.File, error) {
 	row, err := Do[state.Appended](ctx, s.node, machine.OpRow, &state.Ref{File: id})
 	if err != nil {

@@ -68,8 +68,8 @@ func (u *Upload) recordOutcome() error {
 	return nil
 }
 
-// typeOf returns the media type, without parameters.
-func typeOf(head []byte) string {
+// detectType detects the media type from a file's first bytes, and returns it without parameters.
+func detectType(head []byte) string {
 	contentType, _, _ := strings.Cut(mimetype.Detect(head).String(), ";")
 	return contentType
 }
@@ -117,32 +117,32 @@ func stepApplies(step, contentType string) bool {
 
 // DeclareLength sets the length of an upload that has none. If all bytes have arrived, that finishes the file.
 func (u *Upload) DeclareLength(ctx context.Context, length int64) error {
-	ctx, end := u.store.detach(ctx)
-	defer end()
+	ctx, cancel := u.store.detach(ctx)
+	defer cancel()
 	return u.append(ctx, nil, &length)
 }
 
-// append adds a part, which may be empty, and may declare the length.
+// append stores data, which may be empty, as the next part. If length is not nil, it also declares the file's total length.
 func (u *Upload) append(ctx context.Context, data []byte, length *int64) error {
 	s := u.store
 	f := u.File
 	end := f.Offset + int64(len(data))
 	size := f.Size
-	isKnown := !f.Deferred
+	sizeKnown := !f.Deferred
 
 	if length != nil {
 		size = *length
-		isKnown = true
+		sizeKnown = true
 	}
 
-	if isKnown && end > size {
+	if sizeKnown && end > size {
 		return tooLong(size)
 	}
 	if err := s.checkSize(f, max(size, end)); err != nil {
 		return err
 	}
 
-	req, err := u.plan(data, isKnown && end == size)
+	req, err := u.buildAppend(data, sizeKnown && end == size)
 	if err != nil {
 		return err
 	}
@@ -166,8 +166,8 @@ func (u *Upload) append(ctx context.Context, data []byte, length *int64) error {
 	return u.propose(ctx, req)
 }
 
-// plan builds the append command for data. The caller stores the blob and adds it to the command.
-func (u *Upload) plan(data []byte, isLast bool) (*state.Append, error) {
+// buildAppend builds the append command for data. The caller stores the blob and adds it to the command.
+func (u *Upload) buildAppend(data []byte, isLast bool) (*state.Append, error) {
 	f := u.File
 	h, err := resumeHash(f)
 	if err != nil {
@@ -184,7 +184,7 @@ func (u *Upload) plan(data []byte, isLast bool) (*state.Append, error) {
 		// Accumulate the head across parts, so that a tiny first part cannot evade type detection.
 		req.Head = slices.Concat(f.Head, data[:min(len(data), headSize-len(f.Head))])
 		if isComplete := len(req.Head) == headSize || isLast; isComplete && f.Kind != state.Kind_PARTIAL {
-			req.ContentType = typeOf(req.Head)
+			req.ContentType = detectType(req.Head)
 			req.Head = nil
 		}
 	}
@@ -197,6 +197,7 @@ func (u *Upload) plan(data []byte, isLast bool) (*state.Append, error) {
 	return req, nil
 }
 
+// resumeHash restores the SHA-256 state of the bytes that are already stored, so that any node can continue the upload.
 func resumeHash(f *state.File) (hash.Hash, error) {
 	h := sha256.New()
 	if f.Offset == 0 {
@@ -239,16 +240,16 @@ func (u *Upload) Skip(body io.Reader) (same bool, _ error) {
 
 // Delete deletes the file.
 func (u *Upload) Delete(ctx context.Context) error {
-	ctx, end := u.store.detach(ctx)
-	defer end()
+	ctx, cancel := u.store.detach(ctx)
+	defer cancel()
 	_, err := Do[state.Empty](ctx, u.store.node, machine.OpDelete, &state.Ref{File: u.File.Id})
 	return err
 }
 
 // detach returns a context that survives a client disconnect, but is cancelled when the store is closed.
-func (s *Store) detach(ctx context.Context) (_ context.Context, end func()) {
+func (s *Store) detach(ctx context.Context) (_ context.Context, release func()) {
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
-	stop := context.AfterFunc(s.life, cancel)
+	stop := context.AfterFunc(s.closeCtx, cancel)
 	return ctx, func() {
 		stop()
 		cancel()

@@ -20,10 +20,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/files/store"
 )
 
-// The keys of Upload-Metadata that are fields of a file.
+// The Upload-Metadata keys that set a file's name and expected digest, instead of being stored as custom metadata.
 const keyName, keyDigest = "filename", "sha256"
 
-// dataStore implements the interfaces of tusd's stores.
+// dataStore adapts store.Store to tusd's storage interfaces.
 type dataStore struct{ *Server }
 
 // NewUpload implements tusd.DataStore.
@@ -36,7 +36,7 @@ func (s dataStore) NewUpload(ctx context.Context, info tusd.FileInfo) (tusd.Uplo
 
 	f, err := store.NewFile(req.space, req.holder(), d)
 	if err != nil {
-		return nil, errorOf(err)
+		return nil, toTusError(err)
 	}
 
 	var created *store.Upload
@@ -47,11 +47,11 @@ func (s dataStore) NewUpload(ctx context.Context, info tusd.FileInfo) (tusd.Uplo
 	}
 
 	if err != nil {
-		return nil, errorOf(err)
+		return nil, toTusError(err)
 	}
 
 	req.created = created
-	req.describe(created.File)
+	req.setFileHeaders(created.File)
 	return &upload{s.Server, created}, nil
 }
 
@@ -68,7 +68,7 @@ func (s dataStore) create(req *request, f *state.File, info tusd.FileInfo) (*sto
 func (s dataStore) join(req *request, f *state.File, tokens []string) (*store.Upload, error) {
 	var partials []*state.File
 	for _, token := range tokens {
-		p := req.loaded[token]
+		p := req.partials[token]
 		if p.Kind != state.Kind_PARTIAL || p.Space != f.Space || p.Owner != f.Owner {
 			return nil, serve.Invalidf("only partial uploads of the same space and owner can be joined")
 		}
@@ -89,12 +89,12 @@ func (s dataStore) GetUpload(ctx context.Context, token string) (tusd.Upload, er
 	}
 
 	if req.lookups++; req.lookups > machine.MaxPartials {
-		return nil, errorOf(serve.Invalidf("at most %d uploads can be joined", machine.MaxPartials))
+		return nil, toTusError(serve.Invalidf("at most %d uploads can be joined", machine.MaxPartials))
 	}
 
 	f, err := s.store.Find(req.ctx, id)
 	if err != nil {
-		return nil, errorOf(err)
+		return nil, toTusError(err)
 	}
 
 	// An upload URL cannot be revoked, so it must expire. Otherwise it could delete the file at any time.
@@ -105,13 +105,14 @@ func (s dataStore) GetUpload(ctx context.Context, token string) (tusd.Upload, er
 		return nil, tusd.NewError("ERR_UPLOAD_REFUSED", "the file was rejected: "+f.Reason, http.StatusGone)
 	}
 
+	// Outside a create request, the upload URL is the credential. In a create request, the token names a partial upload to join.
 	if req.space == nil {
 		if err := serve.Trust(req.ctx, secret.Guest(f.Space, f.Owner)); err != nil {
-			return nil, errorOf(err)
+			return nil, toTusError(err)
 		}
-		req.describe(f)
+		req.setFileHeaders(f)
 	} else {
-		req.loaded[token] = f
+		req.partials[token] = f
 	}
 	return &upload{s.Server, s.store.Resume(f)}, nil
 }
@@ -127,7 +128,7 @@ func (dataStore) AsLengthDeclarableUpload(u tusd.Upload) tusd.LengthDeclarableUp
 	return u.(*upload)
 }
 
-// upload implements the interfaces of tusd's uploads.
+// upload adapts store.Upload to tusd's upload interfaces.
 type upload struct {
 	server *Server
 	stored *store.Upload
@@ -171,13 +172,13 @@ func (u *upload) GetInfo(context.Context) (tusd.FileInfo, error) {
 func (u *upload) WriteChunk(ctx context.Context, _ int64, body io.Reader) (int64, error) {
 	req := requestOf(ctx)
 	n, err := u.stored.Write(req.ctx, body)
-	req.describe(u.stored.File)
-	return n, errorOf(err)
+	req.setFileHeaders(u.stored.File)
+	return n, toTusError(err)
 }
 
 // DeclareLength implements tusd.LengthDeclarableUpload.
 func (u *upload) DeclareLength(ctx context.Context, length int64) error {
-	return errorOf(u.stored.DeclareLength(requestOf(ctx).ctx, length))
+	return toTusError(u.stored.DeclareLength(requestOf(ctx).ctx, length))
 }
 
 // Terminate implements tusd.TerminatableUpload.
@@ -185,22 +186,22 @@ func (u *upload) Terminate(ctx context.Context) error {
 	ctx = requestOf(ctx).ctx
 	f := u.stored.File
 	if !machine.IsComplete(f) {
-		return errorOf(u.stored.Delete(ctx))
+		return toTusError(u.stored.Delete(ctx))
 	}
 
 	// Delete through the API, so that the deletion appears in the audit log.
-	holder := &access.Principal{Name: "ticket:upload", Grants: []access.Grant{{Role: access.Write, Area: secret.Area, Pattern: f.Space}}}
+	principal := &access.Principal{Name: "ticket:upload", Grants: []access.Grant{{Role: access.Write, Area: secret.Area, Pattern: f.Space}}}
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
-	_, err := u.server.table.CallAs(ctx, holder, pb.Files_DeleteFile_FullMethodName, &pb.FileRequest{FileId: idText(f)})
-	return errorOf(err)
+	_, err := u.server.table.CallAs(ctx, principal, pb.Files_DeleteFile_FullMethodName, &pb.FileRequest{FileId: idText(f)})
+	return toTusError(err)
 }
 
-// ConcatUploads implements tusd.ConcatableUpload. NewUpload has joined the uploads, in the command that created the file.
+// ConcatUploads implements tusd.ConcatableUpload. It does nothing, because NewUpload has already joined the uploads.
 func (*upload) ConcatUploads(context.Context, []tusd.Upload) error { return nil }
 
-// FinishUpload implements tusd.Upload. The last append has finished the file; tusd skips this call if a request is repeated.
+// FinishUpload implements tusd.Upload. It does nothing: the last append finishes the file, because tusd skips this call on a retry.
 func (*upload) FinishUpload(context.Context) error { return nil }
 
-// GetReader implements tusd.Upload. Downloads have routes of their own.
+// GetReader implements tusd.Upload. Downloads do not go through tusd.
 func (*upload) GetReader(context.Context) (io.ReadCloser, error) { return nil, tusd.ErrNotImplemented }

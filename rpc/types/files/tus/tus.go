@@ -25,7 +25,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/files/store"
 )
 
-// Server is safe for concurrent use.
+// Server handles tus requests. It is safe for concurrent use.
 type Server struct {
 	handler http.Handler
 	table   *serve.Table
@@ -46,7 +46,7 @@ func New(table *serve.Table, files *store.Store, spaces *space.Set, signer *secr
 	var err error
 	s.handler, err = tusd.NewHandler(tusd.Config{
 		StoreComposer: composer, BasePath: secret.UploadPath, DisableDownload: true, EnableExperimentalProtocol: true,
-		// A forged header changes only the URL that its sender gets.
+		// This is safe, because a forged header changes only the upload URL returned to the client that sent it.
 		RespectForwardedHeaders: true,
 		// The node handles CORS itself, and the store finishes its commands even after the request is cancelled.
 		Cors: &tusd.CorsConfig{Disable: true}, GracefulRequestCompletionTimeout: time.Nanosecond,
@@ -64,12 +64,12 @@ type request struct {
 	// lookups is the number of GetUpload calls in this request.
 	lookups int
 
-	// The remaining fields are set only for a create request. loaded holds the partial uploads to concatenate, by token.
+	// The remaining fields are set only for a create request. partials holds the partial uploads to concatenate, by token.
 	space      *pb.FileSpace
-	owner, key string
-	replaces   string
-	loaded     map[string]*state.File
-	// metadata is Upload-Metadata, which tusd ignores in the IETF's protocol.
+	owner, key string // key is the idempotency key
+	replaces   string // value of pb.HeaderReplaces
+	partials   map[string]*state.File
+	// metadata is the parsed Upload-Metadata header, which tusd ignores for the IETF resumable upload draft.
 	metadata map[string]string
 	created  *store.Upload
 }
@@ -98,7 +98,7 @@ func (s *Server) Create(w http.ResponseWriter, r *http.Request) error {
 	}
 
 	req := &request{
-		space: settings, key: key, owner: r.URL.Query().Get("owner"), loaded: make(map[string]*state.File),
+		space: settings, key: key, owner: r.URL.Query().Get("owner"), partials: make(map[string]*state.File),
 		replaces: r.Header.Get(pb.HeaderReplaces), metadata: tusd.ParseMetadataHeader(r.Header.Get("Upload-Metadata")),
 	}
 
@@ -106,7 +106,7 @@ func (s *Server) Create(w http.ResponseWriter, r *http.Request) error {
 
 	// If the body of a create request fails, the client gets no URL and starts over. Delete the upload to release its quota.
 	if req.created != nil && r.ContentLength != 0 && w.Header().Get("Location") == "" {
-		_ = req.created.Delete(r.Context()) // otherwise it expires
+		_ = req.created.Delete(r.Context()) // best effort: on failure, the upload expires
 	}
 	return err
 }
@@ -151,8 +151,8 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, path string, req 
 	}
 
 	req.ctx, req.respHeader = r.Context(), w.Header()
-	ctx, end := context.WithCancel(context.WithValue(r.Context(), requestKey{}, req))
-	defer end() // ends the goroutines of tusd
+	ctx, cancel := context.WithCancel(context.WithValue(r.Context(), requestKey{}, req))
+	defer cancel() // stops tusd's goroutines
 
 	r = r.Clone(ctx)
 	r.URL.Path = "/" + path
@@ -168,7 +168,7 @@ type body struct{ io.ReadCloser }
 func (b body) Read(p []byte) (int, error) {
 	n, err := b.ReadCloser.Read(p)
 	if err != nil && !errors.Is(err, io.EOF) {
-		err = errorOf(serve.Errorf(serve.Unavailable, "the body has ended early: %v", err))
+		err = toTusError(serve.Errorf(serve.Unavailable, "the body has ended early: %v", err))
 	}
 	return n, err
 }
@@ -192,8 +192,8 @@ func (w responseWriter) WriteHeader(status int) {
 	w.ResponseWriter.WriteHeader(status)
 }
 
-// errorOf converts an error for tusd. tus clients retry after 409 and 5xx, so permanent errors must map to other statuses.
-func errorOf(err error) error {
+// toTusError converts an error for tusd. tus clients retry after 409 and 5xx, so permanent errors must map to other statuses.
+func toTusError(err error) error {
 	if err == nil {
 		return nil
 	}
@@ -229,8 +229,8 @@ func errorOf(err error) error {
 // holder returns the user of the request's ticket.
 func (req *request) holder() secret.Holder { return secret.HolderOf(access.From(req.ctx)) }
 
-// describe sets the response headers that tusd does not support: the file id and the expiry.
-func (req *request) describe(f *state.File) {
+// setFileHeaders sets the response headers that tusd does not support: the file id and the expiry.
+func (req *request) setFileHeaders(f *state.File) {
 	req.respHeader.Set(pb.HeaderFileID, idText(f))
 	req.respHeader.Del("Upload-Expires")
 	if f.Deadline != 0 {

@@ -1,4 +1,4 @@
-// Package files has the commands for file uploads.
+// Package files implements the "holdfast file" commands.
 package files
 
 import (
@@ -14,6 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
+// help maps flag specifications to their help text.
 type help = map[string]string
 
 const (
@@ -21,7 +22,7 @@ const (
 	exampleID = "6f1c0d2a9b7e4c3d8a5b1e0f2d4c6a8b"
 )
 
-// New returns the command file.
+// New returns the "file" command and its subcommands.
 func New(c *cli.CLI) *cobra.Command {
 	id := []string{"file_id"}
 	cmd := c.Parent("file", "Upload, download and share files",
@@ -75,7 +76,7 @@ func New(c *cli.CLI) *cobra.Command {
 func newSpace(c *cli.CLI) *cobra.Command {
 	name := []string{"space"}
 	columns := []string{"space", "max_bytes", "quota_bytes", "types", "steps", "public"}
-	all := append([]string{"images", "serve_unscanned", "cdn_url", "storage_class", "expire_days", "webhook_url", "webhook_paused"}, columns...)
+	allColumns := append([]string{"images", "serve_unscanned", "cdn_url", "storage_class", "expire_days", "webhook_url", "webhook_paused"}, columns...)
 	return c.Parent("space", "Manage spaces, which hold the settings for their files",
 		cli.Verb{
 			Use: "put SPACE", Short: "Create a space, or replace all of its settings",
@@ -89,7 +90,7 @@ func newSpace(c *cli.CLI) *cobra.Command {
 				"expire_days": "delete new files after this many days", "webhook_url": "URL that receives the events file.ready and file.deleted",
 			},
 		},
-		cli.Verb{Use: "get SPACE", Short: "Show a space", Example: "  holdfast file space get photos", Method: service + "GetSpace", Args: name, Columns: all, Vertical: true},
+		cli.Verb{Use: "get SPACE", Short: "Show a space", Example: "  holdfast file space get photos", Method: service + "GetSpace", Args: name, Columns: allColumns, Vertical: true},
 		cli.Verb{
 			Use: "list", Short: "List spaces", Example: "  holdfast file space list", Method: service + "ListSpaces", Columns: columns,
 			Flags: help{"page_size": "entries per page (default 100)", "page_token": "continue an earlier list"},

@@ -61,8 +61,10 @@ func put(ctx context.Context, c *cli.CLI, space, path string, o files.UploadOpti
 	}
 
 	o.Name, o.SHA256 = cmp.Or(o.Name, filepath.Base(path)), hex.EncodeToString(digest.Sum(nil))
-	var forget func()
-	o.Key, forget = rememberKey(fmt.Sprint(c.Addrs, space, o))
+
+	var forgetKey func()
+	o.Key, forgetKey = cachedUploadKey(fmt.Sprint(c.Addrs, space, o))
+
 	bar := c.Progress("uploading", stat.Size())
 	o.Progress = func(sent int64) { bar.Set(sent, stat.Size()) }
 	f, err := cl.Files().Upload(ctx, space, content, stat.Size(), o)
@@ -72,23 +74,23 @@ func put(ctx context.Context, c *cli.CLI, space, path string, o files.UploadOpti
 		return fmt.Errorf("%w; run the same command again to resume", err)
 	}
 
-	forget()
+	forgetKey()
 	if err != nil {
 		return err
 	}
 	return c.Print(f, infoTable(f))
 }
 
-// rememberKey returns the idempotency key for an upload, and caches it on disk until forget is called. Without a cache directory, it
-// returns a new key each time.
-func rememberKey(upload string) (key string, forget func()) {
+// cachedUploadKey returns the idempotency key for an upload, and caches it on disk until forgetKey is called, so that rerunning the
+// command resumes the upload. Without a cache directory, it returns a new key each time.
+func cachedUploadKey(upload string) (key string, forgetKey func()) {
 	dir, err := os.UserCacheDir()
 	if err != nil {
 		return rand.Text(), func() {}
 	}
 
 	path := filepath.Join(dir, "holdfast", "uploads", fmt.Sprintf("%x", sha256.Sum256([]byte(upload))))
-	stored, _ := os.ReadFile(path) // there is none for a new upload
+	stored, _ := os.ReadFile(path) // the file does not exist for a new upload
 	key = cmp.Or(string(stored), rand.Text())
 	if os.MkdirAll(filepath.Dir(path), 0o700) == nil {
 		_ = os.WriteFile(path, []byte(key), 0o600) // on failure the upload still works, but cannot be resumed
@@ -96,14 +98,14 @@ func rememberKey(upload string) (key string, forget func()) {
 	return key, func() { _ = os.Remove(path) }
 }
 
-// copyWithProgress copies with a progress bar, until ctx ends.
+// copyWithProgress is io.Copy with a progress bar. It stops early if ctx is cancelled.
 func copyWithProgress(ctx context.Context, bar *cli.Progress, to io.Writer, from io.Reader) error {
-	const step = 1 << 20
+	const chunkSize = 1 << 20
 	defer bar.Done()
 
 	for ctx.Err() == nil {
-		n, err := io.Copy(to, io.LimitReader(from, step))
-		if bar.Add(n); err != nil || n < step {
+		n, err := io.Copy(to, io.LimitReader(from, chunkSize))
+		if bar.Add(n); err != nil || n < chunkSize {
 			return err
 		}
 	}
@@ -149,7 +151,7 @@ func get(ctx context.Context, c *cli.CLI, id, path, derived string, unscanned bo
 	size := f.Size
 	if derived != "" {
 		options = append(options, files.Derived(derived))
-		size = 0
+		size = 0 // unknown
 	}
 
 	if unscanned {
@@ -182,7 +184,7 @@ func writeAtomically(path string, write func(io.Writer) error) error {
 
 	temporary := path + "." + rand.Text()[:8] + ".part"
 	if err := writeTo(temporary, os.O_CREATE|os.O_EXCL, mode, write); err != nil {
-		_ = os.Remove(temporary) // the first error says more
+		_ = os.Remove(temporary) // best effort; report the write error
 		return err
 	}
 	return os.Rename(temporary, path)

@@ -15,7 +15,7 @@ import (
 
 func newWorker(c *cli.CLI) *cobra.Command {
 	cfg := worker.Config{}
-	var untilInputEnds bool
+	var stopOnStdinEOF bool
 	cmd := &cobra.Command{
 		Use: "worker", Short: "Scan, convert and index new files", Args: cobra.NoArgs,
 		Long: `worker runs the steps scan, image, video, text and digest, until it is stopped. Any number of workers can run at once.
@@ -32,19 +32,19 @@ for PDFs. Without them, these steps are skipped. Without --clamd, scans wait for
 			ctx, stop := context.WithCancel(cmd.Context())
 			defer stop()
 
-			if untilInputEnds {
-				go func() { // it ends with the process, because a read of standard input cannot be cancelled
+			if stopOnStdinEOF {
+				go func() { // may run until the process exits, because a read of standard input cannot be cancelled
 					_, _ = io.Copy(io.Discard, cmd.InOrStdin())
 					stop()
 				}()
 			}
 
-			program, err := os.Executable()
+			executable, err := os.Executable()
 			if err != nil {
 				return err
 			}
 
-			cfg.Decoder = []string{program, "file", decoderName}
+			cfg.Decoder = []string{executable, "file", decoderName}
 			cl, err := c.Dial(ctx)
 			if err != nil {
 				return err
@@ -61,13 +61,14 @@ for PDFs. Without them, these steps are skipped. Without --clamd, scans wait for
 	f.Int64Var(&cfg.ScanLimit, "scan-limit", 25_000_000, "size in bytes above which a file is not scanned; at most MaxFileSize of clamd")
 	f.IntVar(&cfg.Concurrency, "concurrency", 2, "number of steps that run at a time; an image gets up to 2 GiB")
 	f.DurationVar(&cfg.TimeLimit, "time-limit", time.Hour, "time after which a step fails")
-	f.BoolVar(&untilInputEnds, "until-input-ends", false, "stop when standard input is closed")
-	_ = f.MarkHidden("until-input-ends") // the flag exists
+	f.BoolVar(&stopOnStdinEOF, "until-input-ends", false, "stop when standard input is closed")
+	_ = f.MarkHidden("until-input-ends") // fails only for an unknown flag
 	return cmd
 }
 
 const decoderName = "decode-image"
 
+// newDecoder returns the hidden command that the worker runs as a subprocess to decode one image.
 func newDecoder(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: decoderName, Short: "Decode one image for holdfast file worker", Example: "  holdfast file " + decoderName, Args: cobra.NoArgs, Hidden: true,

@@ -39,11 +39,13 @@ const (
 	thumbnailSide = 256 // pixels
 	jpegQuality   = 85
 	maxSide       = 65_535 // pixels; resizing needs memory for each column
-	// The limits of a decoder, and of the metadata from any program. Sizes are bytes.
-	decoderTime, decoderMemory, maxOutput = 2 * time.Minute, 2 << 30, 64 << 10
+	// The time and memory limits of a decoder process, and the maximum size of the metadata that it or ffprobe may print. Sizes are in
+	// bytes.
+	decoderTimeout, decoderMemoryLimit, maxOutput = 2 * time.Minute, 2 << 30, 64 << 10
 )
 
-// imageFormat has the functions for one type. Each decodes a single frame, because an animation could have any number.
+// imageFormat holds the decoders for one content type. They decode only the first frame, because an animation could have any number of
+// frames.
 type imageFormat struct {
 	header func(io.Reader) (image.Config, error)
 	decode func(io.Reader) (image.Image, error)
@@ -64,12 +66,12 @@ func formatOf(contentType string) (_ imageFormat, isKnown bool) {
 	return f, isKnown
 }
 
-// decodeJPEG also applies the color profile, which derived images do not keep.
+// decodeJPEG decodes a JPEG and applies its color profile, because derived images do not keep the profile.
 func decodeJPEG(r io.Reader) (image.Image, error) {
-	var read bytes.Buffer
-	picture, err := imaging.Decode(io.TeeReader(r, &read), imaging.Backends(imaging.GO_IMAGE), imaging.AutoOrientation(false))
-	if err != nil { // perhaps only the profile is broken
-		return jpeg.Decode(io.MultiReader(&read, r))
+	var consumed bytes.Buffer
+	picture, err := imaging.Decode(io.TeeReader(r, &consumed), imaging.Backends(imaging.GO_IMAGE), imaging.AutoOrientation(false))
+	if err != nil { // the color profile may be corrupt, so retry without it
+		return jpeg.Decode(io.MultiReader(&consumed, r))
 	}
 	return picture, nil
 }
@@ -81,8 +83,9 @@ type decodeRequest struct {
 }
 
 // File names in the decoder's directory. Derived images are prefixed so that their names cannot collide with other files.
-const requestName, derivedPrefix = "order.json", "derived-"
+const requestFileName, derivedPrefix = "order.json", "derived-"
 
+// convertImage implements the image step. It runs a decoder process, and uploads the resized images that the process writes.
 func convertImage(ctx context.Context, j *job) (*files.Report, error) {
 	if _, isKnown := formatOf(j.file.ContentType); !isKnown {
 		return newReport(pb.Skipped, "the worker cannot decode %s", j.file.ContentType), nil
@@ -102,17 +105,17 @@ func convertImage(ctx context.Context, j *job) (*files.Report, error) {
 	}
 
 	text, err := json.Marshal(req)
-	if err := errors.Join(err, os.WriteFile(filepath.Join(j.dir, requestName), text, 0o600), j.download(ctx)); err != nil {
+	if err := errors.Join(err, os.WriteFile(filepath.Join(j.dir, requestFileName), text, 0o600), j.download(ctx)); err != nil {
 		return nil, err
 	}
 
-	decoding, cancel := context.WithTimeout(ctx, decoderTime)
+	decodeCtx, cancel := context.WithTimeout(ctx, decoderTimeout)
 	defer cancel()
 
 	report := &files.Report{State: pb.Done}
-	output, err := j.execute(decoding, maxOutput, j.Decoder[0], j.Decoder[1:]...)
-	if decoding.Err() != nil {
-		return newReport(pb.Failed, "decoding took longer than %v", decoderTime), nil
+	output, err := j.execute(decodeCtx, maxOutput, j.Decoder[0], j.Decoder[1:]...)
+	if decodeCtx.Err() != nil {
+		return newReport(pb.Failed, "decoding took longer than %v", decoderTimeout), nil
 	}
 
 	if err := cmp.Or(err, json.Unmarshal(output, &report.Metadata)); err != nil {
@@ -127,15 +130,15 @@ func convertImage(ctx context.Context, j *job) (*files.Report, error) {
 	return report, nil
 }
 
-// DecodeImage makes the derived images for the files in the current directory, and writes the metadata to out. It needs a
-// process of its own, because only that can be given limits on its memory and time.
+// DecodeImage reads an image and a decodeRequest from the current directory, writes the derived images there, and prints the image's
+// metadata to out as JSON. It must run in its own process, so that a malicious image cannot exhaust the worker's memory or hang it.
 func DecodeImage(out io.Writer) error {
-	// It fails only if the limit is lower already.
-	_ = syscall.Setrlimit(syscall.RLIMIT_DATA, &syscall.Rlimit{Cur: decoderMemory, Max: decoderMemory})
-	debug.SetMemoryLimit(decoderMemory / 2)
-	var req decodeRequest
-	text, reqErr := os.ReadFile(requestName)
+	// Setrlimit fails only if the limit is already lower.
+	_ = syscall.Setrlimit(syscall.RLIMIT_DATA, &syscall.Rlimit{Cur: decoderMemoryLimit, Max: decoderMemoryLimit})
+	debug.SetMemoryLimit(decoderMemoryLimit / 2)
 
+	var req decodeRequest
+	text, reqErr := os.ReadFile(requestFileName)
 	data, err := os.ReadFile(inputName)
 	if err := cmp.Or(reqErr, err, json.Unmarshal(text, &req)); err != nil {
 		return err
@@ -177,9 +180,9 @@ func (f imageFormat) load(data []byte) (image.Image, map[string]string, error) {
 	}
 
 	if canvas := image.Rect(0, 0, header.Width, header.Height); picture.Bounds() != canvas { // a frame of a GIF may be smaller
-		whole := image.NewNRGBA(canvas)
-		draw.Draw(whole, picture.Bounds(), picture, picture.Bounds().Min, draw.Src)
-		picture = whole
+		padded := image.NewNRGBA(canvas)
+		draw.Draw(padded, picture.Bounds(), picture, picture.Bounds().Min, draw.Src)
+		picture = padded
 	}
 
 	metadata := readEXIF(data, f.meta)
@@ -194,7 +197,7 @@ func readEXIF(data []byte, format imagemeta.ImageFormat) map[string]string {
 	wanted := []string{"Orientation", "Make", "Model", "LensModel", "DateTimeOriginal", "ExposureTime", "FNumber", "ISO", "FocalLength"}
 	tags := make(map[string]string)
 
-	// A picture is still useful without its tags.
+	// Ignore errors: the image is still usable without its tags.
 	_, _ = imagemeta.Decode(imagemeta.Options{
 		R: bytes.NewReader(data), ImageFormat: format, Sources: imagemeta.EXIF,
 		HandleTag: func(tag imagemeta.TagInfo) error {
@@ -208,7 +211,7 @@ func readEXIF(data []byte, format imagemeta.ImageFormat) map[string]string {
 	return tags
 }
 
-// applyOrientation applies the EXIF tag Orientation.
+// applyOrientation rotates or flips an image according to the value of its EXIF Orientation tag.
 func applyOrientation(picture image.Image, orientation string) image.Image {
 	rotate := map[string]func(image.Image) image.Image{
 		"2": imaging.FlipH, "3": imaging.Rotate180, "4": imaging.FlipV, "5": imaging.Transpose,
@@ -220,7 +223,7 @@ func applyOrientation(picture image.Image, orientation string) image.Image {
 	return rotate(picture)
 }
 
-// render returns a derived image. It has no metadata.
+// render scales an image down to fit size, preserving its aspect ratio, and encodes it without metadata.
 func render(picture image.Image, size *files.ImageSize) ([]byte, error) {
 	width, height := float64(picture.Bounds().Dx()), float64(picture.Bounds().Dy())
 	if scale := min(cmp.Or(float64(size.Width), width)/width, cmp.Or(float64(size.Height), height)/height); scale < 1 {
@@ -233,7 +236,7 @@ func render(picture image.Image, size *files.ImageSize) ([]byte, error) {
 		return out.Bytes(), err
 	}
 
-	// JPEG would show transparent parts in black.
+	// JPEG has no alpha channel, so draw the image on white. Transparent areas would otherwise be black.
 	background := imaging.New(picture.Bounds().Dx(), picture.Bounds().Dy(), color.White)
 	err := jpeg.Encode(&out, imaging.Overlay(background, picture, image.Point{}, 1), &jpeg.Options{Quality: jpegQuality})
 	return out.Bytes(), err

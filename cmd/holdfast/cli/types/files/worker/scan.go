@@ -17,8 +17,9 @@ import (
 )
 
 // The timeouts for a ping and for a scan.
-const pingTime, scanTime = 5 * time.Second, 10 * time.Minute
+const pingTimeout, scanTimeout = 5 * time.Second, 10 * time.Minute
 
+// scan implements the scan step by streaming the file to clamd, the ClamAV daemon.
 func scan(ctx context.Context, j *job) (*files.Report, error) {
 	if j.file.Size > j.ScanLimit {
 		return newReport(pb.Unscanned, "it has more than the %d bytes of the worker's --scan-limit", j.ScanLimit), nil
@@ -30,7 +31,7 @@ func scan(ctx context.Context, j *job) (*files.Report, error) {
 		return nil, queues.Postpone(postponeDelay)
 	}
 
-	clamd, err := dial(ctx, j.Clamd, scanTime)
+	clamd, err := dial(ctx, j.Clamd, scanTimeout)
 	if err != nil {
 		return nil, err
 	}
@@ -43,29 +44,29 @@ func scan(ctx context.Context, j *job) (*files.Report, error) {
 	}
 	defer content.Close()
 
-	resp, isWhole, err := scanStream(clamd, content)
+	resp, sentAll, err := scanStream(clamd, content)
 	if err != nil {
 		return nil, err
 	}
-	return verdictOf(resp, isWhole)
+	return verdictOf(resp, sentAll)
 }
 
-// dial connects to clamd, and sets the connection's deadline to limit from now.
-func dial(ctx context.Context, address string, limit time.Duration) (net.Conn, error) {
+// dial connects to clamd. All I/O on the connection must finish within timeout.
+func dial(ctx context.Context, address string, timeout time.Duration) (net.Conn, error) {
 	network := "tcp"
 	if strings.Contains(address, "/") {
 		network = "unix"
 	}
 
-	clamd, err := (&net.Dialer{Timeout: pingTime}).DialContext(ctx, network, address)
+	clamd, err := (&net.Dialer{Timeout: pingTimeout}).DialContext(ctx, network, address)
 	if err == nil {
-		_ = clamd.SetDeadline(time.Now().Add(limit)) // it fails only on a closed connection
+		_ = clamd.SetDeadline(time.Now().Add(timeout)) // it fails only on a closed connection
 	}
 	return clamd, err
 }
 
 func ping(ctx context.Context, address string) error {
-	clamd, err := dial(ctx, address, pingTime)
+	clamd, err := dial(ctx, address, pingTimeout)
 	if err != nil {
 		return err
 	}
@@ -82,9 +83,9 @@ func ping(ctx context.Context, address string) error {
 	return nil
 }
 
-// scanStream sends content with the INSTREAM command, and returns clamd's response. clamd may respond before it has received everything, in
-// which case isWhole is false.
-func scanStream(clamd net.Conn, content io.Reader) (resp string, isWhole bool, _ error) {
+// scanStream sends content with the INSTREAM command, and returns clamd's response. clamd may respond before it has received
+// everything, in which case sentAll is false.
+func scanStream(clamd net.Conn, content io.Reader) (resp string, sentAll bool, _ error) {
 	const maxResponse = 1 << 10
 	responses := make(chan string, 1)
 	go func() { // read concurrently, because a connection reset would discard an early response
@@ -93,7 +94,7 @@ func scanStream(clamd net.Conn, content io.Reader) (resp string, isWhole bool, _
 		responses <- text
 	}()
 
-	sendErr, readErr := stream(clamd, content)
+	sendErr, readErr := sendChunks(clamd, content)
 	if readErr != nil {
 		_ = clamd.Close()
 	}
@@ -108,24 +109,24 @@ func scanStream(clamd net.Conn, content io.Reader) (resp string, isWhole bool, _
 	return resp, sendErr == nil, nil
 }
 
-// stream sends the INSTREAM command and length-prefixed chunks. It sends the zero-length terminator only if all content was read.
-func stream(clamd io.Writer, content io.Reader) (sendErr, readErr error) {
-	const header, pieceSize = 4, 64 << 10
+// sendChunks sends the INSTREAM command and length-prefixed chunks. It sends the empty final chunk only if all content was read.
+func sendChunks(clamd io.Writer, content io.Reader) (sendErr, readErr error) {
+	const headerSize, chunkSize = 4, 64 << 10
 	_, sendErr = io.WriteString(clamd, "zINSTREAM\x00")
-	piece := make([]byte, header+pieceSize)
+	chunk := make([]byte, headerSize+chunkSize)
 	for sendErr == nil {
-		n, err := content.Read(piece[header:])
+		n, err := content.Read(chunk[headerSize:])
 		if err != nil && !errors.Is(err, io.EOF) {
 			return nil, err
 		}
 
 		if n > 0 {
-			binary.BigEndian.PutUint32(piece, uint32(n))
-			_, sendErr = clamd.Write(piece[:header+n])
+			binary.BigEndian.PutUint32(chunk, uint32(n))
+			_, sendErr = clamd.Write(chunk[:headerSize+n])
 		}
 
 		if err != nil && sendErr == nil {
-			_, sendErr = clamd.Write(make([]byte, header))
+			_, sendErr = clamd.Write(make([]byte, headerSize))
 			break
 		}
 	}
@@ -133,11 +134,12 @@ func stream(clamd io.Writer, content io.Reader) (sendErr, readErr error) {
 	return sendErr, nil
 }
 
-func verdictOf(resp string, isWhole bool) (*files.Report, error) {
+// verdictOf converts clamd's response to a report. A file is clean only if clamd received all of it.
+func verdictOf(resp string, sentAll bool) (*files.Report, error) {
 	signature, isFound := strings.CutSuffix(strings.TrimPrefix(resp, "stream: "), " FOUND")
 	isUnreadable := strings.HasPrefix(signature, "Heuristics.Limits.Exceeded") || strings.HasPrefix(signature, "Heuristics.Encrypted")
 	switch {
-	case resp == "stream: OK" && isWhole:
+	case resp == "stream: OK" && sentAll:
 		return &files.Report{State: pb.Clean}, nil
 	case isFound && isUnreadable, strings.Contains(resp, "size limit exceeded"):
 		return newReport(pb.Unscanned, "clamd could not check all of it: %s", signature), nil

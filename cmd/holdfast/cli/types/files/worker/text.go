@@ -27,7 +27,8 @@ const (
 	minWord, maxWord = 2, 64
 )
 
-func findWords(ctx context.Context, j *job) (*files.Report, error) {
+// extractWords implements the text step. It reports a document's most frequent words for the search index.
+func extractWords(ctx context.Context, j *job) (*files.Report, error) {
 	if j.file.ContentType != "application/pdf" {
 		text, err := j.read(ctx, maxText)
 		return &files.Report{State: pb.Done, Words: frequentWords(decodeText(text))}, err
@@ -47,19 +48,19 @@ func findWords(ctx context.Context, j *job) (*files.Report, error) {
 	return &files.Report{State: pb.Done, Words: frequentWords(string(text))}, nil
 }
 
-// decodeText reads UTF-8, UTF-16 with a byte order mark, and otherwise Windows-1252.
+// decodeText converts data to UTF-8. It detects UTF-8, and UTF-16 with a byte order mark, and treats anything else as Windows-1252.
 func decodeText(data []byte) string {
 	fallback := charmap.Windows1252.NewDecoder()
 	invalid := len(data) - len(bytes.ToValidUTF8(data, nil))
-	if isCut := len(data) == maxText && invalid < utf8.UTFMax; invalid == 0 || isCut {
+	if endsMidRune := len(data) == maxText && invalid < utf8.UTFMax; invalid == 0 || endsMidRune {
 		fallback = encoding.Nop.NewDecoder()
 	}
 
-	text, _, _ := transform.Bytes(utf.BOMOverride(fallback), data) // after an error, the text before it still has words
+	text, _, _ := transform.Bytes(utf.BOMOverride(fallback), data) // on error, use the text decoded so far
 	return string(text)
 }
 
-// read returns the first bytes of the file.
+// read returns up to limit bytes from the start of the file.
 func (j *job) read(ctx context.Context, limit int64) ([]byte, error) {
 	content, err := j.open(ctx)
 	if err != nil {

@@ -23,6 +23,7 @@ func demuxerOf(contentType string) string {
 	}[contentType]
 }
 
+// convertVideo implements the video step. It uses ffmpeg to create a poster image and an H.264 MP4.
 func convertVideo(ctx context.Context, j *job) (*files.Report, error) {
 	demuxer := demuxerOf(j.file.ContentType)
 	if demuxer == "" {
@@ -43,10 +44,10 @@ func convertVideo(ctx context.Context, j *job) (*files.Report, error) {
 	}
 
 	// H.264 requires even dimensions. Both outputs drop the metadata, which may include the recording location.
-	const fitted = "scale='min(1920,iw)':'min(1920,ih)':force_original_aspect_ratio=decrease:force_divisible_by=2"
+	const scaleFilter = "scale='min(1920,iw)':'min(1920,ih)':force_original_aspect_ratio=decrease:force_divisible_by=2"
 
-	// With a constant rate, a gap in the timestamps would be filled with any number of frames.
-	common := slices.Concat([]string{"-nostdin"}, input, []string{"-map_metadata", "-1", "-map", "0:v:0", "-vf", fitted, "-fps_mode", "vfr"})
+	// Use a variable frame rate. With a constant rate, ffmpeg would fill a timestamp gap with an unbounded number of frames.
+	common := slices.Concat([]string{"-nostdin"}, input, []string{"-map_metadata", "-1", "-map", "0:v:0", "-vf", scaleFilter, "-fps_mode", "vfr"})
 	for _, output := range []struct {
 		name    string
 		options []string
@@ -62,8 +63,8 @@ func convertVideo(ctx context.Context, j *job) (*files.Report, error) {
 		}
 	}
 
-	if metadata["duration"] == "" { // a browser's recording has none in its header
-		converted, _ := j.probe(ctx, []string{"-v", "error", "-f", "mov", "-i", derivedPrefix + videoName}) // otherwise it stays unknown
+	if metadata["duration"] == "" { // browser recordings have no duration in their header
+		converted, _ := j.probe(ctx, []string{"-v", "error", "-f", "mov", "-i", derivedPrefix + videoName}) // on error, it stays unknown
 		metadata["duration"] = converted["duration"]
 	}
 	return &files.Report{State: pb.Done, Metadata: metadata}, nil
@@ -71,7 +72,7 @@ func convertVideo(ctx context.Context, j *job) (*files.Report, error) {
 
 const videoName = "video.mp4"
 
-// probe returns the duration in seconds and the upright size in pixels.
+// probe runs ffprobe, and returns the video's duration in seconds and its width and height in pixels after rotation.
 func (j *job) probe(ctx context.Context, input []string) (map[string]string, error) {
 	wanted := []string{"-select_streams", "v:0", "-show_entries", "stream=width,height:stream_side_data=rotation:format=duration", "-of", "json"}
 	output, err := j.execute(ctx, maxOutput, "ffprobe", slices.Concat(input, wanted)...)

@@ -1,4 +1,6 @@
-// Package worker runs the steps of files. It is the only code that decodes their content, and uses nothing but the SDK.
+// Package worker runs the processing steps of uploaded files: virus scans, image and video conversion, text indexing and digests. It
+// consumes tasks from a queue and reports the results through the SDK. It is the only code that decodes uploaded content, which keeps
+// untrusted input away from the nodes.
 package worker
 
 import (
@@ -23,16 +25,16 @@ import (
 	"github.com/holdfastdb/holdfast/client/queues"
 )
 
-// Config has the flags of holdfast file worker.
+// Config holds the settings of "holdfast file worker".
 type Config struct {
 	// Clamd is the address of clamd. If it is empty, this worker does not run scans.
 	Clamd string
-	// ScanLimit is in bytes.
+	// ScanLimit is the size of the largest file to scan, in bytes.
 	ScanLimit   int64
 	Concurrency int
 	// Decoder is the command line of a process that calls DecodeImage.
 	Decoder   []string
-	TimeLimit time.Duration
+	TimeLimit time.Duration // for one step
 	Log       *slog.Logger
 }
 
@@ -43,9 +45,9 @@ const postponeDelay = 5 * time.Second
 // step processes a file and returns the report. If it returns an error, the task is retried.
 type step func(context.Context, *job) (*files.Report, error)
 
-// Run works until ctx ends.
+// Run processes tasks until ctx is cancelled.
 func Run(ctx context.Context, c *client.Client, cfg Config) error {
-	steps := map[string]step{pb.Image: convertImage, pb.Video: convertVideo, pb.Text: findWords, pb.Digest: computeDigest}
+	steps := map[string]step{pb.Image: convertImage, pb.Video: convertVideo, pb.Text: extractWords, pb.Digest: computeDigest}
 	if cfg.Clamd != "" {
 		steps[pb.Scan] = scan
 	} else {
@@ -76,6 +78,7 @@ type job struct {
 	dir   string // for temporary files
 }
 
+// do runs the named step for a task's file and reports the result. It does nothing if the file is gone or no longer needs the step.
 func (j *job) do(ctx context.Context, task files.Task, name string, run step) (err error) {
 	if j.file, err = j.files.Get(ctx, task.FileID); errors.Is(err, client.ErrNotFound) {
 		// Without the grant, every file appears to be deleted. Check access to the space, so that the task is not completed by
@@ -91,21 +94,21 @@ func (j *job) do(ctx context.Context, task files.Task, name string, run step) (e
 	}
 
 	// A failed step runs again if an operator retries its task.
-	isOpen := func(s *pb.FileStep) bool { return s.Name == name && s.State != pb.Done && s.State != pb.Skipped }
-	if !slices.ContainsFunc(j.file.Steps, isOpen) || j.file.State == pb.Refused {
+	needsRun := func(s *pb.FileStep) bool { return s.Name == name && s.State != pb.Done && s.State != pb.Skipped }
+	if !slices.ContainsFunc(j.file.Steps, needsRun) || j.file.State == pb.Refused {
 		return nil
 	}
 
 	if j.dir, err = os.MkdirTemp("", "holdfast-step-"); err != nil {
 		return err
 	}
-
 	defer func() { _ = os.RemoveAll(j.dir) }() // leftover files do not affect the result
-	limited, cancel := context.WithTimeout(ctx, j.TimeLimit)
+
+	stepCtx, cancel := context.WithTimeout(ctx, j.TimeLimit)
 	defer cancel()
 
-	report, err := run(limited, j)
-	switch timedOut := limited.Err() != nil; {
+	report, err := run(stepCtx, j)
+	switch timedOut := stepCtx.Err() != nil; {
 	case ctx.Err() != nil: // the worker is stopping, so a failure is not caused by the file
 		return ctx.Err()
 	case timedOut:
@@ -167,7 +170,7 @@ func skipIfMissing(programs ...string) *files.Report {
 	return nil
 }
 
-// execute runs a program in the job's directory, and returns the beginning of its output.
+// execute runs a program in the job's directory, and returns up to limit bytes of its standard output.
 func (j *job) execute(ctx context.Context, limit int, program string, args ...string) ([]byte, error) {
 	cmd := exec.CommandContext(ctx, program, args...)
 	output := &prefixWriter{limit: limit}
@@ -181,7 +184,7 @@ func (j *job) execute(ctx context.Context, limit int, program string, args ...st
 	return output.kept.Bytes(), nil
 }
 
-// prefixWriter keeps the first bytes that are written to it.
+// prefixWriter keeps the first limit bytes that are written to it, and discards the rest.
 type prefixWriter struct {
 	kept  bytes.Buffer
 	limit int
@@ -192,6 +195,7 @@ func (b *prefixWriter) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
+// computeDigest implements the digest step. It hashes a file that was concatenated from partial uploads.
 func computeDigest(ctx context.Context, j *job) (*files.Report, error) {
 	content, err := j.open(ctx)
 	if err != nil {
