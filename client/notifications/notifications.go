@@ -64,8 +64,9 @@ type Message struct {
 	// Priority and Channels override the template's values, unless they are zero.
 	Priority uint32
 	Channels []string
-	// At most one of At, LocalTime and Cron may be set. Without them, the message is sent at once. LocalTime is a time such as
-	// "2027-03-28T09:00" in the zone of each recipient. Zone is for Cron, and for recipients without a zone.
+	// At most one of At, LocalTime and Cron may be set. If none is, the message is sent immediately. LocalTime is a time such as
+	// "2027-03-28T09:00" in each recipient's time zone. Zone is the IANA time zone for Cron, and the fallback for recipients who
+	// have none.
 	At              time.Time
 	LocalTime, Cron string
 	Zone            string
@@ -84,6 +85,7 @@ type Notifications struct {
 // New is used by package client. Applications call client.Client.Notifications instead.
 func New(c *conn.Conn) *Notifications { return &Notifications{c, pb.NewNotificationsClient(c)} }
 
+// structOf converts variables to a protobuf Struct through JSON. It rejects numbers that a Struct would round.
 func structOf(variables any) (*structpb.Struct, error) {
 	if variables == nil {
 		return nil, nil
@@ -107,8 +109,8 @@ func timestampOf(t time.Time) *timestamppb.Timestamp {
 	return timestamppb.New(t)
 }
 
-// start makes a call that creates a job, with the caller's idempotency key or with a random one.
-func start[Q, R any](ctx context.Context, c *conn.Conn, key string, method func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (R, error) {
+// callWithKey makes a call that creates a job, with the caller's idempotency key or with a random one.
+func callWithKey[Q, R any](ctx context.Context, c *conn.Conn, key string, method func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (R, error) {
 	if key == "" {
 		return conn.Call(ctx, c, conn.Keyed, method, req)
 	}
@@ -127,8 +129,9 @@ func (n *Notifications) Send(ctx context.Context, m Message, users ...string) (*
 		ScheduledAt: timestampOf(m.At), LocalTime: m.LocalTime, Cron: m.Cron, Zone: m.Zone, ExpiresIn: m.ExpiresIn.Seconds(),
 	}
 
+	// A send to one user without a key goes directly to the user's shard in a frame. All other sends are gRPC calls.
 	if len(users) != 1 || m.Key != "" {
-		return start(ctx, n.c, m.Key, n.api.Send, req)
+		return callWithKey(ctx, n.c, m.Key, n.api.Send, req)
 	}
 
 	job := &Job{}
@@ -144,8 +147,8 @@ func (n *Notifications) SendToAll(ctx context.Context, m Message) (*BulkJob, err
 	return n.bulk(ctx, m, &pb.UserSegment{FilterType: "all_users"})
 }
 
-// SendWhere is like SendToAll, but only for users whose attributes match: each attribute named in criteria must have one of the
-// listed values.
+// SendWhere starts a job for the users that SendToAll would select and whose attributes match: each attribute named in criteria
+// must have one of the listed values.
 func (n *Notifications) SendWhere(ctx context.Context, m Message, criteria map[string][]string) (*BulkJob, error) {
 	segment := &pb.UserSegment{FilterType: "criteria", Criteria: make(map[string]*structpb.ListValue)}
 	for name, values := range criteria {
@@ -164,7 +167,7 @@ func (n *Notifications) bulk(ctx context.Context, m Message, segment *pb.UserSeg
 		return nil, err
 	}
 
-	return start(ctx, n.c, m.Key, n.api.Bulk, &pb.BulkRequest{
+	return callWithKey(ctx, n.c, m.Key, n.api.Bulk, &pb.BulkRequest{
 		TemplateId: m.Template, UserSegment: segment, Variables: variables, Priority: m.Priority, Channels: m.Channels,
 		ScheduledAt: timestampOf(m.At), LocalTime: m.LocalTime, Cron: m.Cron, Zone: m.Zone, ExpiresIn: m.ExpiresIn.Seconds(),
 	})
@@ -202,12 +205,12 @@ func (n *Notifications) OpenJobs(ctx context.Context) iter.Seq2[*Status, error] 
 // Record records a delivery event, such as a read or a bounce. After an "acknowledged" event, the notification is not sent on
 // any further channel.
 func (n *Notifications) Record(ctx context.Context, e *Event) error {
-	return errorOf(conn.Call(ctx, n.c, conn.Lasting, n.api.RecordEvent, e))
+	return dropResponse(conn.Call(ctx, n.c, conn.Lasting, n.api.RecordEvent, e))
 }
 
-func errorOf[R any](_ R, err error) error { return err }
+func dropResponse[R any](_ R, err error) error { return err }
 
-// PutTemplate stores a template and returns it with its defaults. If it cannot be rendered, the error is an ErrInvalid.
+// PutTemplate stores a template and returns it with defaults filled in. If it cannot be rendered, the error is an ErrInvalid.
 func (n *Notifications) PutTemplate(ctx context.Context, t *Template) (*Template, error) {
 	return conn.Call(ctx, n.c, conn.Keyed, n.api.PutTemplate, t)
 }
@@ -219,7 +222,7 @@ func (n *Notifications) Template(ctx context.Context, id string) (*Template, err
 
 // DeleteTemplate deletes a template, so that new jobs cannot use it. Existing jobs are not affected.
 func (n *Notifications) DeleteTemplate(ctx context.Context, id string) error {
-	return errorOf(conn.Call(ctx, n.c, conn.Keyed, n.api.DeleteTemplate, &pb.TemplateRequest{TemplateId: id}))
+	return dropResponse(conn.Call(ctx, n.c, conn.Keyed, n.api.DeleteTemplate, &pb.TemplateRequest{TemplateId: id}))
 }
 
 // Templates yields the templates in a category, ordered by id. An empty category selects all. Iteration stops after an error.
@@ -230,12 +233,12 @@ func (n *Notifications) Templates(ctx context.Context, category string) iter.Seq
 	})
 }
 
-// Stats returns the counts of a template for a number of days, by default 30, and compares its variants.
+// Stats returns a template's daily delivery counts for the last days days (30 if days is 0), and compares its variants.
 func (n *Notifications) Stats(ctx context.Context, template string, days uint32) (*Stats, error) {
 	return conn.Call(ctx, n.c, conn.ReadOnly, n.api.Stats, &pb.TemplateStatsRequest{TemplateId: template, Days: days})
 }
 
-// PutProvider stores a provider. The result has the secret only if one was generated for a webhook.
+// PutProvider stores a provider. The result includes the secret only if the server generated one for a webhook.
 func (n *Notifications) PutProvider(ctx context.Context, p *Provider) (*Provider, error) {
 	return conn.Call(ctx, n.c, conn.NotIdempotent, n.api.PutProvider, p) // a retry would lose a generated secret
 }
@@ -248,5 +251,5 @@ func (n *Notifications) Providers(ctx context.Context) ([]*Provider, error) {
 
 // DeleteProvider deletes a provider.
 func (n *Notifications) DeleteProvider(ctx context.Context, name string) error {
-	return errorOf(conn.Call(ctx, n.c, conn.NotIdempotent, n.api.DeleteProvider, &pb.ProviderRequest{Name: name}))
+	return dropResponse(conn.Call(ctx, n.c, conn.NotIdempotent, n.api.DeleteProvider, &pb.ProviderRequest{Name: name}))
 }

@@ -11,7 +11,7 @@ import (
 // PutProfile replaces the addresses, time zone, language and attributes of a user.
 func (n *Notifications) PutProfile(ctx context.Context, p *Profile) error {
 	// No idempotency key is used: keys are stored for a day, and importing many users would fill that storage.
-	return errorOf(conn.Call(ctx, n.c, conn.Idempotent, n.api.PutProfile, p))
+	return dropResponse(conn.Call(ctx, n.c, conn.Idempotent, n.api.PutProfile, p))
 }
 
 // Profile returns the profile of a user. If there is none, the error is an ErrNotFound.
@@ -21,19 +21,19 @@ func (n *Notifications) Profile(ctx context.Context, user string) (*Profile, err
 
 // PutDevice registers a device for push messages. If its token is registered to another user, it is removed from that user.
 func (n *Notifications) PutDevice(ctx context.Context, d *Device) error {
-	return errorOf(conn.Call(ctx, n.c, conn.Idempotent, n.api.PutDevice, d))
+	return dropResponse(conn.Call(ctx, n.c, conn.Idempotent, n.api.PutDevice, d))
 }
 
 // DeleteDevice removes a device. It also succeeds if there is none.
 func (n *Notifications) DeleteDevice(ctx context.Context, user, device string) error {
-	return errorOf(conn.Call(ctx, n.c, conn.Keyed, n.api.DeleteDevice, &pb.PushDeviceRequest{UserId: user, DeviceId: device}))
+	return dropResponse(conn.Call(ctx, n.c, conn.Keyed, n.api.DeleteDevice, &pb.PushDeviceRequest{UserId: user, DeviceId: device}))
 }
 
 // PutPreferences replaces the preferences with the given categories and channels, and keeps all others. Once it has returned, no
 // delivery that the new preferences forbid starts.
 func (n *Notifications) PutPreferences(ctx context.Context, user string, preferences ...*Preference) error {
 	// The idempotency key keeps a delayed retry from undoing a later opt-out.
-	return errorOf(conn.Call(ctx, n.c, conn.Keyed, n.api.PutPreferences, &pb.PutPreferencesRequest{UserId: user, Preferences: preferences}))
+	return dropResponse(conn.Call(ctx, n.c, conn.Keyed, n.api.PutPreferences, &pb.PutPreferencesRequest{UserId: user, Preferences: preferences}))
 }
 
 // Preferences returns the preferences of a user, grouped by category.
@@ -51,7 +51,7 @@ func (n *Notifications) Log(ctx context.Context, user string) iter.Seq2[*Logged,
 
 // Erase deletes a user's profile, devices, preferences, notifications and inbox (GDPR's right to erasure).
 func (n *Notifications) Erase(ctx context.Context, user string) error {
-	return errorOf(conn.Call(ctx, n.c, conn.Keyed, n.api.Erase, &pb.RecipientRequest{UserId: user}))
+	return dropResponse(conn.Call(ctx, n.c, conn.Keyed, n.api.Erase, &pb.RecipientRequest{UserId: user}))
 }
 
 // Inbox returns up to 100 items of a user's inbox, newest first. pageToken is "", or the NextPageToken of the previous page.
@@ -67,7 +67,7 @@ func (n *Notifications) MarkRead(ctx context.Context, user string, ids ...string
 
 // MarkAllRead marks all items of a user's inbox as read.
 func (n *Notifications) MarkAllRead(ctx context.Context, user string) error {
-	return errorOf(conn.Call(ctx, n.c, conn.Keyed, n.api.MarkRead, &pb.MarkReadRequest{UserId: user, All: true}))
+	return dropResponse(conn.Call(ctx, n.c, conn.Keyed, n.api.MarkRead, &pb.MarkReadRequest{UserId: user, All: true}))
 }
 
 // Ticket returns a signed token that lets a user's browser access the inbox and record events for an hour.

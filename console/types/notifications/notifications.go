@@ -16,9 +16,10 @@ import (
 //go:embed *.html
 var templates embed.FS
 
+// pageSize is the number of rows in a list. maxHits is the maximum number of templates in a search result.
 const pageSize, maxHits = 50, 4
 
-// Section returns the section.
+// Section returns the console pages and actions for notifications.
 func Section() page.Section {
 	return page.Section{
 		Title: "Notifications", Area: notifications.Area, Templates: templates, Search: search,
@@ -40,7 +41,7 @@ func Section() page.Section {
 
 func api(r *page.Request) pb.NotificationsClient { return pb.NewNotificationsClient(r.Conn) }
 
-// tone returns the class of the badge for the state of a delivery or the status of a job.
+// tone returns the CSS class of the badge for a delivery state or a job status.
 func tone(state string) string {
 	switch state {
 	case "failed":
@@ -102,6 +103,7 @@ func traffic(r *page.Request) (any, error) {
 	return charts, r.Wait()
 }
 
+// search returns the job whose id is text or, if there is none, the templates whose ids start with text.
 func search(r *page.Request, text string) (hits []page.Hit, _ error) {
 	if job, err := api(r).Status(r.Context(), &pb.NotificationJobRequest{JobId: text}); err == nil {
 		return []page.Hit{{Kind: "Notification job", Title: job.JobId, URL: page.URL("notification-job", "id", job.JobId)}}, nil

@@ -10,40 +10,40 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-var errEntry = fmt.Errorf("%w: the lanes do not agree with the jobs and deliveries", fsm.ErrCorrupt)
+var errCorruptQueue = fmt.Errorf("%w: the lanes do not agree with the jobs and deliveries", fsm.ErrCorrupt)
 
 // check implements fsm.Type.Check.
 func check(r kv.Reader, _ fsm.Time) error {
 	v := fsm.NewView(r, pb.TypeID)
-	return errors.Join(checkLanes(v), checkInboxes(v))
+	return errors.Join(checkIndexes(v), checkInboxes(v))
 }
 
-// checkLanes checks both indexes: the lanes must contain exactly the open jobs and deliveries, and the users' logs exactly the
+// checkIndexes checks both indexes: the queues must contain exactly the open jobs and deliveries, and the users' logs exactly the
 // stored notifications.
-func checkLanes(v *fsm.View) error {
-	var problem error
+func checkIndexes(v *fsm.View) error {
+	var violation error
 	wantEntries := 0
 	wantLogged := 0
 
-	expect := func(e laneEntry) {
-		if e.lane == "" {
+	expect := func(e queueEntry) {
+		if e.queue == "" {
 			return
 		}
 
 		wantEntries++
-		if row, err := laneEntries.Borrow(v, e.key()); row == nil {
-			problem = errors.Join(err, errEntry)
+		if row, err := queueEntries.Borrow(v, e.key()); row == nil {
+			violation = errors.Join(err, errCorruptQueue)
 		}
 	}
 
 	jobsErr := openJobs.Each(v, "", func(_ string, j *state.Job) bool {
 		expect(jobEntry(j))
-		return problem == nil
+		return violation == nil
 	})
 
 	err := notifications.Each(v, "", func(key string, n *state.Notification) bool {
-		if !isValid(n) {
-			problem = errors.New("a notification is incomplete")
+		if !isValidNotification(n) {
+			violation = errors.New("a notification is incomplete")
 			return false
 		}
 
@@ -56,22 +56,23 @@ func checkLanes(v *fsm.View) error {
 		}
 
 		if standby && !active {
-			problem = errors.New("a delivery waits for a channel that has ended")
+			violation = errors.New("a delivery waits for a channel that has ended")
 		}
 
 		wantLogged++
 		if row, err := logEntries.Borrow(v, logKey(n)); row == nil {
-			problem = errors.Join(err, errors.New("a notification is missing in its user's log"))
+			violation = errors.Join(err, errors.New("a notification is missing in its user's log"))
 		}
-		return problem == nil
+		return violation == nil
 	})
-	if err := errors.Join(jobsErr, err, problem); err != nil {
+	if err := errors.Join(jobsErr, err, violation); err != nil {
 		return err
 	}
 
-	return errors.Join(checkCount(v, laneEntries.Prefix, wantEntries), checkCount(v, logEntries.Prefix, wantLogged))
+	return errors.Join(checkCount(v, queueEntries.Prefix, wantEntries), checkCount(v, logEntries.Prefix, wantLogged))
 }
 
+// checkCount checks that a table has exactly want rows.
 func checkCount(v *fsm.View, table byte, want int) error {
 	got := 0
 	err := eachRow(v, table, "", "", func(string, []byte) bool {
@@ -86,13 +87,13 @@ func checkCount(v *fsm.View, table byte, want int) error {
 
 // checkInboxes checks that each inbox has all its items and a correct unread count.
 func checkInboxes(v *fsm.View) error {
-	var problem error
+	var violation error
 	err := inboxes.Each(v, "", func(key string, head *state.InboxHead) bool {
 		var unread uint32
 		for id := head.First; id <= head.Last; id++ {
 			item, err := items.Borrow(v, itemKey(key, id))
 			if item == nil {
-				problem = errors.Join(err, errors.New("an inbox lacks an item"))
+				violation = errors.Join(err, errors.New("an inbox lacks an item"))
 				return false
 			}
 
@@ -102,10 +103,10 @@ func checkInboxes(v *fsm.View) error {
 		}
 
 		if unread != head.Unread {
-			problem = fmt.Errorf("an inbox has %d unread items, but counts %d", unread, head.Unread)
+			violation = fmt.Errorf("an inbox has %d unread items, but counts %d", unread, head.Unread)
 		}
-		return problem == nil
+		return violation == nil
 	})
 
-	return errors.Join(err, problem)
+	return errors.Join(err, violation)
 }

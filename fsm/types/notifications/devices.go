@@ -16,6 +16,8 @@ import (
 // MaxDevices is the maximum number of devices per user. Registering another evicts the least recently registered one.
 const MaxDevices = 20
 
+// stageDevice adds a device to a user, replacing any with the same id or address. The device is inactive unless the user already
+// has an active device with that address.
 func stageDevice(tx *fsm.Tx, req *state.StageDevice) (*state.Staged, error) {
 	u, err := userOf(tx, req.User)
 	if err != nil {
@@ -47,6 +49,7 @@ func stageDevice(tx *fsm.Tx, req *state.StageDevice) (*state.Staged, error) {
 	return result, nil
 }
 
+// activateDevice activates the staged device that has the request's claim id.
 func activateDevice(tx *fsm.Tx, req *state.DeviceRef) (*state.Empty, error) {
 	u, err := userOf(tx, req.User)
 	if err != nil {
@@ -63,6 +66,7 @@ func activateDevice(tx *fsm.Tx, req *state.DeviceRef) (*state.Empty, error) {
 	return &state.Empty{}, nil
 }
 
+// dropDevice removes a user's device by its claim id or, if that is 0, by its device id.
 func dropDevice(tx *fsm.Tx, req *state.DeviceRef) (*state.Dropped, error) {
 	u, err := userOf(tx, req.User)
 	if err != nil {
@@ -93,6 +97,8 @@ func removeDevices(tx *fsm.Tx, u *state.User, matches func(*state.Device) bool) 
 	return removed
 }
 
+// claim is a compare-and-swap on the owner of a device address. It sets req.Owner, or deletes the row if req.Owner is nil,
+// provided that the address is unowned or its claim id is req.Expected. It returns the resulting owner.
 func claim(tx *fsm.Tx, req *state.Claim) (*state.Owner, error) {
 	key := userKey(req.Address)
 	owner, err := owners.Borrow(tx, key)

@@ -11,8 +11,8 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 )
 
-// The members of a digest remain separate notifications, which are due at the same time and start in one step. Each member
-// therefore has its own expiry, cancellation and outcome.
+// A digest combines a user's notifications within a time window into one message. Its members remain separate notifications, which
+// are due at the same time and start in one step. Each member therefore has its own expiry, cancellation and outcome.
 
 // The limits of a digest: the number of members, and the total size of their variables.
 const maxDigestItems, maxDigestBytes = 100, 128 << 10
@@ -34,6 +34,7 @@ func joinDigest(tx *fsm.Tx, n *state.Notification, due int64) (closesAt int64, _
 		return 0, err
 	}
 
+	// If the digest is full, start another one that closes at the same time.
 	size := uint32(len(n.Plan.Variables))
 	if digest == nil || len(digest.Members) == maxDigestItems || open.Bytes+size > maxDigestBytes {
 		digest = &state.Digest{}

@@ -7,10 +7,11 @@ import (
 )
 
 const (
-	// idsPerMillisecond keeps the ids of a new inbox above the ids of an expired or erased one.
+	// A new inbox numbers its items from the current time multiplied by idsPerMillisecond, so that it does not reuse the ids of an
+	// expired or erased inbox.
 	idsPerMillisecond = 1000
-	// maxMarked and maxExpired limit how many items one command marks as read or expires.
-	maxMarked, maxExpired = 500, 100
+	// maxMarkedPerCommand and maxExpiredPerCommand limit how many items one command marks as read or expires.
+	maxMarkedPerCommand, maxExpiredPerCommand = 500, 100
 )
 
 func itemKey(user string, id uint64) string { return user + numberKey(id) }
@@ -49,14 +50,14 @@ func sweepInbox(tx *fsm.Tx, key string) error {
 	}
 
 	head.SweepAt = now
-	for expired := 0; head.First <= head.Last && expired < maxExpired; expired++ {
+	for expired := 0; head.First <= head.Last && expired < maxExpiredPerCommand; expired++ {
 		item, err := items.Borrow(tx, itemKey(key, head.First))
 		if err != nil {
 			return err
 		}
 
-		if end := item.GetCreatedAt() + Retention; end > now {
-			head.SweepAt = end
+		if expiresAt := item.GetCreatedAt() + Retention; expiresAt > now {
+			head.SweepAt = expiresAt
 			break
 		}
 
@@ -79,6 +80,8 @@ func sweepInbox(tx *fsm.Tx, key string) error {
 	return nil
 }
 
+// markRead marks the listed items, and a bounded batch of the items up to req.UpTo, as read. It also records the read on their
+// deliveries.
 func markRead(tx *fsm.Tx, req *state.MarkRead) (*state.InboxHead, error) {
 	key := userKey(req.User)
 	head, err := inboxes.Borrow(tx, key)
@@ -87,7 +90,7 @@ func markRead(tx *fsm.Tx, req *state.MarkRead) (*state.InboxHead, error) {
 	}
 
 	ids := req.Ids
-	for head.ReadTo < min(req.UpTo, head.Last) && len(ids) < maxMarked {
+	for head.ReadTo < min(req.UpTo, head.Last) && len(ids) < maxMarkedPerCommand {
 		head.ReadTo++
 		ids = append(ids, head.ReadTo)
 	}
@@ -104,13 +107,14 @@ func markRead(tx *fsm.Tx, req *state.MarkRead) (*state.InboxHead, error) {
 		item.Read = true
 		items.Keep(tx, itemKey(key, id), item)
 		head.Unread--
+
 		target := &state.Target{User: req.User, Notifications: item.Notifications, Channel: pb.InApp}
 		m, err := membersOf(tx, target, func(d *state.Delivery) bool { return d.InboxId == id })
 		if err != nil {
 			return nil, err
 		}
 
-		err = m.change(func(_ *state.Notification, d *state.Delivery) {
+		err = m.update(func(_ *state.Notification, d *state.Delivery) {
 			d.Engagement = max(d.Engagement, state.Engagement_READ)
 		})
 		if err != nil {
@@ -122,6 +126,8 @@ func markRead(tx *fsm.Tx, req *state.MarkRead) (*state.InboxHead, error) {
 	return head, nil
 }
 
+// readInbox returns a page of the items older than req.Id, newest first, or with req.Newer the items newer than req.Id, oldest
+// first.
 func readInbox(v *fsm.View, req *state.ReadInbox) (*state.InboxPage, error) {
 	key := userKey(req.User)
 	head, err := inboxes.Borrow(v, key)

@@ -63,6 +63,8 @@ func sweepPage(tx *fsm.Tx, key string) error {
 	return err
 }
 
+// createJob stores a job, or returns the existing one for a retried request. A single-user job creates its notification and ends
+// immediately. Any other job stays open until the leader has fanned it out.
 func createJob(tx *fsm.Tx, req *state.CreateJob) (*state.Job, error) {
 	j, now := req.Job, int64(tx.Now())
 	old, err := jobOf(tx, j.Id)
@@ -89,13 +91,14 @@ func createJob(tx *fsm.Tx, req *state.CreateJob) (*state.Job, error) {
 		return summary(j), nil
 	}
 
+	// A job with a local start time is due when that time is reached in the earliest time zone.
 	j.Due = j.Plan.Start
 	if j.Plan.Local {
 		j.Due = max(now, j.Plan.Start-EarliestZone)
 	}
 
 	openJobs.Keep(tx, string(j.Id), j)
-	moveEntry(tx, laneEntry{}, jobEntry(j))
+	moveEntry(tx, queueEntry{}, jobEntry(j))
 	return summary(j), nil
 }
 
@@ -106,7 +109,7 @@ func endJob(tx *fsm.Tx, j *state.Job) {
 	}
 
 	if j.Due != 0 {
-		moveEntry(tx, jobEntry(j), laneEntry{})
+		moveEntry(tx, jobEntry(j), queueEntry{})
 		openJobs.Delete(tx, string(j.Id))
 	}
 
@@ -120,6 +123,7 @@ func endJob(tx *fsm.Tx, j *state.Job) {
 	expireAt(tx, endedJobs.Prefix, string(j.Id), ended.KeepUntil)
 }
 
+// fanOut creates a job's notifications for a batch of users, unless the job was cancelled. It is idempotent.
 func fanOut(tx *fsm.Tx, req *state.FanOut) (*state.Empty, error) {
 	if tombstone, err := tombstones.Borrow(tx, string(req.Job)); err != nil || tombstone != nil {
 		return &state.Empty{}, err
@@ -134,6 +138,8 @@ func fanOut(tx *fsm.Tx, req *state.FanOut) (*state.Empty, error) {
 	return &state.Empty{}, nil
 }
 
+// advance records the progress of a job's fan-out. A nil cursor ends the current run; the job then ends too, unless req.Start
+// schedules another run. req.Steps must match the job's step count, so that a stale or repeated command has no effect.
 func advance(tx *fsm.Tx, req *state.Advance) (*state.Empty, error) {
 	j, err := openJobs.Borrow(tx, string(req.Job))
 	if err != nil || j == nil || j.Steps != req.Steps {
@@ -147,7 +153,7 @@ func advance(tx *fsm.Tx, req *state.Advance) (*state.Empty, error) {
 	}
 
 	before := jobEntry(j)
-	j.Cursor, j.Due = req.Cursor, int64(tx.Now()) // move to the back of the lane, so that jobs run round-robin
+	j.Cursor, j.Due = req.Cursor, int64(tx.Now()) // move to the back of the queue, so that jobs run round-robin
 	if req.Start != 0 {
 		j.Plan.Start = req.Start
 	}
@@ -162,13 +168,14 @@ func advance(tx *fsm.Tx, req *state.Advance) (*state.Empty, error) {
 	return &state.Empty{}, nil
 }
 
+// jobWork returns an open job with the page of its user list at its cursor, if it has a list.
 func jobWork(v *fsm.View, id string) (*state.Work, error) {
 	j, err := openJobs.Borrow(v, id)
 	if err != nil {
 		return nil, err
 	}
 	if j == nil {
-		return nil, errEntry
+		return nil, errCorruptQueue
 	}
 
 	page, err := pages.Borrow(v, pageKey(j.Id, j.Fingerprint, j.Cursor.GetPage()))
@@ -189,25 +196,26 @@ func cancelJob(tx *fsm.Tx, req *state.JobRef) (*state.Empty, error) {
 	}
 
 	endedJobs.Keep(tx, string(j.Id), j)
-	n, err := onlyNotification(tx, j)
+	n, err := singleUserNotification(tx, j)
 	if err != nil || n == nil {
 		return &state.Empty{}, err
 	}
 
-	return &state.Empty{}, change(tx, n, func() error {
+	return &state.Empty{}, updateNotification(tx, n, func() error {
 		n.Cancelled = true
 		return nil
 	})
 }
 
-// onlyNotification returns the notification of a single-user job, or nil.
-func onlyNotification(r message.Reader, j *state.Job) (*state.Notification, error) {
+// singleUserNotification returns the notification of a single-user job, or nil.
+func singleUserNotification(r message.Reader, j *state.Job) (*state.Notification, error) {
 	if j.User == "" {
 		return nil, nil
 	}
 	return notifications.Borrow(r, userKey(j.User)+string(notificationID(j.Id, 0)))
 }
 
+// markCancelled stores a tombstone that keeps this shard from creating or starting any of the job's deliveries.
 func markCancelled(tx *fsm.Tx, req *state.JobRef) (*state.Empty, error) {
 	tombstone, err := tombstones.Borrow(tx, string(req.Job))
 	if err == nil && tombstone == nil {
@@ -216,6 +224,7 @@ func markCancelled(tx *fsm.Tx, req *state.JobRef) (*state.Empty, error) {
 	return &state.Empty{}, err
 }
 
+// readJob returns a job's summary. It includes totals only for a single-user job; other jobs have totals in every shard.
 func readJob(v *fsm.View, req *state.JobRef) (*state.JobState, error) {
 	j, err := jobOf(v, req.Job)
 	if err != nil || j == nil {
@@ -223,7 +232,7 @@ func readJob(v *fsm.View, req *state.JobRef) (*state.JobState, error) {
 	}
 
 	result := &state.JobState{Job: summary(j), Totals: &state.Totals{}}
-	n, err := onlyNotification(v, j)
+	n, err := singleUserNotification(v, j)
 	if n != nil {
 		result.Totals.Recipients = 1
 		for _, d := range n.Deliveries {

@@ -9,84 +9,88 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 )
 
-// A lane is a persistent queue ordered by due time. Each priority has one lane for jobs and one for each channel. Deliveries
-// that wait for a busy provider are parked in a lane for that provider, which avoids head-of-line blocking.
+// Pending work is indexed in persistent queues, each ordered by due time. Each priority has one queue for jobs and one for each
+// channel. A delivery that waits for a busy provider is parked: it moves to a separate queue for that provider, which avoids
+// head-of-line blocking. The protobuf messages call such a queue a Lane.
 
 // SendingLane holds the deliveries that are in flight, ordered by when the leader should check that they are still running.
 const SendingLane = "sending"
 
-const jobLanePrefix = "jobs"
+const jobQueuePrefix = "jobs"
 
-// IsJobLane reports whether a lane holds jobs rather than deliveries.
-func IsJobLane(lane string) bool { return strings.HasPrefix(lane, jobLanePrefix) }
+// IsJobLane reports whether a queue holds jobs rather than deliveries.
+func IsJobLane(queue string) bool { return strings.HasPrefix(queue, jobQueuePrefix) }
 
-// laneEntry is an element of a lane. The zero value means no entry.
-type laneEntry struct {
-	lane string
-	due  int64
+// queueEntry is an element of a queue. The zero value means no entry.
+type queueEntry struct {
+	queue string
+	due   int64
 	// subject is either a job id, or a notification key followed by the index of a delivery. Both begin with a slot.
 	subject string
 }
 
-// key returns the lane, a NUL and the position.
-func (e laneEntry) key() string { return e.lane + "\x00" + string(PositionAt(e.due)) + e.subject }
+// key returns the entry's row key: the queue name, a NUL and the position. A position is the due time followed by the subject.
+func (e queueEntry) key() string { return e.queue + "\x00" + string(PositionAt(e.due)) + e.subject }
 
-// PositionAt returns the lowest lane position with the given due time.
+// PositionAt returns the lowest queue position with the given due time.
 func PositionAt(due int64) []byte { return binary.BigEndian.AppendUint64(nil, uint64(due)) }
 
+// timeSize is the size of an encoded due time, in bytes.
 const timeSize = 8
 
-// parseEntry is the inverse of entry.key.
-func parseEntry(key string) (e laneEntry, ok bool) {
-	lane, position, _ := strings.Cut(key, "\x00")
-	if lane == "" || len(position) < timeSize+JobIDSize {
+// parseEntry is the inverse of queueEntry.key.
+func parseEntry(key string) (e queueEntry, ok bool) {
+	queue, position, _ := strings.Cut(key, "\x00")
+	if queue == "" || len(position) < timeSize+JobIDSize {
 		return e, false
 	}
-	return laneEntry{lane, int64(binary.BigEndian.Uint64([]byte(position[:timeSize]))), position[timeSize:]}, true
+	return queueEntry{queue, int64(binary.BigEndian.Uint64([]byte(position[:timeSize]))), position[timeSize:]}, true
 }
 
-func jobEntry(j *state.Job) laneEntry {
+// jobEntry returns the queue entry of a job, or the zero value if the job has ended.
+func jobEntry(j *state.Job) queueEntry {
 	if j.GetDue() == 0 {
-		return laneEntry{}
+		return queueEntry{}
 	}
-	return laneEntry{jobLanePrefix + strconv.Itoa(int(j.Plan.GetPriority())), j.Due, string(j.Id)}
+	return queueEntry{jobQueuePrefix + strconv.Itoa(int(j.Plan.GetPriority())), j.Due, string(j.Id)}
 }
 
-// deliveryEntry returns the entry of delivery i. key is the key of its notification.
-func deliveryEntry(key string, n *state.Notification, i int) laneEntry {
+// deliveryEntry returns the queue entry of n's delivery i, or the zero value unless it is waiting or in flight. key is n's row
+// key.
+func deliveryEntry(key string, n *state.Notification, i int) queueEntry {
 	switch d := n.Deliveries[i]; d.State {
 	case state.State_WAITING:
-		return laneEntry{strconv.Itoa(int(n.Plan.Priority)) + d.Channel + "/" + d.Parked, d.Due, key + string([]byte{byte(i)})}
+		return queueEntry{strconv.Itoa(int(n.Plan.Priority)) + d.Channel + "/" + d.Parked, d.Due, key + string([]byte{byte(i)})}
 	case state.State_SENDING:
-		return laneEntry{SendingLane, d.Due, key + string([]byte{byte(i)})}
+		return queueEntry{SendingLane, d.Due, key + string([]byte{byte(i)})}
 	}
-	return laneEntry{}
+	return queueEntry{}
 }
 
-// moveEntry replaces one lane entry with another, and emits an event to wake the leader. Either entry may be zero.
-func moveEntry(tx *fsm.Tx, from, to laneEntry) {
+// moveEntry replaces one queue entry with another, and emits an event to wake the leader. Either entry may be zero.
+func moveEntry(tx *fsm.Tx, from, to queueEntry) {
 	if from == to {
 		return
 	}
-	if from.lane != "" {
-		laneEntries.Delete(tx, from.key())
+	if from.queue != "" {
+		queueEntries.Delete(tx, from.key())
 	}
 
-	if to.lane != "" {
-		laneEntries.Keep(tx, to.key(), &state.Empty{})
-		tx.Emit(append(append([]byte{laneEvent}, PositionAt(to.due)...), to.lane...))
+	if to.queue != "" {
+		queueEntries.Keep(tx, to.key(), &state.Empty{})
+		tx.Emit(append(append([]byte{queueEvent}, PositionAt(to.due)...), to.queue...))
 	}
 }
 
 // The first byte of an event identifies its type.
 const (
-	laneEvent  = 'd' // time, lane
-	inboxEvent = 'i' // user
+	queueEvent = 'd' // followed by the due time and the queue name
+	inboxEvent = 'i' // followed by the user id
 )
 
-// LaneEvent decodes the event that is emitted when a lane gets a new entry.
-func LaneEvent(body []byte) (lane string, due int64, ok bool) {
-	if len(body) <= 1+timeSize || body[0] != laneEvent {
+// LaneEvent decodes the event that is emitted when a queue gets a new entry.
+func LaneEvent(body []byte) (queue string, due int64, ok bool) {
+	if len(body) <= 1+timeSize || body[0] != queueEvent {
 		return "", 0, false
 	}
 	return string(body[1+timeSize:]), int64(binary.BigEndian.Uint64(body[1:])), true
@@ -100,25 +104,27 @@ func InboxEvent(body []byte) (user string, ok bool) {
 	return string(body[1:]), true
 }
 
-// listLanes returns the lanes that have entries.
-func listLanes(v *fsm.View, _ *state.Empty) (*state.Lanes, error) {
+// listQueues returns the queues that have entries.
+func listQueues(v *fsm.View, _ *state.Empty) (*state.Lanes, error) {
 	found := &state.Lanes{}
 	for from := ""; ; {
-		keys, err := keysOf(v, laneEntries.Prefix, "", from, 1)
+		keys, err := keysOf(v, queueEntries.Prefix, "", from, 1)
 		if err != nil || len(keys) == 0 {
 			return found, err
 		}
-		lane, _, _ := strings.Cut(keys[0], "\x00")
-		found.Lanes = append(found.Lanes, lane)
-		from = lane + "\x01"
+		queue, _, _ := strings.Cut(keys[0], "\x00")
+		found.Lanes = append(found.Lanes, queue)
+		from = queue + "\x01"
 	}
 }
 
 // maxResultBytes is a soft limit on the size of a query result, in bytes. No more items are added once it is reached.
 const maxResultBytes = 512 << 10
 
+// findWork returns a page of one queue's entries that are due by req.Until, each with the rows that the leader needs to process
+// it.
 func findWork(v *fsm.View, req *state.FindWork) (*state.FoundWork, error) {
-	positions, err := keysOf(v, laneEntries.Prefix, req.Lane+"\x00", string(req.From), int(req.Limit)+1)
+	positions, err := keysOf(v, queueEntries.Prefix, req.Lane+"\x00", string(req.From), int(req.Limit)+1)
 	if err != nil {
 		return nil, err
 	}
@@ -129,7 +135,7 @@ func findWork(v *fsm.View, req *state.FindWork) (*state.FoundWork, error) {
 	for i, position := range positions {
 		e, ok := parseEntry(req.Lane + "\x00" + position)
 		if !ok {
-			return nil, errEntry
+			return nil, errCorruptQueue
 		}
 
 		if e.due > req.Until || i == int(req.Limit) || size >= maxResultBytes {
@@ -159,8 +165,10 @@ func findWork(v *fsm.View, req *state.FindWork) (*state.FoundWork, error) {
 	return found, nil
 }
 
-func workOf(v *fsm.View, e laneEntry, now int64) (*state.Work, error) {
-	if IsJobLane(e.lane) {
+// workOf loads the job or delivery that a queue entry refers to. For a waiting delivery, it also loads the user and reports
+// whether the delivery is forbidden or capped, so that the leader can skip rendering it.
+func workOf(v *fsm.View, e queueEntry, now int64) (*state.Work, error) {
+	if IsJobLane(e.queue) {
 		return jobWork(v, e.subject)
 	}
 
@@ -171,7 +179,7 @@ func workOf(v *fsm.View, e laneEntry, now int64) (*state.Work, error) {
 		return nil, err
 	}
 	if index >= len(n.GetDeliveries()) {
-		return nil, errEntry
+		return nil, errCorruptQueue
 	}
 
 	d := n.Deliveries[index]
@@ -205,34 +213,34 @@ func workOf(v *fsm.View, e laneEntry, now int64) (*state.Work, error) {
 	return w, err
 }
 
-// waitingPage is the number of lane entries that one findWaiting query reads.
-const waitingPage = 2000
+// waitingPageSize is the number of queue entries that one findWaiting query reads.
+const waitingPageSize = 2000
 
-// findWaiting counts the unfinished deliveries of each job. It reads the lanes, because a job is no longer open once it has
+// findWaiting counts the unfinished deliveries of each job. It reads the queues, because a job is no longer open once it has
 // added all its notifications.
 func findWaiting(v *fsm.View, req *state.FindWaiting) (*state.Waiting, error) {
-	keys, err := keysOf(v, laneEntries.Prefix, "", string(req.From), waitingPage+1)
+	keys, err := keysOf(v, queueEntries.Prefix, "", string(req.From), waitingPageSize+1)
 	if err != nil {
 		return nil, err
 	}
 
 	found := &state.Waiting{}
-	if len(keys) > waitingPage {
-		found.Next = []byte(keys[waitingPage])
-		keys = keys[:waitingPage]
+	if len(keys) > waitingPageSize {
+		found.Next = []byte(keys[waitingPageSize])
+		keys = keys[:waitingPageSize]
 	}
 
 	byID := make(map[string]*state.WaitingJob)
 	for _, key := range keys {
 		e, ok := parseEntry(key)
-		if ok && IsJobLane(e.lane) {
+		if ok && IsJobLane(e.queue) {
 			continue
 		}
 
 		// The subject ends with the id of the notification and the index of the delivery.
 		start := len(e.subject) - 1 - notificationIDSize
 		if !ok || start < 0 {
-			return nil, errEntry
+			return nil, errCorruptQueue
 		}
 		id := JobOf([]byte(e.subject[start:]))
 

@@ -46,6 +46,7 @@ func SlotsOf(request any) (fsm.Slots, bool) {
 
 func touches(_ uint8, request any) (fsm.Slots, bool) { return SlotsOf(request) }
 
+// rowSlot implements fsm.Type.Slot. Totals and tombstones belong to the whole shard and have no slot.
 func rowSlot(key, value []byte) (slot uint16, ok bool) {
 	if len(key) == 0 {
 		return 0, false
@@ -56,7 +57,7 @@ func rowSlot(key, value []byte) (slot uint16, ok bool) {
 		return 0, false
 	case templates.Prefix:
 		return templates.Slot(key, value)
-	case laneEntries.Prefix:
+	case queueEntries.Prefix:
 		e, ok := parseEntry(string(key[1:]))
 		return JobSlot([]byte(e.subject)), ok
 	}
@@ -72,6 +73,7 @@ func inherit(key, value []byte) ([]byte, bool) {
 	return value, len(key) > 0 && key[0] == tombstones.Prefix
 }
 
+// load implements fsm.Type.Load. It validates and stores a row that comes from another shard or from a backup.
 func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	if len(key) < 2 {
 		return message.ErrKey
@@ -82,14 +84,14 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	case users.Prefix:
 		return loadIf(tx, users, key, value, func(u *state.User) bool { return k == userKey(u.Id) })
 	case notifications.Prefix:
-		return loadIf(tx, notifications, key, value, func(n *state.Notification) bool { return isValid(n) && k == notificationKey(n) })
+		return loadIf(tx, notifications, key, value, func(n *state.Notification) bool { return isValidNotification(n) && k == notificationKey(n) })
 	case openJobs.Prefix:
 		return loadIf(tx, openJobs, key, value, func(j *state.Job) bool { return isValidJob(j, k) && j.Due != 0 && len(j.Plan.Channels) > 0 })
 	case endedJobs.Prefix:
 		return loadIf(tx, endedJobs, key, value, func(j *state.Job) bool { return isValidJob(j, k) && j.Due == 0 })
-	case laneEntries.Prefix:
+	case queueEntries.Prefix:
 		_, ok := parseEntry(k)
-		return loadIf(tx, laneEntries, key, value, func(*state.Empty) bool { return ok })
+		return loadIf(tx, queueEntries, key, value, func(*state.Empty) bool { return ok })
 	case jobTotals.Prefix:
 		return loadTotals(tx, jobTotals, from, k, value)
 	case dayTotals.Prefix:
@@ -133,7 +135,9 @@ func loadIf[T any, P message.Of[T]](tx *fsm.Tx, t message.Table[T, P], key, valu
 	return nil
 }
 
-func isValid(n *state.Notification) bool {
+// isValidNotification reports whether n has a plan, a well-formed id, and at least one delivery, each on a different known
+// channel.
+func isValidNotification(n *state.Notification) bool {
 	channels := pb.Channels()
 	for _, d := range n.Deliveries {
 		i := slices.Index(channels, d.Channel)
@@ -152,7 +156,8 @@ func isValidJob(j *state.Job, key string) bool {
 	return j.Plan != nil && len(j.Id) == JobIDSize && key == string(j.Id) && j.Audience.GetPages() <= MaxPages
 }
 
-// loadTotals adds a source shard's totals to this shard's. Only the source's heir does so, so they are counted once.
+// loadTotals adds a source shard's totals to this shard's. When a source's rows go to several shards, only the one with from.Heir
+// set does so, so that the totals are counted once.
 func loadTotals(tx *fsm.Tx, table message.Table[state.Totals, *state.Totals], from fsm.Origin, key string, value []byte) error {
 	part, err := table.Decode(value)
 	if err != nil || !from.Heir {

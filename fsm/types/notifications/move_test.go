@@ -17,14 +17,14 @@ import (
 func mustDo[R any, P message.Of[R], Q any, PQ message.Of[Q]](t *testing.T, c messagetest.Cluster, op uint8, req PQ) P {
 	t.Helper()
 	slots, _ := SlotsOf(req)
-	r, err := messagetest.Do[R, P](c.At(slots.First), op, req)
+	resp, err := messagetest.Do[R, P](c.At(slots.First), op, req)
 	if err != nil {
 		t.Fatalf("operation %d: %v", op, err)
 	}
-	return r
+	return resp
 }
 
-func TestCountsCapsAndCancellationsSurviveSplitsAndRestores(t *testing.T) {
+func TestTotalsCapsAndCancellationsSurviveSplitsAndRestores(t *testing.T) {
 	const users = 20
 	job := jobID("job", 1)
 	cancelled := jobID("job", 2)
@@ -44,7 +44,7 @@ func TestCountsCapsAndCancellationsSurviveSplitsAndRestores(t *testing.T) {
 					mustDo[state.Empty](t, c, OpFanOut, &state.FanOut{Job: id, Run: runs, Plan: plan, Users: []string{user}})
 				}
 
-				if runs > 0 { // so each delivery moves between being added and being sent
+				if runs > 0 { // send the previous run's delivery, so that a move separates its creation from its send
 					mustDo[state.Stepped](t, c, OpStep, &state.Step{
 						Target:   &state.Target{User: user, Notifications: [][]byte{notificationID(job, runs-1)}, Channel: pb.InApp},
 						Revision: mustDo[state.User](t, c, OpUser, &state.UserRef{User: user}).Revision, Action: &state.Step_Item{Item: &state.InboxEntry{}},

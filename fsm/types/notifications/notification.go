@@ -61,7 +61,7 @@ func VariantOf(plan *state.Plan, user string) *state.Variant {
 	return nil
 }
 
-// addNotification stores a notification for a user, unless it exists.
+// addNotification stores a notification for a user, unless it exists. single is true if it belongs to a single-user job.
 func addNotification(tx *fsm.Tx, user string, id []byte, plan *state.Plan, single bool) error {
 	key, now := userKey(user)+string(id), int64(tx.Now())
 	if old, err := notifications.Borrow(tx, key); err != nil || old != nil {
@@ -86,7 +86,7 @@ func addNotification(tx *fsm.Tx, user string, id []byte, plan *state.Plan, singl
 	logEntries.Keep(tx, logKey(n), &state.Empty{})
 	expireAt(tx, notifications.Prefix, key, n.KeepUntil)
 
-	return change(tx, n, func() error {
+	return updateNotification(tx, n, func() error {
 		for i, channel := range plan.Channels {
 			d := &state.Delivery{Channel: channel, UpdatedAt: now}
 			if i == 0 || !isSequential(plan) {
@@ -111,7 +111,7 @@ func addNotification(tx *fsm.Tx, user string, id []byte, plan *state.Plan, singl
 // isSequential reports whether a plan uses its channels one after another rather than all at once.
 func isSequential(plan *state.Plan) bool { return plan.First || plan.Priority == pb.Critical }
 
-// schedule sets a notification's expiry and the due time of its first deliveries. It must be called inside change.
+// schedule sets a notification's expiry and the due time of its first deliveries. It must be called inside updateNotification.
 func schedule(tx *fsm.Tx, n *state.Notification, start int64) (err error) {
 	now := int64(tx.Now())
 	n.ExpiresAt = start + n.Plan.Lifetime
@@ -129,17 +129,17 @@ func schedule(tx *fsm.Tx, n *state.Notification, start int64) (err error) {
 
 	for _, d := range n.Deliveries {
 		if d.State == state.State_WAITING {
-			wait(n, d, due, reason)
+			setWaiting(n, d, due, reason)
 		}
 	}
 	return err
 }
 
-// change calls edit, which may modify the deliveries of n. It then routes and stores n, and updates the lanes and totals to
-// match.
-func change(tx *fsm.Tx, n *state.Notification, edit func() error) error {
+// updateNotification calls edit, which may modify the deliveries of n. It then calls route, stores n, and updates the queues and
+// totals to match.
+func updateNotification(tx *fsm.Tx, n *state.Notification, edit func() error) error {
 	type snapshot struct {
-		entry laneEntry
+		entry queueEntry
 		tally tally
 	}
 
@@ -157,7 +157,9 @@ func change(tx *fsm.Tx, n *state.Notification, edit func() error) error {
 	}
 
 	route(n, now)
-	if !slices.ContainsFunc(n.Deliveries, mayBeSent) {
+
+	// The variables are only needed for rendering, so discard them once nothing more can be sent.
+	if !slices.ContainsFunc(n.Deliveries, mayStillBeSent) {
 		n.Plan.Variables = nil
 	}
 
@@ -184,14 +186,14 @@ func change(tx *fsm.Tx, n *state.Notification, edit func() error) error {
 
 // dropNotification ends the deliveries of a notification, and deletes it.
 func dropNotification(tx *fsm.Tx, n *state.Notification, reason string) error {
-	err := change(tx, n, func() error {
+	err := updateNotification(tx, n, func() error {
 		n.Cancelled = true // keeps route from reviving a delivery
 		for _, d := range n.Deliveries {
 			if d.State == state.State_SENDING {
 				d.Doubts++
 			}
 			if isOpen(d) {
-				giveUp(d, reason)
+				abandon(d, reason)
 			}
 		}
 		return nil
@@ -212,6 +214,7 @@ func DeliveryOf(n *state.Notification, channel string) *state.Delivery {
 	return nil
 }
 
+// isOpen reports whether a delivery has not reached a final state.
 func isOpen(d *state.Delivery) bool { return d.State < state.State_SENT }
 
 func isDue(d *state.Delivery, now int64) bool { return d.State == state.State_WAITING && d.Due <= now }
@@ -220,10 +223,11 @@ func isNotNeeded(d *state.Delivery) bool {
 	return d.State == state.State_SKIPPED && d.Reason == ReasonNotNeeded
 }
 
-func mayBeSent(d *state.Delivery) bool { return isOpen(d) || isNotNeeded(d) }
+// mayStillBeSent reports whether a delivery is open, or was skipped as not needed and could be revived by fallBack.
+func mayStillBeSent(d *state.Delivery) bool { return isOpen(d) || isNotNeeded(d) }
 
-// wait puts a delivery in the waiting state until due, or until the notification expires if that is earlier.
-func wait(n *state.Notification, d *state.Delivery, due int64, reason string) {
+// setWaiting puts a delivery in the waiting state until due, or until the notification expires if that is earlier.
+func setWaiting(n *state.Notification, d *state.Delivery, due int64, reason string) {
 	if n.ExpiresAt != 0 {
 		due = min(due, n.ExpiresAt)
 	}
@@ -252,8 +256,8 @@ func finish(d *state.Delivery, outcome state.State, reason string) {
 	d.Done = nil
 }
 
-// giveUp ends a delivery without a further attempt.
-func giveUp(d *state.Delivery, reason string) {
+// abandon ends a delivery without a further attempt: as failed if it has expired, and otherwise as skipped.
+func abandon(d *state.Delivery, reason string) {
 	if reason == ReasonExpired {
 		finish(d, state.State_FAILED, reason)
 	} else {
@@ -261,12 +265,13 @@ func giveUp(d *state.Delivery, reason string) {
 	}
 }
 
-// maxLogPage is the maximum number of notifications in one page of the log.
-const maxLogPage = 1000
+// maxLogPageSize is the maximum number of notifications in one page of the log.
+const maxLogPageSize = 1000
 
+// readLog returns a page of a user's notifications, newest first, without their variables.
 func readLog(v *fsm.View, req *state.ReadLog) (*state.Log, error) {
 	user := userKey(req.User)
-	limit := int(min(req.Limit, maxLogPage))
+	limit := int(min(req.Limit, maxLogPageSize))
 	keys, err := keysOf(v, logEntries.Prefix, user, string(req.From), limit+1)
 	if err != nil {
 		return nil, err

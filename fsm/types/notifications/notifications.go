@@ -1,8 +1,11 @@
 // Package notifications is the state machine of the notifications data type.
 //
-// All of a user's rows are in the user's slot, so one command can atomically check preferences, frequency caps and
-// cancellations, and start a delivery. Shard leaders read their work from lanes, which are queues ordered by due time, and do
-// everything that needs a time zone, a template or the network. docs/design/notifications.md explains the design.
+// A job is one send request. It creates a notification for each recipient, and a notification has one delivery per channel. A
+// delivery may take several attempts, each of which is a request to a provider.
+//
+// All of a user's rows are in the user's slot, so one command can atomically check preferences, frequency caps and cancellations,
+// and start a delivery. Shard leaders read their work from queues ordered by due time, and do everything that needs a time zone, a
+// template or the network. docs/design/notifications.md explains the design.
 package notifications
 
 import (
@@ -91,7 +94,7 @@ func Type() fsm.Type {
 			message.Query(OpJobTotals, "job_totals", readJobTotals).WholeShard(),
 			message.Scan(OpJobs, "jobs", listJobs).WholeShard(),
 			message.Scan(OpDays, "days", readDays).WholeShard(),
-			message.Scan(OpLanes, "lanes", listLanes).WholeShard(),
+			message.Scan(OpLanes, "lanes", listQueues).WholeShard(),
 			message.Scan(OpFindWork, "find_work", findWork).WholeShard(),
 			message.Scan(OpLog, "log", readLog),
 			message.Query(OpInbox, "inbox", readInbox),

@@ -15,20 +15,21 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// The rules as users see them are tested in rpc/types/notifications. After each entry, messagetest runs check.
+// User-visible behavior is tested in rpc/types/notifications. Here, messagetest runs check after each entry.
 
+// jobID returns a job id in the user's slot.
 func jobID(user string, number int) []byte {
 	return fmt.Appendf([]byte(slotKey(routing.Slot(user))), "%014d", number)
 }
 
-// world sends random commands to a shard, also stale and repeated ones, and knows what must not begin.
-type world struct {
+// model sends random commands to a shard, including stale and duplicate ones, and tracks which deliveries must not start.
+type model struct {
 	s        *messagetest.Shard
 	jobs     [][]byte
-	stopped  map[string]bool // jobs that were cancelled, and users with a job that they have acknowledged
+	stopped  map[string]bool // the ids of cancelled jobs, and user id + job id for acknowledged notifications
 	optedOut map[string]bool
 	attempts []*state.Report
-	arrived  map[string][]int64 // by user: when the attempts began that have not certainly failed
+	arrived  map[string][]int64 // by user: when each inbox item of the last 24 hours was added
 }
 
 const testCap = 3
@@ -36,16 +37,16 @@ const testCap = 3
 func pick[T any](t *rapid.T, of ...T) T { return rapid.SampledFrom(of).Draw(t, "choice") }
 
 func do[R any, P message.Of[R], Q any, PQ message.Of[Q]](t *rapid.T, s *messagetest.Shard, op uint8, req PQ) P {
-	r, err := messagetest.Do[R, P](s, op, req)
+	resp, err := messagetest.Do[R, P](s, op, req)
 	if err != nil {
 		t.Fatalf("operation %d with {%v}: %v", op, req, err)
 	}
-	return r
+	return resp
 }
 
 func anyUser(t *rapid.T) string { return pick(t, "ann", "bob") }
 
-func (w *world) send(t *rapid.T) {
+func (w *model) send(t *rapid.T) {
 	user := anyUser(t)
 	plan := &state.Plan{
 		Template: "t", Category: "news", Channels: pick(t, []string{pb.Webhook}, []string{pb.InApp, pb.Webhook}, []string{pb.Email, pb.Webhook, pb.InApp}),
@@ -61,7 +62,7 @@ func (w *world) send(t *rapid.T) {
 	w.jobs = append(w.jobs, j.Id)
 }
 
-func (w *world) prefer(t *rapid.T) {
+func (w *model) putPreference(t *rapid.T) {
 	user := anyUser(t)
 	enabled := pick(t, true, true, false)
 	p := &pb.Preference{Category: pb.Any, Channel: pb.Any, Enabled: &enabled, Settings: &pb.PreferenceSettings{FrequencyCap: testCap}}
@@ -69,14 +70,14 @@ func (w *world) prefer(t *rapid.T) {
 	w.optedOut[user] = !enabled
 }
 
-func (w *world) cancel(t *rapid.T) {
+func (w *model) cancel(t *rapid.T) {
 	ref := &state.JobRef{Job: pick(t, w.jobs...)}
 	do[state.Empty](t, w.s, OpMarkCancelled, ref)
 	do[state.Empty](t, w.s, OpCancelJob, ref)
 	w.stopped[string(ref.Job)] = true
 }
 
-func (w *world) receipt(t *rapid.T) {
+func (w *model) receipt(t *rapid.T) {
 	kind := pick(t, state.Receipt_ACKNOWLEDGED, state.Receipt_CLICKED, state.Receipt_UNDELIVERED, state.Receipt_ACCEPTED)
 	req := &state.Receipt{User: anyUser(t), Id: pick(t, w.jobs...), Channel: pick(t, pb.Webhook, pb.InApp), Type: kind}
 	if _, err := messagetest.Do[state.Empty](w.s, OpReceipt, req); err == nil && kind == state.Receipt_ACKNOWLEDGED {
@@ -85,26 +86,27 @@ func (w *world) receipt(t *rapid.T) {
 }
 
 // due returns all work that is due.
-func (w *world) due(t *rapid.T) (all []*state.Work) {
-	for _, lane := range do[state.Lanes](t, w.s, OpLanes, &state.Empty{}).Lanes {
-		all = append(all, do[state.FoundWork](t, w.s, OpFindWork, &state.FindWork{Lane: lane, Until: int64(w.s.Now), Limit: 100}).Work...)
+func (w *model) due(t *rapid.T) (all []*state.Work) {
+	for _, queue := range do[state.Lanes](t, w.s, OpLanes, &state.Empty{}).Lanes {
+		all = append(all, do[state.FoundWork](t, w.s, OpFindWork, &state.FindWork{Lane: queue, Until: int64(w.s.Now), Limit: 100}).Work...)
 	}
 	return all
 }
 
-// work does some of the due work. Something else may happen between reading it and the step.
-func (w *world) work(t *rapid.T) {
+// processDue reads the due work, applies one unrelated event so that the read may be stale, and then processes a random subset.
+func (w *model) processDue(t *rapid.T) {
 	all := w.due(t)
-	pick(t, w.cancel, w.prefer, w.receipt, w.pass, w.pass, w.pass)(t)
+	pick(t, w.cancel, w.putPreference, w.receipt, w.advanceTime, w.advanceTime, w.advanceTime)(t)
 
 	for _, work := range all {
 		if pick(t, true, true, false) {
-			w.act(t, work)
+			w.process(t, work)
 		}
 	}
 }
 
-func (w *world) act(t *rapid.T, work *state.Work) {
+// process plays the shard leader for one work item. It treats an in-flight attempt as lost.
+func (w *model) process(t *rapid.T, work *state.Work) {
 	if j := work.Job; j != nil {
 		do[state.Empty](t, w.s, OpFanOut, &state.FanOut{Job: j.Id, Plan: j.Plan, Users: []string{"ann", "bob"}})
 		do[state.Empty](t, w.s, OpAdvance, &state.Advance{Job: j.Id, Steps: j.Steps})
@@ -135,12 +137,13 @@ func (w *world) act(t *rapid.T, work *state.Work) {
 	}
 
 	if do[state.Stepped](t, w.s, OpStep, req).Done && (req.GetBegin() != nil || req.GetItem() != nil) {
-		w.began(t, work)
+		w.checkStarted(t, work)
 		w.attempts = append(w.attempts, &state.Report{Target: target, Attempt: attempt})
 	}
 }
 
-func (w *world) began(t *rapid.T, work *state.Work) {
+// checkStarted fails the test if a delivery that has just started was forbidden or exceeds the cap.
+func (w *model) checkStarted(t *rapid.T, work *state.Work) {
 	now := int64(w.s.Now)
 	user := work.User.Id
 	for _, n := range work.Notifications {
@@ -151,30 +154,31 @@ func (w *world) began(t *rapid.T, work *state.Work) {
 	}
 
 	if work.Channel == pb.InApp { // cannot fail, so it always counts
-		if w.arrived[user] = append(recent(w.arrived[user], now), now); len(w.arrived[user]) > testCap {
+		if w.arrived[user] = append(withinLastDay(w.arrived[user], now), now); len(w.arrived[user]) > testCap {
 			t.Fatalf("%s has got items at %v, and the cap is %d", user, w.arrived[user], testCap)
 		}
 	}
 }
 
-func (w *world) report(t *rapid.T) {
+// report reports a random outcome for one of the last three attempts, which may already have been reported.
+func (w *model) report(t *rapid.T) {
 	if len(w.attempts) > 0 {
-		r := pick(t, w.attempts[max(0, len(w.attempts)-3):]...)
-		r.End, r.RetryAfter = &state.End{State: pick(t, state.State_SENT, state.State_FAILED, state.State_UNKNOWN)}, pick[int64](t, 0, 500)
-		if r.End.State == state.State_SENT {
-			r.RetryAfter = 0
+		req := pick(t, w.attempts[max(0, len(w.attempts)-3):]...)
+		req.End, req.RetryAfter = &state.End{State: pick(t, state.State_SENT, state.State_FAILED, state.State_UNKNOWN)}, pick[int64](t, 0, 500)
+		if req.End.State == state.State_SENT {
+			req.RetryAfter = 0
 		}
-		do[state.Dropped](t, w.s, OpReport, r)
+		do[state.Dropped](t, w.s, OpReport, req)
 	}
 }
 
-func (w *world) pass(t *rapid.T) {
+func (w *model) advanceTime(t *rapid.T) {
 	w.s.Now += pick[fsm.Time](t, 0, 1, 600, 1000, 1000, ReportWithin, Day/2)
 	w.s.Sweep()
 }
 
-// checkTotals compares the daily totals with the users' logs.
-func (w *world) checkTotals(t *rapid.T) (sum tally) {
+// checkTotals compares the daily totals with the users' logs. Only pending is set in the result.
+func (w *model) checkTotals(t *rapid.T) (sum tally) {
 	var got, want state.Totals
 	for _, day := range do[state.Days](t, w.s, OpDays, &state.ReadDays{Template: "t"}).Days {
 		for _, c := range day.Counts {
@@ -198,24 +202,25 @@ func (w *world) checkTotals(t *rapid.T) (sum tally) {
 	return sum
 }
 
-func TestNothingForbiddenBeginsAndEveryDeliveryEnds(t *testing.T) {
+func TestRandomCommandsNeverStartForbiddenDeliveriesAndAllFinish(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		w := &world{s: messagetest.New(t, Type()), stopped: map[string]bool{}, optedOut: map[string]bool{}, arrived: map[string][]int64{}}
+		w := &model{s: messagetest.New(t, Type()), stopped: map[string]bool{}, optedOut: map[string]bool{}, arrived: map[string][]int64{}}
 		for _, user := range []string{"ann", "bob"} {
 			p := &pb.Preference{Category: pb.Any, Channel: pb.Any, Settings: &pb.PreferenceSettings{FrequencyCap: testCap}}
 			do[state.User](rt, w.s, OpPutPreferences, &state.PutPreferences{User: user, Preferences: []*pb.Preference{p}})
 		}
 
 		w.send(rt)
-		for range 30 { // few enough for everything to be kept
-			pick(rt, w.send, w.send, w.work, w.work, w.work, w.report, w.report, w.receipt)(rt)
+		for range 30 { // few enough steps that no notification reaches the end of its retention
+			pick(rt, w.send, w.send, w.processDue, w.processDue, w.processDue, w.report, w.report, w.receipt)(rt)
 		}
 
+		// Drain the queues.
 		for range 6 {
 			w.s.Now += Day
 			w.s.Sweep()
 			for _, work := range w.due(rt) {
-				w.act(rt, work)
+				w.process(rt, work)
 			}
 		}
 
@@ -223,6 +228,7 @@ func TestNothingForbiddenBeginsAndEveryDeliveryEnds(t *testing.T) {
 			rt.Fatalf("%d deliveries have no outcome", open)
 		}
 
+		// Everything expires eventually, except for the rows of the two users.
 		const userRows = 2
 		if rows := (messagetest.Cluster{w.s}).Pass(2 * dayTotalsTTL); rows != userRows || w.s.Expiries() != 0 {
 			rt.Fatalf("got %d entries in the expiry index, and these rows:\n%s", w.s.Expiries(), w.s.Dump())

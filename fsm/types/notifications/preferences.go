@@ -12,6 +12,8 @@ import (
 // MaxPreferences is the maximum number of preferences per user. Opt-outs through an unsubscribe link are exempt.
 const MaxPreferences = 200
 
+// putPreferences replaces the preferences that have the same category and channel as those in the request. A preference with no
+// values deletes the stored one. An opt-out keeps the stored settings.
 func putPreferences(tx *fsm.Tx, req *state.PutPreferences) (*state.User, error) {
 	u, err := userOf(tx, req.User)
 	if err != nil {
@@ -40,11 +42,11 @@ func putPreferences(tx *fsm.Tx, req *state.PutPreferences) (*state.User, error) 
 	return u, nil
 }
 
-// preferenceFor returns the most specific matching preference for which has returns true, or nil.
-func preferenceFor(u *state.User, category, channel string, has func(*pb.Preference) bool) *pb.Preference {
+// preferenceFor returns the most specific matching preference for which defines returns true, or nil.
+func preferenceFor(u *state.User, category, channel string, defines func(*pb.Preference) bool) *pb.Preference {
 	for _, want := range [][2]string{{category, channel}, {category, pb.Any}, {pb.Any, channel}, {pb.Any, pb.Any}} {
 		for _, p := range u.Preferences {
-			if p.Category == want[0] && p.Channel == want[1] && has(p) {
+			if p.Category == want[0] && p.Channel == want[1] && defines(p) {
 				return p
 			}
 		}
@@ -67,6 +69,7 @@ func QuietHours(u *state.User, plan *state.Plan, channel string) (start, end str
 	return p.GetSettings().GetQuietHoursStart(), p.GetSettings().GetQuietHoursEnd()
 }
 
+// capFor returns the preference that sets the frequency cap for a category and channel, or nil.
 func capFor(u *state.User, category, channel string) *pb.Preference {
 	return preferenceFor(u, category, channel, func(p *pb.Preference) bool { return p.Settings.GetFrequencyCap() != 0 })
 }
@@ -83,23 +86,24 @@ func isCapped(r message.Reader, u *state.User, n *state.Notification, d *state.D
 	var used uint32
 	for _, s := range h.GetSeries() {
 		if capFor(u, s.Category, s.Channel) == rule {
-			used += uint32(len(recent(s.Times, now)))
+			used += uint32(len(withinLastDay(s.Times, now)))
 		}
 	}
 	return used >= rule.Settings.FrequencyCap, err
 }
 
-// recent returns the suffix of times that lies within 24 hours of now. times must be sorted in ascending order.
-func recent(times []int64, now int64) []int64 {
+// withinLastDay returns the suffix of times that lies within 24 hours of now. times must be sorted in ascending order.
+func withinLastDay(times []int64, now int64) []int64 {
 	first, _ := slices.BinarySearch(times, now-Day+1)
 	return times[first:]
 }
 
-// The size limits of a History. A series without a cap keeps its newest uncappedTimes entries, in case a cap is set later.
+// The size limits of a History, which has one series of send times per category and channel. A series without a cap keeps its
+// newest maxUncappedTimes entries, in case a cap is set later.
 const (
-	uncappedTimes = 100
-	maxSeries     = 200
-	maxTimes      = 10_000
+	maxUncappedTimes = 100
+	maxSeries        = 200
+	maxTimes         = 10_000
 )
 
 // countForCaps records a message that starts now in the user's history.
@@ -116,34 +120,36 @@ func countForCaps(tx *fsm.Tx, u *state.User, category, channel string) error {
 		expireAt(tx, histories.Prefix, key, now+Day)
 	}
 
-	own := &state.Series{Category: category, Channel: channel}
-	var kept []*state.Series
+	current := &state.Series{Category: category, Channel: channel}
+	var others []*state.Series
 	total := 0
 	for _, s := range h.Series {
-		s.Times = recent(s.Times, now)
+		s.Times = withinLastDay(s.Times, now)
 		if s.Category == category && s.Channel == channel {
-			own = s
+			current = s
 		} else if len(s.Times) > 0 {
-			kept = append(kept, s)
+			others = append(others, s)
 			total += len(s.Times)
 		}
 	}
 
-	limit := max(uncappedTimes, int(capFor(u, category, channel).GetSettings().GetFrequencyCap()))
-	own.Times = append(own.Times[max(0, len(own.Times)+1-limit):], now)
-	for len(kept) >= maxSeries || total > maxTimes {
-		total -= len(kept[0].Times)
-		kept = kept[1:]
+	limit := max(maxUncappedTimes, int(capFor(u, category, channel).GetSettings().GetFrequencyCap()))
+	current.Times = append(current.Times[max(0, len(current.Times)+1-limit):], now)
+
+	// Evict the least recently used series until the history fits.
+	for len(others) >= maxSeries || total > maxTimes {
+		total -= len(others[0].Times)
+		others = others[1:]
 	}
 
-	h.Series = append(kept, own)
+	h.Series = append(others, current)
 	h.KeepUntil = now + Day
 	histories.Keep(tx, key, h)
 	return nil
 }
 
-// refund undoes countForCaps for a message that definitely did not arrive.
-func refund(tx *fsm.Tx, user, category, channel string, countedAt int64) error {
+// refundCap undoes countForCaps for a message that definitely did not arrive.
+func refundCap(tx *fsm.Tx, user, category, channel string, countedAt int64) error {
 	h, err := histories.Borrow(tx, userKey(user))
 	for _, s := range h.GetSeries() {
 		if i := slices.Index(s.Times, countedAt); i >= 0 && s.Category == category && s.Channel == channel {

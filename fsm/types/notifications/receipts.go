@@ -5,6 +5,8 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 )
 
+// receipt applies a delivery receipt or an acknowledgement to a notification. A delivery receipt also applies to the other members
+// of the digest that were sent in the same message.
 func receipt(tx *fsm.Tx, req *state.Receipt) (*state.Empty, error) {
 	n, err := findNotification(tx, req.User, req.Id)
 	if err != nil {
@@ -18,13 +20,13 @@ func receipt(tx *fsm.Tx, req *state.Receipt) (*state.Empty, error) {
 	case d == nil && req.Channel != "":
 		return nil, fsm.Errorf(fsm.NotFound, "the notification has no delivery on the channel %s", req.Channel)
 	case req.Type == state.Receipt_ACKNOWLEDGED:
-		return &state.Empty{}, change(tx, n, func() error {
+		return &state.Empty{}, updateNotification(tx, n, func() error {
 			n.Acknowledged = true
 			return nil
 		})
 	case d == nil || !mayHaveArrived(d):
 		return nil, fsm.Errorf(fsm.Conflict, "the notification has not been sent on the channel %s", req.Channel)
-	case req.Attempt != 0 && req.Attempt != d.Attempt:
+	case req.Attempt != 0 && req.Attempt != d.Attempt: // the receipt is for an earlier attempt
 		return &state.Empty{}, nil
 	}
 
@@ -41,7 +43,7 @@ func receipt(tx *fsm.Tx, req *state.Receipt) (*state.Empty, error) {
 		return nil, err
 	}
 
-	err = members{tx, d.Channel, list}.change(func(_ *state.Notification, d *state.Delivery) { applyReceipt(d, req) })
+	err = members{tx, d.Channel, list}.update(func(_ *state.Notification, d *state.Delivery) { applyReceipt(d, req) })
 	if err != nil {
 		return nil, err
 	}
@@ -50,7 +52,7 @@ func receipt(tx *fsm.Tx, req *state.Receipt) (*state.Empty, error) {
 	case state.Receipt_BOUNCED, state.Receipt_COMPLAINED:
 		err = suppress(tx, req.User, d.Channel, d.Address)
 	case state.Receipt_GONE:
-		_, err = removeGone(tx, req.User, d.Channel, &state.Gone{Address: d.Address})
+		_, err = removeGoneAddress(tx, req.User, d.Channel, &state.Gone{Address: d.Address})
 	}
 	return &state.Empty{}, err
 }

@@ -22,10 +22,11 @@ func route(n *state.Notification, now int64) {
 	}
 }
 
+// skipWaiting skips all deliveries that are neither in flight nor finished.
 func skipWaiting(n *state.Notification, reason string) {
 	for _, d := range n.Deliveries {
 		if d.State == state.State_STANDBY || d.State == state.State_WAITING {
-			giveUp(d, reason)
+			abandon(d, reason)
 		}
 	}
 }
@@ -37,12 +38,12 @@ func escalate(n *state.Notification, now int64) {
 		previous := n.Deliveries[i-1]
 		d := n.Deliveries[i]
 		if d.State == state.State_STANDBY && (previous.ReachedTurn || !isOpen(previous)) {
-			wait(n, d, now+n.Plan.Escalate, ReasonEscalation)
+			setWaiting(n, d, now+n.Plan.Escalate, ReasonEscalation)
 		}
 
 		previousFailed := previous.State == state.State_FAILED || previous.State == state.State_SKIPPED
 		if previousFailed && d.State == state.State_WAITING && d.Reason == ReasonEscalation {
-			wait(n, d, min(now, d.Due), "")
+			setWaiting(n, d, min(now, d.Due), "")
 		}
 	}
 }
@@ -71,12 +72,12 @@ func fallBack(n *state.Notification, now int64) {
 		waiting := d.State == state.State_WAITING && !d.PartlySent
 		switch {
 		case d.State == state.State_STANDBY:
-			wait(n, d, nextDue, reason)
+			setWaiting(n, d, nextDue, reason)
 			return
 		case waiting && d.Reason == ReasonEarlierChannel:
-			wait(n, d, min(nextDue, d.Due), reason)
+			setWaiting(n, d, min(nextDue, d.Due), reason)
 			return
-		case !isOpen(d), waiting && isStruggling(n, d):
+		case !isOpen(d), waiting && isUnlikelyToSend(n, d): // go on to the next channel
 		case waiting && (d.Reason == ReasonRetry || d.Reason == ReasonProviderBusy):
 			// Give this channel half of the remaining TTL, so that the next channel has a chance too.
 			nextDue = now + (n.ExpiresAt-now)/2
@@ -87,8 +88,8 @@ func fallBack(n *state.Notification, now int64) {
 	}
 }
 
-// isStruggling reports whether a waiting delivery is so unlikely to succeed that the next channel should not wait for it.
-func isStruggling(n *state.Notification, d *state.Delivery) bool {
+// isUnlikelyToSend reports whether a waiting delivery is so unlikely to succeed that the next channel should not wait for it.
+func isUnlikelyToSend(n *state.Notification, d *state.Delivery) bool {
 	willExpire := n.ExpiresAt != 0 && d.Due >= n.ExpiresAt
 	return willExpire || d.Attempts >= attemptsBeforeFallback || d.Reason == ReasonProviderDown
 }

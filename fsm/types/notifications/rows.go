@@ -10,15 +10,15 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// The keys of these tables begin with their slot. USER is the result of userKey.
+// The keys of these tables begin with their slot. The trailing comments give the key layout, where USER is userKey(user id).
 var (
 	users         = message.Table[state.User, *state.User]{Prefix: 'u'}                 // USER
 	notifications = message.Table[state.Notification, *state.Notification]{Prefix: 'n'} // USER, id
 	logEntries    = message.Table[state.Empty, *state.Empty]{Prefix: 'l'}               // USER, inverted position, id
 	inboxes       = message.Table[state.InboxHead, *state.InboxHead]{Prefix: 'h'}       // USER
 	items         = message.Table[state.InboxEntry, *state.InboxEntry]{Prefix: 'i'}     // USER, number
-	owners        = message.Table[state.Owner, *state.Owner]{Prefix: 'k'}               // like USER, for the hash of an address
-	versions      = message.Table[pb.Template, *pb.Template]{Prefix: 'v'}               // like USER, for the template; version
+	owners        = message.Table[state.Owner, *state.Owner]{Prefix: 'k'}               // userKey(hash of a device address)
+	versions      = message.Table[pb.Template, *pb.Template]{Prefix: 'v'}               // userKey(template id), version
 	openJobs      = message.Table[state.Job, *state.Job]{Prefix: 'b'}                   // id
 	pages         = message.Table[state.Page, *state.Page]{Prefix: 'p'}                 // job, fingerprint, number
 
@@ -30,10 +30,10 @@ var (
 	}
 )
 
-// The slot of a row in these tables is derived from its key in other ways; see rowSlot.
+// The keys of these tables do not begin with a slot; rowSlot derives it.
 var (
-	templates   = message.Table[pb.Template, *pb.Template]{Prefix: 't'} // id
-	laneEntries = message.Table[state.Empty, *state.Empty]{Prefix: 'd'} // see laneEntry
+	templates    = message.Table[pb.Template, *pb.Template]{Prefix: 't'} // id
+	queueEntries = message.Table[state.Empty, *state.Empty]{Prefix: 'd'} // see queueEntry
 )
 
 // These tables have no slot.
@@ -78,6 +78,7 @@ func JobSlot(id []byte) uint16 {
 
 func notificationKey(n *state.Notification) string { return userKey(n.User) + string(n.Id) }
 
+// logKey returns the key of n's entry in its user's log. The position is inverted so that newer entries sort first.
 func logKey(n *state.Notification) string {
 	return userKey(n.User) + numberKey(^n.Position) + string(n.Id)
 }
@@ -90,19 +91,19 @@ func expireAt(tx *fsm.Tx, prefix byte, key string, at int64) {
 // eachRow calls f for each row of a table whose key has the given prefix and is at least prefix+from, until f returns false. f
 // receives the key without the prefix, and must not modify rows.
 func eachRow(r message.Reader, table byte, prefix, from string, f func(rest string, value []byte) bool) error {
-	common := append([]byte{table}, prefix...)
-	it, err := r.Iter(append([]byte(string(common)), from...), successor(common))
+	fullPrefix := append([]byte{table}, prefix...)
+	it, err := r.Iter(append([]byte(string(fullPrefix)), from...), successor(fullPrefix))
 	if err != nil {
 		return err
 	}
 	defer it.Close()
 
-	for it.Next() && f(string(it.Key()[len(common):]), it.Value()) {
+	for it.Next() && f(string(it.Key()[len(fullPrefix):]), it.Value()) {
 	}
 	return it.Err()
 }
 
-// keysOf returns up to limit keys that eachRow finds, without the prefix.
+// keysOf returns up to limit keys of a table that have the given prefix and are at least prefix+from. It strips the prefix.
 func keysOf(r message.Reader, table byte, prefix, from string, limit int) (keys []string, err error) {
 	err = eachRow(r, table, prefix, from, func(rest string, _ []byte) bool {
 		keys = append(keys, rest)

@@ -14,8 +14,8 @@ import (
 // itself. It is long enough for a deposed leader to report the outcome of an HTTP request.
 const ReportWithin = 20_000
 
-// otherChannelDelay is how long a delivery with the route "first" is postponed while another channel is in flight, in milliseconds.
-const otherChannelDelay = 1000
+// otherChannelDelayMillis is how long a delivery with the route "first" is postponed while another channel is in flight.
+const otherChannelDelayMillis = 1000
 
 // Obstacle returns the reason why a plan cannot reach a user on a channel, or "" if it can.
 func Obstacle(u *state.User, plan *state.Plan, channel string) string {
@@ -55,7 +55,7 @@ func forbiddenReason(r message.Reader, u *state.User, n *state.Notification, cha
 	return Obstacle(u, n.Plan, channel), nil
 }
 
-// members are the notifications of a Target.
+// members holds the notifications that are sent as one message on a channel: a single notification, or the members of a digest.
 type members struct {
 	tx      *fsm.Tx
 	channel string
@@ -77,10 +77,10 @@ func membersOf(tx *fsm.Tx, t *state.Target, matches func(*state.Delivery) bool) 
 	return m, nil
 }
 
-// change calls edit for the delivery of each member.
-func (m members) change(edit func(*state.Notification, *state.Delivery)) error {
+// update calls edit for the delivery of each member, inside updateNotification.
+func (m members) update(edit func(*state.Notification, *state.Delivery)) error {
 	for _, n := range m.list {
-		err := change(m.tx, n, func() error {
+		err := updateNotification(m.tx, n, func() error {
 			edit(n, DeliveryOf(n, m.channel))
 			return nil
 		})
@@ -96,6 +96,8 @@ func (m members) first() (*state.Notification, *state.Delivery) {
 	return m.list[0], DeliveryOf(m.list[0], m.channel)
 }
 
+// step applies the action that the leader chose for a due delivery: schedule, postpone, end or begin it. The leader decided from
+// an earlier read, so step checks everything again. Done is false in the result if the action was not taken.
 func step(tx *fsm.Tx, req *state.Step) (*state.Stepped, error) {
 	now := int64(tx.Now())
 	m, err := membersOf(tx, req.Target, func(d *state.Delivery) bool { return isDue(d, now) })
@@ -111,6 +113,7 @@ func step(tx *fsm.Tx, req *state.Step) (*state.Stepped, error) {
 	if reason, err := skipForbidden(m, u); err != nil || reason != "" {
 		return &state.Stepped{Reason: reason}, err
 	}
+	// The user has changed since the leader read it, so the leader must decide again.
 	if u.Revision != req.Revision {
 		return &state.Stepped{}, nil
 	}
@@ -119,13 +122,13 @@ func step(tx *fsm.Tx, req *state.Step) (*state.Stepped, error) {
 	switch action := req.Action.(type) {
 	case *state.Step_Schedule:
 		if n.ExpiresAt == 0 {
-			err = change(tx, n, func() error { return schedule(tx, n, action.Schedule) })
+			err = updateNotification(tx, n, func() error { return schedule(tx, n, action.Schedule) })
 		}
 		return &state.Stepped{Done: true}, err
 	case *state.Step_Postpone:
 		return &state.Stepped{Done: true}, m.postpone(action.Postpone)
 	case *state.Step_End:
-		return &state.Stepped{Done: true, Reason: action.End.Reason}, m.change(func(_ *state.Notification, d *state.Delivery) {
+		return &state.Stepped{Done: true, Reason: action.End.Reason}, m.update(func(_ *state.Notification, d *state.Delivery) {
 			finish(d, action.End.State, action.End.Reason)
 			d.Detail = action.End.Detail
 		})
@@ -136,11 +139,11 @@ func step(tx *fsm.Tx, req *state.Step) (*state.Stepped, error) {
 	case err != nil:
 		return nil, err
 	case capped && !inject.On(inject.IgnoreCap):
-		return &state.Stepped{Reason: ReasonCapped}, m.change(func(_ *state.Notification, d *state.Delivery) { giveUp(d, ReasonCapped) })
+		return &state.Stepped{Reason: ReasonCapped}, m.update(func(_ *state.Notification, d *state.Delivery) { abandon(d, ReasonCapped) })
 	case req.Action == nil:
 		return &state.Stepped{}, nil
 	case hasOtherChannelInFlight(n):
-		return &state.Stepped{}, m.postpone(&state.Postpone{Until: now + otherChannelDelay, Reason: ReasonRetry})
+		return &state.Stepped{}, m.postpone(&state.Postpone{Until: now + otherChannelDelayMillis, Reason: ReasonRetry})
 	}
 
 	return &state.Stepped{Done: true}, m.begin(u, req)
@@ -158,9 +161,9 @@ func skipForbidden(m members, u *state.User) (last string, _ error) {
 		}
 
 		last = reason
-		err = change(m.tx, n, func() error {
+		err = updateNotification(m.tx, n, func() error {
 			n.Cancelled = reason == ReasonCancelled
-			giveUp(DeliveryOf(n, m.channel), reason)
+			abandon(DeliveryOf(n, m.channel), reason)
 			return nil
 		})
 		if err != nil {
@@ -178,8 +181,8 @@ func hasOtherChannelInFlight(n *state.Notification) bool {
 }
 
 func (m members) postpone(p *state.Postpone) error {
-	return m.change(func(n *state.Notification, d *state.Delivery) {
-		wait(n, d, max(p.Until, int64(m.tx.Now())), p.Reason)
+	return m.update(func(n *state.Notification, d *state.Delivery) {
+		setWaiting(n, d, max(p.Until, int64(m.tx.Now())), p.Reason)
 		d.Parked = p.Parked
 		d.ReachedTurn = n.ExpiresAt != 0
 	})
@@ -205,7 +208,7 @@ func (m members) begin(u *state.User, req *state.Step) error {
 		}
 	}
 
-	return m.change(func(_ *state.Notification, d *state.Delivery) {
+	return m.update(func(_ *state.Notification, d *state.Delivery) {
 		d.ReachedTurn = true
 		d.CountedAt = countedAt
 		d.Attempts++
@@ -238,14 +241,16 @@ func report(tx *fsm.Tx, req *state.Report) (*state.Dropped, error) {
 	}
 
 	n, d := m.first()
+
+	// A message that definitely did not arrive does not count toward the frequency cap.
 	notArrived := outcome == state.State_FAILED && d.Doubts == 0 && !d.PartlySent && !req.PartlySent
 	if notArrived {
-		if err := refund(tx, n.User, n.Plan.Category, m.channel, d.CountedAt); err != nil {
+		if err := refundCap(tx, n.User, n.Plan.Category, m.channel, d.CountedAt); err != nil {
 			return nil, err
 		}
 	}
 
-	err = m.change(func(n *state.Notification, d *state.Delivery) {
+	err = m.update(func(n *state.Notification, d *state.Delivery) {
 		if notArrived {
 			d.CountedAt = 0
 		}
@@ -260,7 +265,7 @@ func report(tx *fsm.Tx, req *state.Report) (*state.Dropped, error) {
 			return
 		}
 
-		wait(n, d, int64(tx.Now())+req.RetryAfter, ReasonRetry)
+		setWaiting(n, d, int64(tx.Now())+req.RetryAfter, ReasonRetry)
 		d.Tried = req.Tried
 		d.Done = req.Done
 	})
@@ -268,5 +273,5 @@ func report(tx *fsm.Tx, req *state.Report) (*state.Dropped, error) {
 		return &state.Dropped{}, err
 	}
 
-	return removeGone(tx, n.User, m.channel, req.Gone)
+	return removeGoneAddress(tx, n.User, m.channel, req.Gone)
 }

@@ -58,7 +58,7 @@ func sweepNotification(tx *fsm.Tx, key string) error {
 	return dropNotification(tx, n, ReasonExpired)
 }
 
-// rewind adjusts a row's timestamps when shard time is set back. Lane entries move with their jobs and deliveries.
+// rewind adjusts a row's timestamps when shard time is set back. Queue entries move with their jobs and deliveries.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	switch key[0] {
 	case notifications.Prefix:
@@ -106,18 +106,18 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 
 func rewindNotification(tx *fsm.Tx, n *state.Notification, r fsm.Rewind) {
 	// A start time that the client chose is a calendar date, and so are the times derived from it.
-	method := r.Deadline
+	adjust := r.Deadline
 	if n.Plan.Start > int64(r.From) {
-		method = r.Date
+		adjust = r.Date
 	}
 
-	fsm.Move(method, &n.ExpiresAt, &n.KeepUntil, &n.Plan.Start)
+	fsm.Move(adjust, &n.ExpiresAt, &n.KeepUntil, &n.Plan.Start)
 	fsm.Move(r.Past, &n.CreatedAt)
 
 	key := notificationKey(n)
 	for i, d := range n.Deliveries {
 		before := deliveryEntry(key, n, i)
-		fsm.Move(method, &d.Due)
+		fsm.Move(adjust, &d.Due)
 		fsm.Move(r.Past, &d.CountedAt, &d.UpdatedAt)
 		moveEntry(tx, before, deliveryEntry(key, n, i))
 	}

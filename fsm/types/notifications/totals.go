@@ -15,18 +15,18 @@ const dayTotalsTTL = 367 * Day
 type tally struct{ pending, sent, failed, skipped, unknown, delivered, read, clicked int64 }
 
 func tallyOf(d *state.Delivery) tally {
-	one := func(is bool) int64 {
-		if is {
+	oneIf := func(cond bool) int64 {
+		if cond {
 			return 1
 		}
 		return 0
 	}
 
 	return tally{
-		pending: one(isOpen(d)), sent: one(d.State == state.State_SENT), failed: one(d.State == state.State_FAILED),
-		skipped: one(d.State == state.State_SKIPPED), unknown: one(d.State == state.State_UNKNOWN),
-		delivered: one(d.Engagement >= state.Engagement_DELIVERED), read: one(d.Engagement >= state.Engagement_READ),
-		clicked: one(d.Engagement >= state.Engagement_CLICKED),
+		pending: oneIf(isOpen(d)), sent: oneIf(d.State == state.State_SENT), failed: oneIf(d.State == state.State_FAILED),
+		skipped: oneIf(d.State == state.State_SKIPPED), unknown: oneIf(d.State == state.State_UNKNOWN),
+		delivered: oneIf(d.Engagement >= state.Engagement_DELIVERED), read: oneIf(d.Engagement >= state.Engagement_READ),
+		clicked: oneIf(d.Engagement >= state.Engagement_CLICKED),
 	}
 }
 
@@ -73,7 +73,7 @@ func addToTotals(tx *fsm.Tx, n *state.Notification, channel string, delta tally,
 		return nil
 	}
 
-	day, err := openTotals(tx, dayTotals, dayKey(n.Plan.Template, n.Day), n.KeepUntil-Retention+dayTotalsTTL)
+	day, err := mutableTotals(tx, dayTotals, dayKey(n.Plan.Template, n.Day), n.KeepUntil-Retention+dayTotalsTTL)
 	if err != nil {
 		return err
 	}
@@ -84,7 +84,7 @@ func addToTotals(tx *fsm.Tx, n *state.Notification, channel string, delta tally,
 		return nil
 	}
 
-	job, err := openTotals(tx, jobTotals, string(JobOf(n.Id)), n.KeepUntil+Day)
+	job, err := mutableTotals(tx, jobTotals, string(JobOf(n.Id)), n.KeepUntil+Day)
 	if err != nil {
 		return err
 	}
@@ -96,8 +96,8 @@ func addToTotals(tx *fsm.Tx, n *state.Notification, channel string, delta tally,
 	return nil
 }
 
-// openTotals returns a totals row that the command may modify in place, and extends its retention to at least until.
-func openTotals(tx *fsm.Tx, table message.Table[state.Totals, *state.Totals], key string, until int64) (*state.Totals, error) {
+// mutableTotals returns a totals row that the command may modify in place, and extends its retention to at least until.
+func mutableTotals(tx *fsm.Tx, table message.Table[state.Totals, *state.Totals], key string, until int64) (*state.Totals, error) {
 	t, err := table.Borrow(tx, key)
 	if err != nil {
 		return nil, err

@@ -23,6 +23,7 @@ func userOf(r message.Reader, id string) (*state.User, error) {
 	return u, err
 }
 
+// storeUser writes a user's row with a new revision.
 func storeUser(tx *fsm.Tx, u *state.User) {
 	// Derive the revision from the Raft log position, which never repeats, even after an erasure. After a restore, the stored
 	// revision may be ahead of the log.
@@ -62,8 +63,8 @@ func AddressOf(p *state.Contact, channel string) string {
 	return ""
 }
 
-// removeGone removes an address that no longer exists, if the user still has it. It returns the removed devices.
-func removeGone(tx *fsm.Tx, user, channel string, gone *state.Gone) (*state.Dropped, error) {
+// removeGoneAddress removes an address that no longer exists, if the user still has it. It returns the removed devices.
+func removeGoneAddress(tx *fsm.Tx, user, channel string, gone *state.Gone) (*state.Dropped, error) {
 	u, err := userOf(tx, user)
 	if err != nil {
 		return nil, err
@@ -108,8 +109,10 @@ func suppress(tx *fsm.Tx, user, channel, address string) error {
 	return nil
 }
 
+// findUsers scans up to req.Limit users after the cursor, and returns those in the audience.
 func findUsers(v *fsm.View, req *state.FindUsers) (*state.FoundUsers, error) {
 	found := &state.FoundUsers{}
+	// A user's key ends with a NUL, so \x01 starts the scan just after the cursor's user.
 	from := slotKey(uint16(req.Cursor.GetSlot())) + req.Cursor.GetUser() + "\x01"
 
 	var seen uint32
@@ -147,8 +150,8 @@ func inAudience(u *state.User, a *state.Audience) bool {
 // IsKnown reports whether a user row contains anything besides opt-outs. This keeps an old unsubscribe link from resurrecting an
 // erased user.
 func IsKnown(u *state.User) bool {
-	isChoice := func(p *pb.Preference) bool { return p.GetEnabled() || p.Settings != nil }
-	return u.Profile != nil || slices.ContainsFunc(u.Preferences, isChoice)
+	isNotOptOut := func(p *pb.Preference) bool { return p.GetEnabled() || p.Settings != nil }
+	return u.Profile != nil || slices.ContainsFunc(u.Preferences, isNotOptOut)
 }
 
 // AttributeOf returns an attribute of a user.
@@ -161,8 +164,8 @@ func AttributeOf(u *state.User, name string) (value string, ok bool) {
 	return "", false
 }
 
-// maxErased is the maximum number of rows per table that one erase command deletes.
-const maxErased = 500
+// maxErasedPerTable is the maximum number of rows per table that one erase command deletes.
+const maxErasedPerTable = 500
 
 // erase deletes a batch of a user's rows. Unfinished deliveries are counted as skipped, or as unknown if they are in flight.
 func erase(tx *fsm.Tx, req *state.UserRef) (*state.Dropped, error) {
@@ -173,7 +176,7 @@ func erase(tx *fsm.Tx, req *state.UserRef) (*state.Dropped, error) {
 
 	result := &state.Dropped{Devices: u.Devices}
 	key := userKey(req.User)
-	ids, err := keysOf(tx, notifications.Prefix, key, "", maxErased)
+	ids, err := keysOf(tx, notifications.Prefix, key, "", maxErasedPerTable)
 	if err != nil {
 		return nil, err
 	}
@@ -184,14 +187,14 @@ func erase(tx *fsm.Tx, req *state.UserRef) (*state.Dropped, error) {
 		}
 	}
 
-	if result.More = len(ids) == maxErased; result.More {
+	if result.More = len(ids) == maxErasedPerTable; result.More {
 		// Keep the user row until the last batch. Otherwise the remaining notifications would be sent without the user's
 		// preferences.
 		return &state.Dropped{More: true}, nil
 	}
 
 	for _, table := range []byte{users.Prefix, histories.Prefix, inboxes.Prefix, items.Prefix, digests.Prefix, openDigests.Prefix} {
-		rest, err := keysOf(tx, table, key, "", maxErased)
+		rest, err := keysOf(tx, table, key, "", maxErasedPerTable)
 		if err != nil {
 			return nil, err
 		}
@@ -199,7 +202,7 @@ func erase(tx *fsm.Tx, req *state.UserRef) (*state.Dropped, error) {
 		for _, k := range rest {
 			tx.DeleteRow([]byte(string([]byte{table}) + key + k))
 		}
-		result.More = result.More || len(rest) == maxErased
+		result.More = result.More || len(rest) == maxErasedPerTable
 	}
 
 	return result, nil

@@ -22,10 +22,10 @@ import (
 )
 
 const (
-	maxListed   = 100_000
-	maxRejected = 100
-	// maxCriteria limits the combined size of a segment's criteria and the client's grant patterns, in bytes.
-	maxCriteria = 32 << 10
+	maxListedUsers      = 100_000
+	maxRejectedReported = 100
+	// maxCriteriaBytes limits the combined size of a segment's criteria and the client's grant patterns, in bytes.
+	maxCriteriaBytes = 32 << 10
 	// maxPagesBytes is a soft limit on the size of a StorePages command.
 	maxPagesBytes = 64 << 10
 	// sampleSize is the number of users in each shard from which the size of a segment is estimated.
@@ -39,9 +39,11 @@ type audience struct {
 	segment  *state.Audience
 }
 
+// listedAudience returns the audience for a list of user ids, sorted and deduplicated. Invalid ids are skipped, and the first
+// maxRejectedReported of them are listed in rejected. field names the list in errors.
 func listedAudience(field string, ids []string) (*audience, error) {
 	var c check.Fields
-	if c.AtMost(field, len(ids), maxListed, "users"); c.Err != nil {
+	if c.AtMost(field, len(ids), maxListedUsers, "users"); c.Err != nil {
 		return nil, c.Err
 	}
 
@@ -50,7 +52,7 @@ func listedAudience(field string, ids []string) (*audience, error) {
 		err := checkName("the user id", id)
 		if err == nil {
 			a.users = append(a.users, id)
-		} else if len(a.rejected) < maxRejected {
+		} else if len(a.rejected) < maxRejectedReported {
 			a.rejected = append(a.rejected, &pb.RejectedUser{Index: uint32(i), Reason: serve.Invalid.Reason, Detail: err.Error()})
 		}
 	}
@@ -70,6 +72,7 @@ func listedAudience(field string, ids []string) (*audience, error) {
 	return a, nil
 }
 
+// segmentAudience validates a segment and returns its audience. A segment includes only users that the client has write access to.
 func segmentAudience(ctx context.Context, segment *pb.UserSegment) (*audience, error) {
 	hasList, hasCriteria := len(segment.GetUserList()) > 0, len(segment.GetCriteria()) > 0
 	switch filter := segment.GetFilterType(); {
@@ -100,7 +103,7 @@ func segmentAudience(ctx context.Context, segment *pb.UserSegment) (*audience, e
 		selection.Criteria = append(selection.Criteria, criterion)
 	}
 
-	c.AtMost("user_segment.criteria", selection.SizeVT(), maxCriteria, "bytes")
+	c.AtMost("user_segment.criteria", selection.SizeVT(), maxCriteriaBytes, "bytes")
 	return &audience{segment: selection}, c.Err
 }
 
@@ -118,11 +121,11 @@ func (s *service) storeAudience(ctx context.Context, j *state.Job, a *audience) 
 
 	j.Audience = &state.Audience{}
 	command := &state.StorePages{Job: j.Id, Fingerprint: j.Fingerprint}
-	left := len(a.users)
+	remaining := len(a.users)
 	for users := range slices.Chunk(a.users, sender.UsersPerPage(j.Plan)) {
 		command.Pages = append(command.Pages, &state.Page{Users: users})
 		j.Audience.Pages++
-		if left -= len(users); left > 0 && command.SizeVT() < maxPagesBytes {
+		if remaining -= len(users); remaining > 0 && command.SizeVT() < maxPagesBytes {
 			continue
 		}
 
@@ -149,6 +152,7 @@ func (s *service) estimate(ctx context.Context, segment *state.Audience) (uint32
 		var found state.FoundUsers
 		err := found.UnmarshalVT(body)
 		count := float64(len(found.Users))
+		// If the scan stopped early, scale the count by the fraction of the shard's slots that it covered.
 		if slots, _ := serve.SlotsOf(s.node, shard); found.Next != nil {
 			count *= (float64(slots.Last-slots.First) + 1) / (float64(found.Next.Slot) - float64(slots.First) + 1)
 		}

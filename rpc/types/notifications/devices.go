@@ -19,11 +19,12 @@ import (
 )
 
 const (
-	maxDeviceAddress = 2048
-	// maxClaims is how many times a registration tries to take over an address. Each try uses two commands.
-	maxClaims = 5
+	maxDeviceAddressBytes = 2048
+	// maxClaimAttempts is how many times a registration tries to take over an address. Each try uses two commands.
+	maxClaimAttempts = 5
 )
 
+// putDevice registers a device. The commands that this takes are described in fsm/types/notifications/devices.go.
 func (s *service) putDevice(ctx context.Context, req *pb.PushDevice) (*pb.Accepted, error) {
 	device, err := deviceOf(req)
 	if err == nil {
@@ -55,7 +56,7 @@ func (s *service) putDevice(ctx context.Context, req *pb.PushDevice) (*pb.Accept
 // takeAddress makes a user the owner of the address of a staged device, and activates it.
 func takeAddress(ctx context.Context, request *shards.Request, user string, device *state.Device) error {
 	claim := &state.Claim{Address: shards.AddressKey(device.Address), Owner: &state.Owner{User: user, Claim: device.Claim}}
-	for range maxClaims {
+	for range maxClaimAttempts {
 		owner, err := shards.Next[state.Owner](ctx, request, machine.OpClaim, claim)
 		if err != nil {
 			return err
@@ -76,6 +77,7 @@ func takeAddress(ctx context.Context, request *shards.Request, user string, devi
 	return fsm.Errorf(fsm.Conflict, "other requests are registering the same token: send a new request")
 }
 
+// deviceOf validates a registration and returns the device in its stored form.
 func deviceOf(req *pb.PushDevice) (*state.Device, error) {
 	var c check.Fields
 	c.Add(checkName("user_id", req.UserId))
@@ -89,13 +91,13 @@ func deviceOf(req *pb.PushDevice) (*state.Device, error) {
 	case (req.Token == "") == (req.Subscription == nil):
 		c.Failf("a device needs either a token or a subscription")
 	case req.Subscription == nil:
-		c.Add(check.Name("token", req.Token, maxDeviceAddress))
+		c.Add(check.Name("token", req.Token, maxDeviceAddressBytes))
 		if _, err := hex.DecodeString(req.Token); err == nil && req.Platform == "ios" {
-			d.Address = strings.ToLower(req.Token) // otherwise two users could own one phone
+			d.Address = strings.ToLower(req.Token) // hex is case-insensitive, so two spellings must not have different owners
 		}
 	default:
 		d.Address = req.Subscription.Endpoint
-		c.Add(check.Name("subscription.endpoint", d.Address, maxDeviceAddress))
+		c.Add(check.Name("subscription.endpoint", d.Address, maxDeviceAddressBytes))
 		c.Between("subscription.expiration_time", req.Subscription.GetExpirationTime(), 0, serve.MaxTimestampMillis)
 		d.PublicKey, d.Auth = checkPushKeys(&c, req.Subscription.Keys)
 	}

@@ -14,13 +14,15 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func withHook(t *testing.T, test func(n *node)) {
+// withWebhookTemplate runs test on a node that has the webhook template "hook" and no provider.
+func withWebhookTemplate(t *testing.T, test func(n *node)) {
 	withNode(t, func(n *node) {
 		n.template("hook", `"channels": ["webhook"]`)
 		test(n)
 	})
 }
 
+// sendMany sends one job to count users and returns its id. fields is empty, or additional JSON members with a leading comma.
 func (n *node) sendMany(template string, count int, fields string) string {
 	users := make([]string, count)
 	for i := range users {
@@ -29,39 +31,39 @@ func (n *node) sendMany(template string, count int, fields string) string {
 	return n.call("POST", "/notifications/send", `{"template_id": %q, "user_ids": %s, "variables": {"text": "x"}%s}`, template, jsonOf(users), fields)["job_id"].(string)
 }
 
-func TestANotificationExpiresInsteadOfArrivingLate(t *testing.T) {
-	withHook(t, func(n *node) {
+func TestNotificationExpiresDuringProviderOutage(t *testing.T) {
+	withWebhookTemplate(t, func(n *node) {
 		hook := n.webhook("a", "")
-		hook.always.Store(&reply{status: 503})
+		hook.defaultReply.Store(&reply{status: 503})
 		n.send("hook", "ann", "code", `"expires_in": 300`)
 		n.send("hook", "bob", "news")
-		n.pass(301 * time.Second)
+		n.advance(301 * time.Second)
 		n.wantStates("ann", "webhook failed expired")
-		n.pass(299 * time.Second)
-		hook.always.Store(nil)
+		n.advance(299 * time.Second)
+		hook.defaultReply.Store(nil)
 
 		failed := hook.count()
-		n.pass(10 * time.Minute)
+		n.advance(10 * time.Minute)
 		n.want("what arrives after the outage", []any{hook.count() - failed, hook.requests.all()[failed].json()["body"]}, "[1 news]")
 	})
 }
 
-func TestAFailingProviderIsPausedAndTheNextOneIsUsed(t *testing.T) {
+func TestFailingProviderOpensBreakerAndFailsOver(t *testing.T) {
 	for resp, tries := range map[reply]int{{status: 500}: 5, {status: 401}: 1, {status: 429, retryAfter: "60"}: 1} {
-		withHook(t, func(n *node) {
+		withWebhookTemplate(t, func(n *node) {
 			first := n.webhook("a", "")
 			second := n.webhook("b", "")
 			n.settle()
-			first.always.Store(&resp)
+			first.defaultReply.Store(&resp)
 
 			for range 10 {
 				n.send("hook", "ann", "x")
-				n.pass(100 * time.Millisecond)
+				n.advance(100 * time.Millisecond)
 			}
 
 			n.want(fmt.Sprint("requests after status ", resp.status), []int{first.count(), second.count()}, []int{tries, 10})
-			first.always.Store(nil)
-			n.pass(time.Minute)
+			first.defaultReply.Store(nil)
+			n.advance(time.Minute)
 			n.send("hook", "ann", "x")
 			n.settle()
 			n.want("requests to the first provider after its pause", first.count(), tries+1)
@@ -69,119 +71,119 @@ func TestAFailingProviderIsPausedAndTheNextOneIsUsed(t *testing.T) {
 	}
 }
 
-func TestReplacingAProviderLosesNothing(t *testing.T) {
-	withHook(t, func(n *node) {
-		n.webhook("a", "").always.Store(&reply{status: 503})
+func TestReplacingProviderKeepsPendingDeliveries(t *testing.T) {
+	withWebhookTemplate(t, func(n *node) {
+		n.webhook("a", "").defaultReply.Store(&reply{status: 503})
 		job := n.sendMany("hook", 300, "")
-		n.pass(10 * time.Second)
+		n.advance(10 * time.Second)
 		n.call("DELETE", "/notification-providers/a", "")
-		n.pass(time.Minute)
+		n.advance(time.Minute)
 
 		next := n.webhook("b", "")
-		n.pass(5 * time.Minute)
+		n.advance(5 * time.Minute)
 		n.want("requests and status", []any{next.count(), at(n.status(job), "deliveries.0.sent")}, "[300 300]")
 	})
 }
 
-func TestARateHoldsAndUrgentMessagesGetTheNextToken(t *testing.T) {
-	withHook(t, func(n *node) {
-		n.rejects(400, "rate_policy", "PUT", "/notification-providers/a", `{"kind": "webhook", "url": "http://a/", "rate_policy": "slow"}`)
+func TestProviderRateLimitIsEnforcedAndPrioritizesUrgentMessages(t *testing.T) {
+	withWebhookTemplate(t, func(n *node) {
+		n.wantError(400, "rate_policy", "PUT", "/notification-providers/a", `{"kind": "webhook", "url": "http://a/", "rate_policy": "slow"}`)
 		n.call("POST", "/policies", `{"name": "slow", "rate_limit": 10, "time_window": 1, "burst_capacity": 10}`)
 		hook := n.webhook("a", "slow")
 		job := n.sendMany("hook", 1000, "")
-		n.pass(10 * time.Second)
+		n.advance(10 * time.Second)
 		if got := hook.count(); got < 90 || got > 110 {
 			n.t.Errorf("got %d requests in ten seconds, want about 100", got)
 		}
 		n.send("hook", "ann", "urgent", `"priority": 5`)
-		n.pass(300 * time.Millisecond)
+		n.advance(300 * time.Millisecond)
 		n.wantStates("ann", "webhook sent")
 
 		n.call("POST", "/notifications/"+job+"/cancel", "{}")
 		synctest.Wait()
 		before := hook.count()
-		n.pass(time.Minute)
+		n.advance(time.Minute)
 		n.want("requests after the cancellation, and pending deliveries", []any{hook.count() - before, at(n.status(job), "deliveries.0.pending")}, "[0 0]")
 	})
 }
 
-func TestAProviderWithoutTokensOverflowsToTheNext(t *testing.T) {
-	withHook(t, func(n *node) {
+func TestRateLimitedProviderOverflowsToNextProvider(t *testing.T) {
+	withWebhookTemplate(t, func(n *node) {
 		n.call("POST", "/policies", `{"name": "slow", "rate_limit": 5, "time_window": 3600, "burst_capacity": 5}`)
 		first := n.webhook("a", "slow")
 		second := n.webhook("b", "")
 		n.sendMany("hook", 100, "")
-		n.pass(2 * time.Second)
+		n.advance(2 * time.Second)
 		n.want("requests", []int{first.count(), second.count()}, "[5 95]")
 	})
 }
 
-func TestAMessageThatFailedDoesNotWaitForAProviderWithoutTokens(t *testing.T) {
-	withHook(t, func(n *node) {
+func TestRetryDoesNotWaitForRateLimitedProvider(t *testing.T) {
+	withWebhookTemplate(t, func(n *node) {
 		n.call("POST", "/policies", `{"name": "slow", "rate_limit": 1, "time_window": 3600, "burst_capacity": 1}`)
 		first := n.webhook("a", "slow")
 		second := n.webhook("b", "")
 		n.send("hook", "ann", "takes the only token")
 		n.settle()
-		second.always.Store(&reply{status: 503})
+		second.defaultReply.Store(&reply{status: 503})
 		n.send("hook", "bob", "x")
-		n.pass(2 * time.Second)
+		n.advance(2 * time.Second)
 		n.want("requests while the second provider fails", []int{first.count(), second.count()}, "[1 2]")
-		second.always.Store(nil)
-		n.pass(3 * time.Second)
+		second.defaultReply.Store(nil)
+		n.advance(3 * time.Second)
 		n.wantStates("bob", "webhook sent")
 	})
 }
 
-func TestAnAttemptWhoseBeginningGotNoResponseIsMadeOnce(t *testing.T) {
+func TestMessageIsSentOnceIfBeginStepResponseIsLost(t *testing.T) {
 	withPhone(t, func(n *node, twilio *httpServer) {
 		n.template("sms", `"channels": ["sms"]`)
 		n.send("sms", "ann", "x", `"scheduled_at": "2000-01-01T00:00:10Z"`)
 		n.settle()
 		n.Of("ann").FailNext(servetest.ResponseLost)
-		n.pass(time.Minute)
+		n.advance(time.Minute)
 		n.wantStates("ann", "sms sent")
 		n.want("requests", twilio.count(), 1)
 	})
 }
 
-func TestAProvidersSecretIsKeptAndNeverShown(t *testing.T) {
+func TestProviderSecretSurvivesUpdateAndIsNotListed(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.smtp("a")
 		n.provider("a", &pb.Provider{Kind: "smtp", Url: "smtp://shop@a:25?tls=off", From: "other@example.com"})
-		n.rejects(400, "or neither", "PUT", "/notification-providers/a", `{"kind": "smtp", "url": "smtp://shop@evil:25", "from": "a@example.com"}`)
+		n.wantError(400, "or neither", "PUT", "/notification-providers/a", `{"kind": "smtp", "url": "smtp://shop@evil:25", "from": "a@example.com"}`)
 
-		n.rejects(400, "put it into secret", "PUT", "/notification-providers/b", `{"kind": "smtp", "url": "smtp://u:p@b", "from": "a@example.com"}`)
+		n.wantError(400, "put it into secret", "PUT", "/notification-providers/b", `{"kind": "smtp", "url": "smtp://u:p@b", "from": "a@example.com"}`)
 		if list := fmt.Sprint(n.call("GET", "/notification-providers", "")); strings.Contains(list, "password") || !strings.Contains(list, "other@") {
 			n.t.Errorf("got the providers %s, want the new sender and no password", list)
 		}
 	})
 }
 
-func TestAShortLivedMessageIsSentWhenItsPausedProviderRecovers(t *testing.T) {
-	withHook(t, func(n *node) {
+func TestShortTTLMessageProbesOpenBreaker(t *testing.T) {
+	withWebhookTemplate(t, func(n *node) {
 		hook := n.webhook("a", "")
-		hook.always.Store(&reply{status: 503})
+		hook.defaultReply.Store(&reply{status: 503})
 		n.sendMany("hook", 20, "")
 
-		for range 200 { // until its pauses last a minute
+		for range 200 { // until the circuit breaker stays open for a minute at a time
 			n.send("hook", "bob", "x", `"expires_in": 1`)
-			n.pass(time.Second)
+			n.advance(time.Second)
 		}
 
-		for user := range 6 { // at any moment of a pause
-			hook.always.Store(&reply{status: 503})
+		for user := range 6 { // send at different offsets within that minute
+			hook.defaultReply.Store(&reply{status: 503})
 			n.send("hook", fmt.Sprint("late", user), "code", `"expires_in": 20`)
-			n.pass(7 * time.Second)
-			hook.always.Store(nil)
-			n.pass(13 * time.Second)
+			n.advance(7 * time.Second)
+			hook.defaultReply.Store(nil)
+			n.advance(13 * time.Second)
 			n.wantStates(fmt.Sprint("late", user), "webhook sent")
 		}
 	})
 }
 
-func TestStoringAProviderAgainEndsItsPause(t *testing.T) {
-	withHook(t, func(n *node) {
+func TestPutProviderResetsBreaker(t *testing.T) {
+	withWebhookTemplate(t, func(n *node) {
 		n.webhook("a", "").replies.add(reply{status: 429, retryAfter: "3600"})
 		n.send("hook", "ann", "x")
 		n.settle()
@@ -192,8 +194,8 @@ func TestStoringAProviderAgainEndsItsPause(t *testing.T) {
 	})
 }
 
-func TestAReceiverThatRejectsOneUserStillGetsTheOthers(t *testing.T) {
-	withHook(t, func(n *node) {
+func TestWebhookForbiddenStatusDoesNotOpenBreaker(t *testing.T) {
+	withWebhookTemplate(t, func(n *node) {
 		n.webhook("a", "").replies.add(reply{status: 403})
 		for _, user := range []string{"ann", "bob"} {
 			n.send("hook", user, "x")
@@ -205,7 +207,7 @@ func TestAReceiverThatRejectsOneUserStillGetsTheOthers(t *testing.T) {
 	})
 }
 
-func TestARelayThatHasReachedItsLimitPassesTheMailOn(t *testing.T) {
+func TestMailFailsOverIfRelayQuotaIsExceeded(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.template("mail", `"channels": ["email"]`)
 		n.profile("ann", `"email": "ann@example.com"`)
@@ -218,25 +220,25 @@ func TestARelayThatHasReachedItsLimitPassesTheMailOn(t *testing.T) {
 	})
 }
 
-func TestTheNextChannelGetsItsChanceBeforeTheExpiry(t *testing.T) {
+func TestRouteFirstFallsBackBeforeExpiry(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.template("code", `"channels": ["webhook", "in_app"], "route": "first"`)
 		hook := n.webhook("a", "")
-		n.prefer("ann", `{"category": "*", "channel": "webhook", "settings": {"quiet_hours_start": "22:00", "quiet_hours_end": "07:00"}}`)
+		n.putPreference("ann", `{"category": "*", "channel": "webhook", "settings": {"quiet_hours_start": "22:00", "quiet_hours_end": "07:00"}}`)
 		n.send("code", "ann", "quiet", `"expires_in": 600`)
 		n.settle()
 		n.want("the inbox of a user with quiet hours", n.inbox("ann"), "[quiet]")
 
 		hook.replies.add(reply{status: 429, retryAfter: "400"})
 		n.send("code", "bob", "busy", `"expires_in": 600`)
-		n.pass(time.Minute)
+		n.advance(time.Minute)
 		n.wantStates("bob", "webhook pending retry", "in_app pending earlier_channel")
-		n.pass(5 * time.Minute)
+		n.advance(5 * time.Minute)
 		n.wantStates("bob", "webhook skipped not_needed", "in_app delivered")
 	})
 }
 
-func TestANumberThatTakesNoTextsIsStillCalled(t *testing.T) {
+func TestVoiceCallIsMadeIfNumberCannotReceiveSMS(t *testing.T) {
 	withPhone(t, func(n *node, twilio *httpServer) {
 		n.template("alarm", `"channels": ["sms", "voice"], "priority": 5`)
 		twilio.replies.add(reply{status: 400, body: `{"code": 21614}`})
@@ -246,20 +248,20 @@ func TestANumberThatTakesNoTextsIsStillCalled(t *testing.T) {
 	})
 }
 
-func TestALateRequestDoesNotMakeAMessageLate(t *testing.T) {
-	withHook(t, func(n *node) {
-		n.webhook("a", "").always.Store(&reply{status: 503})
-		n.pass(time.Minute)
-		n.rejects(400, "already expired", "POST", "/notifications/send",
+func TestTTLCountsFromScheduledAtInPast(t *testing.T) {
+	withWebhookTemplate(t, func(n *node) {
+		n.webhook("a", "").defaultReply.Store(&reply{status: 503})
+		n.advance(time.Minute)
+		n.wantError(400, "already expired", "POST", "/notifications/send",
 			`{"template_id": "hook", "user_ids": ["ann"], "variables": {"text": "x"}, "scheduled_at": "2000-01-01T00:00:00Z", "expires_in": 30}`)
 		n.send("hook", "ann", "x", `"scheduled_at": "2000-01-01T00:00:00Z", "expires_in": 90`)
-		n.pass(31 * time.Second)
+		n.advance(31 * time.Second)
 		n.wantStates("ann", "webhook failed expired")
 	})
 }
 
-func TestHealthNamesAProviderThatRejectsItsCredentials(t *testing.T) {
-	withHook(t, func(n *node) {
+func TestHealthReportsRejectedProviderCredentials(t *testing.T) {
+	withWebhookTemplate(t, func(n *node) {
 		n.webhook("a", "").replies.add(reply{status: 401})
 		n.send("hook", "ann", "x")
 		n.settle()
@@ -267,7 +269,7 @@ func TestHealthNamesAProviderThatRejectsItsCredentials(t *testing.T) {
 			n.t.Errorf("got the health issues %s, want one about the credentials", found)
 		}
 
-		n.pass(time.Minute)
+		n.advance(time.Minute)
 		n.want("the health issues after a success", n.service.HealthIssues(), "[]")
 	})
 }

@@ -23,7 +23,7 @@ import (
 
 const publicURL = "https://notify.example"
 
-// node is a cluster in memory and in virtual time, with a network for its providers.
+// node is an in-memory cluster that runs in virtual time, with an in-memory network for fake providers.
 type node struct {
 	*servetest.Cluster
 	t       *testing.T
@@ -75,22 +75,22 @@ func (n *node) listen(address string) net.Listener {
 	return n.listeners[address]
 }
 
-// pass lets time pass, and waits until the node is idle.
-func (*node) pass(d time.Duration) {
+// advance advances virtual time by d, and waits until the node is idle.
+func (*node) advance(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()
 }
 
-// settle gives the node the time to notice its work and to do it.
-func (n *node) settle() { n.pass(500 * time.Millisecond) }
+// settle advances time far enough for the sender to process everything that is due.
+func (n *node) settle() { n.advance(500 * time.Millisecond) }
 
-// until lets time pass until a moment in RFC 3339.
-func (n *node) until(moment string) {
+// advanceTo advances virtual time to an RFC 3339 timestamp.
+func (n *node) advanceTo(moment string) {
 	at, err := time.Parse(time.RFC3339, moment)
 	if err != nil {
 		n.t.Fatal(err)
 	}
-	n.pass(time.Until(at))
+	n.advance(time.Until(at))
 }
 
 // object is decoded JSON.
@@ -106,8 +106,8 @@ func (n *node) call(method, path, body string, args ...any) object {
 	return resp
 }
 
-// rejects checks that a REST call gets a status, and an error with a text.
-func (n *node) rejects(status int, text, method, path, body string) {
+// wantError checks that a REST call fails with the given status and an error detail that contains text.
+func (n *node) wantError(status int, text, method, path, body string) {
 	n.t.Helper()
 	got, resp := n.REST(method, "/api/v1"+path, body)
 	if got != status || !strings.Contains(fmt.Sprint(resp["detail"]), text) {
@@ -115,7 +115,7 @@ func (n *node) rejects(status int, text, method, path, body string) {
 	}
 }
 
-// template stores a template whose title is "T" and whose body is the variable text. fields are further members in JSON.
+// template stores a template whose title is "T" and whose body is the variable text. fields are additional JSON members.
 func (n *node) template(id, fields string) {
 	n.t.Helper()
 	n.call("PUT", "/templates/"+id, `{"content": [{"title": "T", "body": "{{.text}}"}], %s}`, fields)
@@ -126,12 +126,12 @@ func (n *node) profile(user, fields string) {
 	n.call("PUT", "/users/"+user+"/profile", "{%s}", fields)
 }
 
-func (n *node) prefer(user, preference string) {
+func (n *node) putPreference(user, preference string) {
 	n.t.Helper()
 	n.call("PUT", "/users/"+user+"/preferences", `{"preferences": [%s]}`, preference)
 }
 
-// send sends a text to a user and returns the job. fields are further members in JSON.
+// send sends a text to a user and returns the job. fields are additional JSON members.
 func (n *node) send(template, user, text string, fields ...string) string {
 	n.t.Helper()
 	members := append(fields, fmt.Sprintf(`"template_id": %q, "user_ids": [%q], "variables": {"text": %q}`, template, user, text))
@@ -143,7 +143,7 @@ func (n *node) event(job, user, channel, kind string) {
 	n.call("POST", "/notifications/"+job+"/events", `{"user_id": %q, "channel": %q, "type": %q}`, user, channel, kind)
 }
 
-// at returns the value at a path such as "deliveries.0.sent", as a text.
+// at returns the JSON value at a path such as "deliveries.0.sent", formatted as a string. "count" selects the length of an array.
 func at(value any, path string) string {
 	for name := range strings.SplitSeq(path, ".") {
 		switch v := value.(type) {
@@ -162,6 +162,7 @@ func at(value any, path string) string {
 	return fmt.Sprint(value)
 }
 
+// want reports an error unless got and want print the same.
 func (n *node) want(what string, got, want any) {
 	n.t.Helper()
 	if fmt.Sprint(got) != fmt.Sprint(want) {
@@ -198,8 +199,8 @@ func (n *node) inbox(user string) (bodies []string) {
 	return bodies
 }
 
-// visit makes a request to the public listener, without a credential.
-func (n *node) visit(method, link, body string, headers ...string) *httptest.ResponseRecorder {
+// publicRequest makes a request to the public listener, without a credential.
+func (n *node) publicRequest(method, link, body string, headers ...string) *httptest.ResponseRecorder {
 	r := httptest.NewRequestWithContext(n.t.Context(), method, link, strings.NewReader(body))
 	for pair := range slices.Chunk(headers, 2) {
 		r.Header.Set(pair[0], pair[1])
@@ -210,26 +211,26 @@ func (n *node) visit(method, link, body string, headers ...string) *httptest.Res
 	return w
 }
 
-// recorded is a list that a server fills while a test reads it.
-type recorded[T any] struct {
+// syncList is a list that is safe for concurrent use by a test and its fake servers.
+type syncList[T any] struct {
 	mu   sync.Mutex
 	list []T
 }
 
-func (r *recorded[T]) add(item T) {
+func (r *syncList[T]) add(item T) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.list = append(r.list, item)
 }
 
-func (r *recorded[T]) all() []T {
+func (r *syncList[T]) all() []T {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return slices.Clone(r.list)
 }
 
 // take removes and returns the first item, or returns the zero value.
-func (r *recorded[T]) take() (item T) {
+func (r *syncList[T]) take() (item T) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 

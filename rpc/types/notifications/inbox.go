@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
 )
 
-const maxMarked = 1000
+const maxMarkedPerRequest = 1000
 
 func planGetInbox(req *pb.RecipientPageRequest, _ serve.Who) (serve.Step, error) {
 	var c check.Fields
@@ -58,7 +58,7 @@ func showItem(item *state.InboxEntry) *pb.InboxItem {
 func (s *service) markRead(ctx context.Context, req *pb.MarkReadRequest) (*pb.MarkReadResponse, error) {
 	var c check.Fields
 	c.Add(checkName("user_id", req.UserId))
-	c.AtMost("ids", len(req.Ids), maxMarked, "entries")
+	c.AtMost("ids", len(req.Ids), maxMarkedPerRequest, "entries")
 	if req.All == (len(req.Ids) > 0) {
 		c.Failf("give either ids or all")
 	}

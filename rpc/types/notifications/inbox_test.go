@@ -12,7 +12,7 @@ import (
 	"time"
 )
 
-func TestTwoDevicesReadTheSameItemsAtOnce(t *testing.T) {
+func TestConcurrentMarkReadCountsEachItemOnce(t *testing.T) {
 	withInbox(t, func(n *node) {
 		var job string
 		for range 100 {
@@ -37,7 +37,7 @@ func TestTwoDevicesReadTheSameItemsAtOnce(t *testing.T) {
 	})
 }
 
-func TestALargeInboxHasPagesAndCanBeReadAtOnce(t *testing.T) {
+func TestLargeInboxSupportsPaginationAndMarkAllRead(t *testing.T) {
 	withInbox(t, func(n *node) {
 		for range 1200 {
 			n.send("note", "ann", "x")
@@ -51,7 +51,7 @@ func TestALargeInboxHasPagesAndCanBeReadAtOnce(t *testing.T) {
 	})
 }
 
-func TestATicketAllowsOnlyItsUsersInboxAndEventsForAnHour(t *testing.T) {
+func TestTicketAllowsOnlyOwnInboxAndEventsUntilExpiry(t *testing.T) {
 	withInbox(t, func(n *node) {
 		job := n.send("note", "ann", "x")
 		n.settle()
@@ -73,27 +73,27 @@ func TestATicketAllowsOnlyItsUsersInboxAndEventsForAnHour(t *testing.T) {
 			{"POST", "/users/ann/inbox/ticket", "{}", 404},
 			{"DELETE", "/users/ann/notifications", "", 404},
 		} {
-			w := n.visit(c.method, "/api/v1"+c.path, c.body, "Authorization", "Bearer "+ticket, "Origin", "https://app.example")
+			w := n.publicRequest(c.method, "/api/v1"+c.path, c.body, "Authorization", "Bearer "+ticket, "Origin", "https://app.example")
 			n.want(c.method+" "+c.path, w.Code, c.status)
 		}
 
-		preflight := n.visit("OPTIONS", "/api/v1/users/ann/inbox/read", "", "Origin", "https://app.example", "Access-Control-Request-Method", "POST")
+		preflight := n.publicRequest("OPTIONS", "/api/v1/users/ann/inbox/read", "", "Origin", "https://app.example", "Access-Control-Request-Method", "POST")
 		n.want("the preflight", fmt.Sprint(preflight.Code, " ", preflight.Header().Get("Access-Control-Allow-Origin")), "204 *")
-		n.want("without a ticket", n.visit("GET", "/api/v1/users/ann/inbox", "").Code, 401)
+		n.want("without a ticket", n.publicRequest("GET", "/api/v1/users/ann/inbox", "").Code, 401)
 		n.call("GET", "/users/ann/inbox?ticket="+ticket, "")
-		n.pass(time.Hour)
-		n.rejects(401, "expired", "GET", "/users/ann/inbox?ticket="+ticket, "")
+		n.advance(time.Hour)
+		n.wantError(401, "expired", "GET", "/users/ann/inbox?ticket="+ticket, "")
 	})
 }
 
-func TestAStreamHasEachNewItemAndResumes(t *testing.T) {
+func TestInboxStreamDeliversNewItemsAndResumes(t *testing.T) {
 	withInbox(t, func(n *node) {
 		server := &http.Server{Handler: n.Server.Routes}
 		go server.Serve(n.listen("public:80"))
 		defer server.Close()
 
 		ticket := n.call("POST", "/users/ann/inbox/ticket", "{}")["ticket"].(string)
-		follow := func(lastID string) (bodies, ids *recorded[string], ended *atomic.Bool) {
+		follow := func(lastID string) (bodies, ids *syncList[string], ended *atomic.Bool) {
 			req, _ := http.NewRequestWithContext(n.t.Context(), http.MethodGet, "http://public/api/v1/users/ann/inbox/stream?ticket="+ticket, nil)
 			req.Header.Set("Last-Event-ID", lastID)
 			r, err := (&http.Transport{DialContext: n.dial, DisableKeepAlives: true}).RoundTrip(req) //nolint:bodyclose // the goroutine closes it
@@ -101,8 +101,8 @@ func TestAStreamHasEachNewItemAndResumes(t *testing.T) {
 				n.t.Fatal(err)
 			}
 
-			bodies = new(recorded[string])
-			ids = new(recorded[string])
+			bodies = new(syncList[string])
+			ids = new(syncList[string])
 			ended = new(atomic.Bool)
 			go func() {
 				defer r.Body.Close()
@@ -128,7 +128,7 @@ func TestAStreamHasEachNewItemAndResumes(t *testing.T) {
 		send("old")
 		bodies, ids, ended := follow("")
 		send("one\ntwo")
-		n.pass(time.Minute)
+		n.advance(time.Minute)
 		n.SplitAll()
 		send("three")
 		n.want("the stream", bodies.all(), "[one\ntwo three]")
@@ -136,17 +136,17 @@ func TestAStreamHasEachNewItemAndResumes(t *testing.T) {
 		resumed, _, _ := follow(ids.take())
 		n.settle()
 		n.want("the resumed stream", resumed.all(), "[three]")
-		n.pass(time.Hour)
+		n.advance(time.Hour)
 		n.want("the stream has ended with its ticket", ended.Load(), true)
 	})
 }
 
-func TestAnEventSourceIsNotTurnedAwayForGoodDuringAnOutage(t *testing.T) {
+func TestInboxStreamTellsEventSourceToReconnectDuringOutage(t *testing.T) {
 	withInbox(t, func(n *node) {
 		link := "/api/v1/users/ann/inbox/stream?ticket=" + n.call("POST", "/users/ann/inbox/ticket", "{}")["ticket"].(string)
 		n.Of("ann").Unreadable.Store(true)
-		w := n.visit("GET", link, "", "Accept", "text/event-stream")
+		w := n.publicRequest("GET", link, "", "Accept", "text/event-stream")
 		n.want("the response to an EventSource", []any{w.Code, strings.TrimSpace(w.Body.String())}, "[200 retry: 2000]")
-		n.want("the status for other callers", n.visit("GET", link, "").Code, http.StatusServiceUnavailable)
+		n.want("the status for other callers", n.publicRequest("GET", link, "").Code, http.StatusServiceUnavailable)
 	})
 }

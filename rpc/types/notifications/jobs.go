@@ -85,7 +85,7 @@ func (s *service) status(ctx context.Context, req *pb.NotificationJobRequest) (*
 func showJob(j *state.Job, totals *state.Totals) *pb.JobStatus {
 	resp := &pb.JobStatus{
 		JobId: hex.EncodeToString(j.Id), TemplateId: j.Plan.Template, CreatedAt: timestamp(j.CreatedAt), Cron: j.Cron, NextRunAt: timestamp(j.Due),
-		TotalRecipients: count(totals.GetRecipients()), Status: statusProcessing,
+		TotalRecipients: clampCount(totals.GetRecipients()), Status: statusProcessing,
 	}
 
 	var pending, ended uint32
@@ -107,8 +107,9 @@ func showJob(j *state.Job, totals *state.Totals) *pb.JobStatus {
 	return resp
 }
 
-// count clamps a sum of totals to a uint32. The sum can briefly be negative while the partial counts of two shards expire.
-func count(sum int64) uint32 { return uint32(min(max(sum, 0), math.MaxUint32)) }
+// clampCount clamps a sum of totals to a uint32. The sum can briefly be negative, because shards expire their partial counts at
+// different times.
+func clampCount(sum int64) uint32 { return uint32(min(max(sum, 0), math.MaxUint32)) }
 
 // showCounts adds up the counts of a channel.
 func showCounts(all []*state.Tally, channel string) *pb.ChannelCounts {
@@ -118,14 +119,14 @@ func showCounts(all []*state.Tally, channel string) *pb.ChannelCounts {
 			continue
 		}
 
-		resp.Pending += count(c.Pending)
-		resp.Sent += count(c.Sent)
-		resp.Failed += count(c.Failed)
-		resp.Skipped += count(c.Skipped)
-		resp.Unknown += count(c.Unknown)
-		resp.Delivered += count(c.Delivered)
-		resp.Read += count(c.Read)
-		resp.Clicked += count(c.Clicked)
+		resp.Pending += clampCount(c.Pending)
+		resp.Sent += clampCount(c.Sent)
+		resp.Failed += clampCount(c.Failed)
+		resp.Skipped += clampCount(c.Skipped)
+		resp.Unknown += clampCount(c.Unknown)
+		resp.Delivered += clampCount(c.Delivered)
+		resp.Read += clampCount(c.Read)
+		resp.Clicked += clampCount(c.Clicked)
 	}
 
 	return resp
@@ -172,12 +173,12 @@ func (s *service) cancelJob(ctx context.Context, j *state.Job) error {
 // mayCancel reports whether a client with write access to a job's template may also cancel the job. Write access alone is not
 // enough, because tenants can share a template.
 func (s *service) mayCancel(ctx context.Context, j *state.Job) bool {
-	users := tenant.From(ctx, serve.Write, Area)
+	writable := tenant.From(ctx, serve.Write, Area)
 	switch {
-	case users.All(), tenant.From(ctx, serve.Admin, Area).Has(j.Plan.Template):
+	case writable.All(), tenant.From(ctx, serve.Admin, Area).Has(j.Plan.Template):
 		return true
 	case j.User != "":
-		return users.Has(j.User)
+		return writable.Has(j.User)
 	}
 	return j.Author != "" && j.Author == serve.Author(ctx, s.node)
 }
@@ -222,9 +223,9 @@ func (s *service) listOpenJobs(ctx context.Context, req *pb.ListOpenJobsRequest)
 	jobs, last, err := s.openJobs(ctx, &state.ListJobs{After: after, Owners: tenant.From(ctx, serve.Read, Area).Patterns(), Limit: uint32(size)})
 	resp := &pb.ListOpenJobsResponse{NextPageToken: base64.RawURLEncoding.EncodeToString(last)}
 	for _, j := range jobs {
-		shown := showJob(j, nil)
-		shown.Deliveries = nil
-		resp.Jobs = append(resp.Jobs, shown)
+		status := showJob(j, nil)
+		status.Deliveries = nil
+		resp.Jobs = append(resp.Jobs, status)
 	}
 	return resp, err
 }
@@ -234,6 +235,7 @@ var receiptTypes = map[string]state.Receipt_Type{
 	"acknowledged": state.Receipt_ACKNOWLEDGED, "bounced": state.Receipt_BOUNCED, "complained": state.Receipt_COMPLAINED,
 }
 
+// planEvent validates a RecordEvent request and turns it into a receipt command.
 func planEvent(req *pb.ReceiptRequest, who serve.Who) (serve.Step, error) {
 	var c check.Fields
 	c.Add(checkName("user_id", req.UserId))

@@ -53,22 +53,23 @@ func (s *service) showUnsubscribe(w http.ResponseWriter, r *http.Request) error 
 
 // unsubscribe handles both the confirmation form and RFC 8058 one-click requests.
 func (s *service) unsubscribe(w http.ResponseWriter, r *http.Request) error {
-	o, err := s.tickets.OptOutOf(r)
+	optOut, err := s.tickets.OptOutOf(r)
 	if err != nil {
 		return err
 	}
 
-	off := &pb.Preference{Category: o.Category, Channel: o.Channel, Enabled: new(false)}
-	command := &state.PutPreferences{User: o.User, Preferences: []*pb.Preference{off}, OptOut: true}
+	disabled := &pb.Preference{Category: optOut.Category, Channel: optOut.Channel, Enabled: new(false)}
+	command := &state.PutPreferences{User: optOut.User, Preferences: []*pb.Preference{disabled}, OptOut: true}
 	if _, err := shards.Do[state.User](r.Context(), s.node, machine.OpPutPreferences, command); err != nil {
 		return err
 	}
-	return writeUnsubscribePage(w, o, true)
+	return writeUnsubscribePage(w, optOut, true)
 }
 
 // clickTimeout limits how long the redirect is delayed while the click is recorded.
 const clickTimeout = time.Second
 
+// click records a click on a tracked link and redirects to its target. A HEAD request does not count as a click.
 func (s *service) click(w http.ResponseWriter, r *http.Request) error {
 	d, target, err := s.tickets.ClickOf(r)
 	if err != nil {
@@ -97,6 +98,7 @@ var twilioReceipts = map[string]state.Receipt_Type{
 	"busy": state.Receipt_UNDELIVERED, "no-answer": state.Receipt_UNDELIVERED,
 }
 
+// callback handles a Twilio status callback. Both the ticket in the URL and Twilio's signature must be valid.
 func (s *service) callback(w http.ResponseWriter, r *http.Request) error {
 	c, link, err := s.tickets.CallbackOf(r)
 	if err != nil {

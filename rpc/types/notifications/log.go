@@ -25,15 +25,15 @@ func planLog(req *pb.RecipientPageRequest, _ serve.Who) (serve.Step, error) {
 func showLog(log *state.Log) proto.Message {
 	resp := &pb.NotificationLog{NextPageToken: base64.RawURLEncoding.EncodeToString(log.Next)}
 	for _, n := range log.Notifications {
-		shown := &pb.LoggedNotification{
+		entry := &pb.LoggedNotification{
 			JobId: hex.EncodeToString(machine.JobOf(n.Id)), TemplateId: n.Plan.Template, Variant: n.Variant.GetName(), Priority: n.Plan.Priority,
 			CreatedAt: timestamp(n.CreatedAt), Acknowledged: n.Acknowledged,
 		}
 
 		for _, d := range n.Deliveries {
-			shown.Deliveries = append(shown.Deliveries, showDelivery(d))
+			entry.Deliveries = append(entry.Deliveries, showDelivery(d))
 		}
-		resp.Notifications = append(resp.Notifications, shown)
+		resp.Notifications = append(resp.Notifications, entry)
 	}
 	return resp
 }

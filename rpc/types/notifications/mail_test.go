@@ -9,7 +9,7 @@ import (
 	"github.com/emersion/go-smtp"
 )
 
-// withMail has a relay, the template "mail" and the user ann.
+// withMail runs test on a node that has an SMTP relay, the template "mail", and the user ann with an e-mail address.
 func withMail(t *testing.T, test func(n *node, relay *mailServer)) {
 	withNode(t, func(n *node) {
 		relay := n.smtp("a")
@@ -19,7 +19,7 @@ func withMail(t *testing.T, test func(n *node, relay *mailServer)) {
 	})
 }
 
-func TestAMailArrivesAndHasAStatus(t *testing.T) {
+func TestMailIsDeliveredAndJobCompletes(t *testing.T) {
 	withMail(t, func(n *node, relay *mailServer) {
 		n.profile("ann", `"email": "ann@bücher.example"`)
 		job := n.send("mail", "ann", "Grüße\n.\nEnd")
@@ -30,12 +30,12 @@ func TestAMailArrivesAndHasAStatus(t *testing.T) {
 	})
 }
 
-func TestAMailWithoutAResponseIsRepeatedWithItsID(t *testing.T) {
+func TestMailIsRetriedWithSameMessageIDIfResponseIsLost(t *testing.T) {
 	withMail(t, func(n *node, relay *mailServer) {
 		second := n.smtp("b")
 		relay.onData.add(net.Conn.Close)
 		n.send("mail", "ann", "x")
-		n.pass(time.Hour)
+		n.advance(time.Hour)
 
 		mails := append(relay.mails.all(), second.mails.all()...)
 		if len(mails) != 2 || mails[0].Header.Get("Message-Id") != mails[1].Header.Get("Message-Id") {
@@ -46,20 +46,20 @@ func TestAMailWithoutAResponseIsRepeatedWithItsID(t *testing.T) {
 	})
 }
 
-func TestAMailThatNeverGetsAResponseEndsAsUnknown(t *testing.T) {
+func TestMailEndsAsUnknownIfRelayNeverResponds(t *testing.T) {
 	withMail(t, func(n *node, relay *mailServer) {
 		for range 20 {
 			relay.onData.add(net.Conn.Close)
 		}
 
 		n.send("mail", "ann", "x")
-		n.pass(time.Hour)
+		n.advance(time.Hour)
 		n.want("mails", len(relay.mails.all()), 5)
 		n.wantStates("ann", "email unknown no_answer")
 	})
 }
 
-func TestADisconnectAfterTheResponseRepeatsNothing(t *testing.T) {
+func TestMailIsNotResentIfRelayDisconnectsAfterAccepting(t *testing.T) {
 	withMail(t, func(n *node, relay *mailServer) {
 		relay.closesAfterEachMail.Store(true)
 		n.send("mail", "ann", "1")
@@ -67,15 +67,15 @@ func TestADisconnectAfterTheResponseRepeatsNothing(t *testing.T) {
 		n.send("mail", "ann", "2") // finds the closed connection
 		n.settle()
 		n.wantStates("ann", "email sent", "email sent")
-		n.pass(time.Hour)
+		n.advance(time.Hour)
 		n.want("mails", len(relay.mails.all()), 2)
 	})
 }
 
-func TestOnlyAPostUnsubscribes(t *testing.T) {
+func TestUnsubscribeLinkRequiresPOST(t *testing.T) {
 	withMail(t, func(n *node, relay *mailServer) {
 		n.template("reset", `"category": "offers", "channels": ["email"], "mandatory": true`)
-		n.prefer("ann", `{"category": "offers", "channel": "email", "settings": {"frequency_cap": 9}}`)
+		n.putPreference("ann", `{"category": "offers", "channel": "email", "settings": {"frequency_cap": 9}}`)
 		n.send("mail", "ann", "1")
 		n.settle()
 
@@ -84,15 +84,15 @@ func TestOnlyAPostUnsubscribes(t *testing.T) {
 		n.want("List-Unsubscribe-Post", header.Get("List-Unsubscribe-Post"), "List-Unsubscribe=One-Click")
 
 		for range 100 {
-			n.want("the status of a GET", n.visit("GET", link, "").Code, 200)
+			n.want("the status of a GET", n.publicRequest("GET", link, "").Code, 200)
 		}
 
-		n.want("a changed link", n.visit("POST", strings.Replace(link, "hft_", "hft_A", 1), "").Code, 403)
+		n.want("a changed link", n.publicRequest("POST", strings.Replace(link, "hft_", "hft_A", 1), "").Code, 403)
 		n.send("mail", "ann", "2")
 		n.settle()
 
 		for range 2 {
-			n.want("the status of a POST", n.visit("POST", link, "List-Unsubscribe=One-Click").Code, 200)
+			n.want("the status of a POST", n.publicRequest("POST", link, "List-Unsubscribe=One-Click").Code, 200)
 		}
 
 		n.send("mail", "ann", "3")
@@ -117,16 +117,16 @@ func TestVariablesAreEscapedOnlyInHTMLAndCannotAddHeaders(t *testing.T) {
 			n.want("the subject", partsOf(relay.mails.take())[0], title)
 		}
 
-		n.rejects(400, "line break", "POST", "/notifications/send", `{"template_id": "mail", "user_ids": ["ann"], "variables": {"text": "a\r\nBcc: x@y"}}`)
+		n.wantError(400, "line break", "POST", "/notifications/send", `{"template_id": "mail", "user_ids": ["ann"], "variables": {"text": "a\r\nBcc: x@y"}}`)
 	})
 }
 
-func TestRepliesOfARelayHaveTheirMeanings(t *testing.T) {
+func TestSMTPRepliesAreClassified(t *testing.T) {
 	const kept = "ann@example.com"
 	for name, c := range map[string]struct {
-		onMail, onRcpt error
-		state, address string
-		bySecond       int
+		onMail, onRcpt   error
+		state, address   string
+		secondRelayMails int
 	}{
 		"no such user":    {nil, smtpError(550, smtp.EnhancedCode{5, 1, 1}, "unknown"), "email failed gone", "", 0},
 		"null MX":         {nil, smtpError(556, smtp.EnhancedCode{5, 1, 10}, "no mail"), "email failed gone", "", 0},
@@ -144,14 +144,14 @@ func TestRepliesOfARelayHaveTheirMeanings(t *testing.T) {
 				n.send("mail", "ann", "x")
 				n.settle()
 				n.wantStates("ann", c.state)
-				n.want("mails by the second relay", len(second.mails.all()), c.bySecond)
+				n.want("mails by the second relay", len(second.mails.all()), c.secondRelayMails)
 				n.want("the address", n.call("GET", "/users/ann/profile", "")["email"], c.address)
 			})
 		})
 	}
 }
 
-func TestAHangingRelayHoldsUpOnlyTheMailsThatItHas(t *testing.T) {
+func TestHangingRelayDelaysOnlyItsInFlightMails(t *testing.T) {
 	withMail(t, func(n *node, relay *mailServer) {
 		second := n.smtp("b")
 		for range 50 {
@@ -162,16 +162,16 @@ func TestAHangingRelayHoldsUpOnlyTheMailsThatItHas(t *testing.T) {
 			n.send("mail", "ann", "x")
 		}
 
-		n.pass(10 * time.Second)
+		n.advance(10 * time.Second)
 		n.want("mails by each relay", []int{len(relay.mails.all()), len(second.mails.all())}, "[20 30]")
-		n.pass(9 * time.Minute)
+		n.advance(9 * time.Minute)
 		n.want("mails by the second relay while the first may still respond", len(second.mails.all()), 30)
-		n.pass(2 * time.Minute)
+		n.advance(2 * time.Minute)
 		n.want("mails by the second relay in the end", len(second.mails.all()), 50)
 	})
 }
 
-func TestABounceSuppressesAnAddressUntilItChanges(t *testing.T) {
+func TestBounceSuppressesAddressUntilItChanges(t *testing.T) {
 	withMail(t, func(n *node, _ *mailServer) {
 		job := n.send("mail", "ann", "1")
 		n.settle()
@@ -180,14 +180,14 @@ func TestABounceSuppressesAnAddressUntilItChanges(t *testing.T) {
 		n.send("mail", "ann", "2")
 		n.settle()
 		n.profile("ann", `"email": "new@example.com"`)
-		n.event(job, "ann", "email", "bounced") // is about the old address
+		n.event(job, "ann", "email", "bounced") // refers to the old address
 		n.send("mail", "ann", "3")
 		n.settle()
 		n.wantStates("ann", "email failed bounced", "email skipped suppressed", "email sent")
 	})
 }
 
-func TestNotificationsWithinADigestBecomeOneMail(t *testing.T) {
+func TestDigestCombinesNotificationsIntoOneMail(t *testing.T) {
 	withMail(t, func(n *node, relay *mailServer) {
 		n.call("PUT", "/templates/likes", `{"channels": ["email"], "digest_seconds": 60, "content": [{"title": "{{len .items}}", "body": "{{range .items}}{{.text}}{{end}}"}]}`)
 		const repeated = `{"template_id": "likes", "user_ids": ["ann"], "variables": {"text": "a"}}`
@@ -196,24 +196,24 @@ func TestNotificationsWithinADigestBecomeOneMail(t *testing.T) {
 
 		_, again := n.REST("POST", "/api/v1/notifications/send", repeated, "Idempotency-Key", "like-1")
 		n.want("the response to a repetition", again, first)
-		n.pass(59 * time.Second)
+		n.advance(59 * time.Second)
 		n.want("mails before the digest closes", len(relay.mails.all()), 0)
-		n.pass(2 * time.Second)
+		n.advance(2 * time.Second)
 		n.want("the mail", partsOf(relay.mails.take()), "[2 ab]")
 		n.want("further mails", len(relay.mails.all()), 0)
 		n.wantStates("ann", "email sent", "email sent")
 	})
 }
 
-func TestANodeThatIsBehindAcceptsLinksAndTickets(t *testing.T) {
+func TestNodeWithStaleCatalogAcceptsLinksAndTickets(t *testing.T) {
 	withMail(t, func(n *node, relay *mailServer) {
 		n.send("mail", "ann", "1")
 		n.settle()
 		link := strings.Trim(relay.mails.take().Header.Get("List-Unsubscribe"), "<>")
 		ticket := n.call("POST", "/users/ann/inbox/ticket", "{}")["ticket"].(string)
 		n.Forget()
-		n.want("the status of the link", n.visit("POST", link, "List-Unsubscribe=One-Click").Code, 200)
+		n.want("the status of the link", n.publicRequest("POST", link, "List-Unsubscribe=One-Click").Code, 200)
 		n.Forget()
-		n.want("the status of the inbox", n.visit("GET", "/api/v1/users/ann/inbox?ticket="+ticket, "").Code, 200)
+		n.want("the status of the inbox", n.publicRequest("GET", "/api/v1/users/ann/inbox?ticket="+ticket, "").Code, 200)
 	})
 }

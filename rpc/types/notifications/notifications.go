@@ -96,10 +96,10 @@ func open(env serve.Env) (*serve.Service, error) {
 
 func (s *service) ops() []serve.Op {
 	const providerList = pb.Notifications_ListProviders_FullMethodName
-	user := (*pb.RecipientRequest).GetUserId
+	userID := (*pb.RecipientRequest).GetUserId
+	pageUserID := (*pb.RecipientPageRequest).GetUserId
+	templateID := (*pb.TemplateRequest).GetTemplateId
 
-	page := (*pb.RecipientPageRequest).GetUserId
-	template := (*pb.TemplateRequest).GetTemplateId
 	return []serve.Op{
 		serve.OnAll(serve.Handled("Send", pb.FrameSend, serve.Write, serve.Traffic, s.send), sendNames),
 		serve.OnAll(serve.Handled("Bulk", 0, serve.Write, serve.DataChange, s.bulk), bulkNames),
@@ -111,24 +111,24 @@ func (s *service) ops() []serve.Op {
 
 		serve.On(serve.Handled("PutTemplate", 0, serve.Admin, serve.ConfigChange, s.putTemplate), (*pb.Template).GetTemplateId).
 			ComparedBy(pb.Notifications_GetTemplate_FullMethodName),
-		serve.On(serve.Planned("GetTemplate", 0, serve.Read, serve.Traffic, planGetTemplate), template),
-		serve.On(serve.Planned("DeleteTemplate", 0, serve.Admin, serve.ConfigChange, planDeleteTemplate), template).
+		serve.On(serve.Planned("GetTemplate", 0, serve.Read, serve.Traffic, planGetTemplate), templateID),
+		serve.On(serve.Planned("DeleteTemplate", 0, serve.Admin, serve.ConfigChange, planDeleteTemplate), templateID).
 			ComparedBy(pb.Notifications_GetTemplate_FullMethodName),
 		serve.Handled("ListTemplates", 0, serve.Read, serve.Traffic, s.listTemplates).Filtered(),
 		serve.On(serve.Handled("Stats", 0, serve.Read, serve.Traffic, s.stats), (*pb.TemplateStatsRequest).GetTemplateId),
 
 		serve.On(serve.Planned("PutProfile", 0, serve.Write, serve.Traffic, s.planPutProfile), (*pb.Recipient).GetUserId),
-		serve.On(serve.Handled("GetProfile", 0, serve.Read, serve.DataRead, s.getProfile), user),
+		serve.On(serve.Handled("GetProfile", 0, serve.Read, serve.DataRead, s.getProfile), userID),
 		serve.On(serve.Handled("PutDevice", 0, serve.Write, serve.Traffic, s.putDevice), (*pb.PushDevice).GetUserId),
 		serve.On(serve.Handled("DeleteDevice", 0, serve.Write, serve.Traffic, s.deleteDevice), (*pb.PushDeviceRequest).GetUserId),
 		serve.On(serve.Planned("PutPreferences", 0, serve.Write, serve.DataChange, planPutPreferences), (*pb.PutPreferencesRequest).GetUserId),
-		serve.On(serve.Planned("GetPreferences", 0, serve.Read, serve.Traffic, planGetPreferences), user),
-		serve.On(serve.Planned("Log", 0, serve.Read, serve.DataRead, planLog), page),
-		serve.On(serve.Handled("Erase", 0, serve.Write, serve.DataChange, s.erase), user),
+		serve.On(serve.Planned("GetPreferences", 0, serve.Read, serve.Traffic, planGetPreferences), userID),
+		serve.On(serve.Planned("Log", 0, serve.Read, serve.DataRead, planLog), pageUserID),
+		serve.On(serve.Handled("Erase", 0, serve.Write, serve.DataChange, s.erase), userID),
 
-		serve.On(serve.Planned("GetInbox", 0, serve.Read, serve.Traffic, planGetInbox), page),
+		serve.On(serve.Planned("GetInbox", 0, serve.Read, serve.Traffic, planGetInbox), pageUserID),
 		serve.On(serve.Handled("MarkRead", 0, serve.Write, serve.Traffic, s.markRead), (*pb.MarkReadRequest).GetUserId),
-		serve.On(serve.Handled("IssueTicket", 0, serve.Write, serve.Traffic, s.issueTicket), user),
+		serve.On(serve.Handled("IssueTicket", 0, serve.Write, serve.Traffic, s.issueTicket), userID),
 		serve.On(serve.HTTP(streamRoute, serve.Read, serve.Traffic, s.streams.serve), func(r *http.Request) string { return r.PathValue("user_id") }),
 
 		serve.HTTP(unsubscribePageRoute, serve.Read, serve.Traffic, s.showUnsubscribe).Public(),
@@ -160,6 +160,8 @@ func checkChannel(what, name string) error {
 	return nil
 }
 
+// checkChannels rejects unknown and duplicate channels. A list with more entries than there are channels must contain one of
+// these, so the loop stops there.
 func checkChannels(c *check.Fields, channels []string) {
 	for i, name := range channels[:min(len(channels), len(pb.Channels())+1)] {
 		c.Add(checkChannel("channel", name))
@@ -169,6 +171,7 @@ func checkChannels(c *check.Fields, channels []string) {
 	}
 }
 
+// accepted discards a command's result and returns the empty response.
 func accepted[R any](R) proto.Message { return &pb.Accepted{} }
 
 // decodePageToken returns the position in a page_token.

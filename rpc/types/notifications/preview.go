@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
 )
 
+// previewNames returns the names to authorize: the template and, if given, the user.
 func previewNames(req *pb.NotificationPreviewRequest) []string {
 	return append([]string{req.TemplateId}, tenant.Given(req.UserId)...)
 }

@@ -63,13 +63,14 @@ type reply struct {
 	hang bool
 }
 
+// httpServer is a fake HTTP provider that records its requests.
 type httpServer struct {
-	requests recorded[request]
-	replies  recorded[reply] // for the next requests
-	always   atomic.Pointer[reply]
+	requests     syncList[request]
+	replies      syncList[reply]       // queued replies, one per request
+	defaultReply atomic.Pointer[reply] // used when no reply is queued; nil means success
 }
 
-// serve starts a server for HTTP/1 and HTTP/2 at a host. inspect gets each request.
+// serve starts a fake provider for HTTP/1 and HTTP/2 at an address. It calls inspect for each request.
 func (n *node) serve(address string, inspect func(request)) *httpServer {
 	s := &httpServer{}
 	server := &http.Server{Protocols: new(http.Protocols), Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -78,7 +79,7 @@ func (n *node) serve(address string, inspect func(request)) *httpServer {
 		inspect(got)
 		s.requests.add(got)
 
-		resp := cmp.Or(s.replies.take(), *cmp.Or(s.always.Load(), &reply{}))
+		resp := cmp.Or(s.replies.take(), *cmp.Or(s.defaultReply.Load(), &reply{}))
 		if resp.hang {
 			<-r.Context().Done()
 			return
@@ -114,6 +115,7 @@ func (n *node) provider(name string, p *pb.Provider) object {
 	return n.call("PUT", "/notification-providers/"+name, "%s", protojson.Format(p))
 }
 
+// webhook stores a webhook provider and starts a receiver that verifies its signatures.
 func (n *node) webhook(name, ratePolicy string) *httpServer {
 	secret := n.provider(name, &pb.Provider{Kind: "webhook", Url: "http://" + name + "/hook", RatePolicy: ratePolicy})["secret"].(string)
 	key, err := webhook.ParseSecret(secret)
@@ -149,7 +151,7 @@ func (n *node) twilio() *httpServer {
 	})
 }
 
-// callback reports a status for a request to Twilio, and returns the HTTP status of the response.
+// callback sends Twilio's status callback for r, signed with token, and returns the HTTP status of the response.
 func (n *node) callback(r request, token string, form url.Values) int {
 	link := r.form().Get("StatusCallback")
 	mac := hmac.New(sha1.New, []byte(token))
@@ -160,7 +162,7 @@ func (n *node) callback(r request, token string, form url.Values) int {
 	}
 
 	signature := base64.StdEncoding.EncodeToString(mac.Sum(nil))
-	return n.visit("POST", link, form.Encode(), "Content-Type", "application/x-www-form-urlencoded", "X-Twilio-Signature", signature).Code
+	return n.publicRequest("POST", link, form.Encode(), "Content-Type", "application/x-www-form-urlencoded", "X-Twilio-Signature", signature).Code
 }
 
 func pemOf(key any) string {
@@ -224,7 +226,7 @@ func (n *node) fcm() *httpServer {
 		n.want("the assertion", []any{claims["iss"], claims["aud"], claims["scope"]}, "[sender@shop http://oauth/token https://www.googleapis.com/auth/firebase.messaging]")
 	})
 
-	oauth.always.Store(&reply{body: `{"access_token": "access", "token_type": "Bearer", "expires_in": 3600}`})
+	oauth.defaultReply.Store(&reply{body: `{"access_token": "access", "token_type": "Bearer", "expires_in": 3600}`})
 	return n.serve("google:80", func(r request) {
 		var body struct {
 			Message struct {
@@ -255,12 +257,12 @@ func (n *node) device(user, id, platform, token string) {
 	n.call("PUT", "/users/"+user+"/devices/"+id, `{"platform": %q, "token": %q}`, platform, token)
 }
 
-// mailServer is an SMTP server. Each of its switches affects the next command of a phase.
+// mailServer is a fake SMTP relay. onMail, onRcpt and onData queue injected results, one for each MAIL, RCPT or DATA command.
 type mailServer struct {
-	mails               recorded[*netmail.Message]
-	onMail, onRcpt      recorded[error]
-	onData              recorded[func(net.Conn) error]
-	recipients, logins  recorded[string]
+	mails               syncList[*netmail.Message]
+	onMail, onRcpt      syncList[error]
+	onData              syncList[func(net.Conn) error]
+	recipients, logins  syncList[string]
 	closesAfterEachMail atomic.Bool
 }
 

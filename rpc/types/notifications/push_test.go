@@ -19,13 +19,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/channel"
 )
 
+// devices returns the number of a user's active devices.
 func (n *node) devices(user string) string {
 	n.t.Helper()
 	return at(n.call("GET", "/users/"+user+"/profile", ""), "devices.count")
 }
 
-func TestAPNsRemovesOnlyATokenFromBeforeItsTimestamp(t *testing.T) {
-	for registered, left := range map[time.Duration]int{time.Second: 1, -time.Second: 0} {
+func TestAPNsGoneRemovesTokenOnlyIfRegisteredBeforeTimestamp(t *testing.T) {
+	for registered, wantDevices := range map[time.Duration]int{time.Second: 1, -time.Second: 0} {
 		withNode(t, func(n *node) {
 			apple := n.apns()
 			n.template("push", `"channels": ["push"]`)
@@ -34,19 +35,19 @@ func TestAPNsRemovesOnlyATokenFromBeforeItsTimestamp(t *testing.T) {
 			n.send("push", "ann", "x")
 			n.settle()
 			n.wantStates("ann", "push failed gone")
-			n.want(fmt.Sprint("devices that were registered ", registered, " after the timestamp"), n.devices("ann"), left)
+			n.want(fmt.Sprint("devices that were registered ", registered, " after the timestamp"), n.devices("ann"), wantDevices)
 		})
 	}
 }
 
-func TestAPNsGetsTheSameIDAgainAndANewTokenEachHour(t *testing.T) {
+func TestAPNsRetryKeepsIDAndProviderTokenIsRenewed(t *testing.T) {
 	withNode(t, func(n *node) {
 		apple := n.apns()
 		n.template("push", `"channels": ["push"]`)
 		n.device("ann", "phone", "ios", "ab12")
 		apple.replies.add(reply{hang: true})
 		n.send("push", "ann", "x")
-		n.pass(61 * time.Minute)
+		n.advance(61 * time.Minute)
 		n.send("push", "ann", "y")
 		n.settle()
 
@@ -57,14 +58,14 @@ func TestAPNsGetsTheSameIDAgainAndANewTokenEachHour(t *testing.T) {
 	})
 }
 
-func TestFCMRemovesATokenOnlyIfTheErrorIsAboutIt(t *testing.T) {
+func TestFCMRemovesDeviceOnlyOnTokenErrors(t *testing.T) {
 	violation := func(field string) string {
 		return `{"error": {"details": [{"errorCode": "INVALID_ARGUMENT"}, {"fieldViolations": [{"field": "` + field + `"}]}]}}`
 	}
 
 	for _, c := range []struct {
 		reply
-		left int
+		wantDevices int
 	}{
 		{reply{status: 400, body: violation("message.data[0].value")}, 1},
 		{reply{status: 404, body: "no such project"}, 1},
@@ -79,13 +80,13 @@ func TestFCMRemovesATokenOnlyIfTheErrorIsAboutIt(t *testing.T) {
 			google.replies.add(c.reply)
 
 			job := n.send("push", "ann", "x")
-			n.pass(time.Minute)
-			n.want(c.body, []any{n.devices("ann"), google.count(), at(n.status(job), "deliveries.0.failed")}, []int{c.left, 1, 1})
+			n.advance(time.Minute)
+			n.want(c.body, []any{n.devices("ann"), google.count(), at(n.status(job), "deliveries.0.failed")}, []int{c.wantDevices, 1, 1})
 		})
 	}
 }
 
-func TestATokenBelongsToTheUserWhoHasRegisteredItLast(t *testing.T) {
+func TestDeviceTokenBelongsToLastRegisteredUser(t *testing.T) {
 	withNode(t, func(n *node) {
 		apple := n.apns()
 		n.template("push", `"channels": ["push"]`)
@@ -109,28 +110,28 @@ func TestATokenBelongsToTheUserWhoHasRegisteredItLast(t *testing.T) {
 	})
 }
 
-func TestEachDeviceGetsAMessageOnceWhileAnotherProviderIsDown(t *testing.T) {
+func TestPushReachesEachDeviceOnceIfOneProviderIsDown(t *testing.T) {
 	withNode(t, func(n *node) {
 		apple := n.apns()
 		google := n.fcm()
 		n.template("push", `"channels": ["push"]`)
 		n.device("ann", "tablet", "android", "token")
 		n.device("ann", "phone", "ios", "ab12")
-		apple.always.Store(&reply{status: 503})
+		apple.defaultReply.Store(&reply{status: 503})
 		n.send("push", "ann", "x")
 		n.settle()
 		n.want("requests to FCM at once", google.count(), 1)
-		n.pass(10 * time.Minute)
-		apple.always.Store(nil)
+		n.advance(10 * time.Minute)
+		apple.defaultReply.Store(nil)
 
 		failed := apple.count()
-		n.pass(10 * time.Minute)
+		n.advance(10 * time.Minute)
 		n.want("further requests to APNs, and all to FCM", []int{apple.count() - failed, google.count()}, "[1 1]")
 		n.wantStates("ann", "push sent")
 	})
 }
 
-func TestWebPushGoesOnlyToAllowedHostsAndOneEndpointPausesNoOther(t *testing.T) {
+func TestWebPushEnforcesAllowlistAndIsolatesEndpointFailures(t *testing.T) {
 	withNode(t, func(n *node) {
 		stored := n.provider("web", &pb.Provider{Kind: "webpush", From: "mailto:ops@example.com", Hosts: []string{"localhost"}})
 		point, _ := channel.DecodeKey(stored["public_key"].(string))
@@ -150,7 +151,7 @@ func TestWebPushGoesOnlyToAllowedHostsAndOneEndpointPausesNoOther(t *testing.T) 
 		}
 
 		for _, endpoint := range []string{"http://169.254.169.254/", "https://localhost.evil.example/", "https://localhost@evil.example/", "file:///etc/passwd"} {
-			n.rejects(400, "hosts", "PUT", "/users/ann/devices/d", subscription(endpoint))
+			n.wantError(400, "hosts", "PUT", "/users/ann/devices/d", subscription(endpoint))
 		}
 
 		n.template("push", `"channels": ["push"]`)
@@ -163,16 +164,16 @@ func TestWebPushGoesOnlyToAllowedHostsAndOneEndpointPausesNoOther(t *testing.T) 
 		n.settle()
 		n.send("push", "bob", "x")
 		n.send("push", "bob", strings.Repeat("x", 4000))
-		n.pass(59 * time.Minute)
+		n.advance(59 * time.Minute)
 		n.wantStates("ann", "push pending retry")
 		n.wantStates("bob", "push sent", "push failed too_large")
 		service.replies.add(reply{status: 410})
-		n.pass(15 * time.Minute)
+		n.advance(15 * time.Minute)
 		n.want("devices after status 410", n.devices("ann"), 0)
 	})
 }
 
-// withPhone has Twilio, and the user ann with a number.
+// withPhone runs test on a node that has a fake Twilio provider, and the user ann with a phone number.
 func withPhone(t *testing.T, test func(n *node, twilio *httpServer)) {
 	withNode(t, func(n *node) {
 		twilio := n.twilio()
@@ -181,7 +182,7 @@ func withPhone(t *testing.T, test func(n *node, twilio *httpServer)) {
 	})
 }
 
-func TestCallbacksCountOnceInAnyOrderAndNeedTheirSignature(t *testing.T) {
+func TestTwilioCallbacksAreIdempotentAndRequireSignature(t *testing.T) {
 	withPhone(t, func(n *node, twilio *httpServer) {
 		n.template("sms", `"channels": ["sms"]`)
 		job := n.send("sms", "ann", "x")
@@ -199,13 +200,13 @@ func TestCallbacksCountOnceInAnyOrderAndNeedTheirSignature(t *testing.T) {
 	})
 }
 
-func TestATextMessageWithoutAResponseStaysUnknownUntilACallback(t *testing.T) {
+func TestSMSWithoutResponseStaysUnknownUntilCallback(t *testing.T) {
 	for _, resp := range []reply{{hang: true}, {status: 500}} {
 		withPhone(t, func(n *node, twilio *httpServer) {
 			n.template("sms", `"channels": ["sms"]`)
 			twilio.replies.add(resp)
 			n.send("sms", "ann", "x")
-			n.pass(time.Hour)
+			n.advance(time.Hour)
 			n.wantStates("ann", "sms unknown no_answer")
 			n.want("requests", twilio.count(), 1)
 			n.callback(twilio.requests.take(), twilioToken, url.Values{"MessageStatus": {"sent"}})
@@ -214,37 +215,37 @@ func TestATextMessageWithoutAResponseStaysUnknownUntilACallback(t *testing.T) {
 	}
 }
 
-func TestACriticalNotificationEscalatesUntilItIsAcknowledged(t *testing.T) {
+func TestCriticalNotificationEscalatesUntilAcknowledged(t *testing.T) {
 	withPhone(t, func(n *node, twilio *httpServer) {
 		n.apns()
 		n.device("ann", "phone", "ios", "ab12")
-		n.prefer("ann", `{"category": "*", "channel": "*", "settings": {"quiet_hours_start": "22:00", "quiet_hours_end": "07:00"}}`)
+		n.putPreference("ann", `{"category": "*", "channel": "*", "settings": {"quiet_hours_start": "22:00", "quiet_hours_end": "07:00"}}`)
 		n.template("alarm", `"channels": ["push", "sms", "voice"], "priority": 5`)
 
 		job := n.send("alarm", "ann", "x")
-		n.pass(59 * time.Second)
+		n.advance(59 * time.Second)
 		n.wantStates("ann", "push sent", "sms pending escalation", "voice pending earlier_channel")
-		n.pass(2 * time.Second)
+		n.advance(2 * time.Second)
 		n.event(job, "ann", "sms", "acknowledged")
-		n.pass(time.Hour)
+		n.advance(time.Hour)
 		n.wantStates("ann", "push sent", "sms sent", "voice skipped acknowledged")
 		n.want("requests to Twilio", twilio.count(), 1)
 	})
 }
 
-func TestEscalationPassesOverChannelsThatCannotSend(t *testing.T) {
+func TestEscalationSkipsChannelsThatCannotSend(t *testing.T) {
 	withPhone(t, func(n *node, twilio *httpServer) {
-		n.webhook("hook", "").always.Store(&reply{hang: true})
+		n.webhook("hook", "").defaultReply.Store(&reply{hang: true})
 		n.template("alarm", `"channels": ["push", "webhook", "voice"], "priority": 5`)
 		n.send("alarm", "ann", "<fire> & smoke")
 		n.settle()
 		n.wantStates("ann", "push skipped no_address", "webhook sending", "voice pending escalation")
-		n.pass(time.Minute)
+		n.advance(time.Minute)
 		n.want("the call", twilio.requests.take().form().Get("Twiml"), "<Response><Say>&lt;fire&gt; &amp; smoke</Say></Response>")
 	})
 }
 
-func TestTheRouteFirstGoesOnWhenAChannelTurnsOutToHaveFailed(t *testing.T) {
+func TestRouteFirstFallsBackAfterBounce(t *testing.T) {
 	withPhone(t, func(n *node, twilio *httpServer) {
 		n.template("code", `"channels": ["email", "sms", "in_app"], "route": "first"`)
 		n.send("code", "ann", "1234")

@@ -25,7 +25,7 @@ import (
 
 const maxAttributes, maxAttributeValue = 32, 256
 
-// phoneNumber matches the form of ITU-T E.164.
+// phoneNumber matches a number in E.164 format.
 var phoneNumber = regexp.MustCompile(`^\+[1-9][0-9]{2,14}$`)
 
 func checkPhone(c *check.Fields, what, number string) {
@@ -121,6 +121,7 @@ func (s *service) getProfile(ctx context.Context, req *pb.RecipientRequest) (*pb
 	return showProfile(u), nil
 }
 
+// erase deletes a user's data in batches, and releases the addresses of the user's devices.
 func (s *service) erase(ctx context.Context, req *pb.RecipientRequest) (*pb.Accepted, error) {
 	if err := checkName("user_id", req.UserId); err != nil {
 		return nil, err
@@ -142,7 +143,7 @@ func (s *service) erase(ctx context.Context, req *pb.RecipientRequest) (*pb.Acce
 	return &pb.Accepted{}, err
 }
 
-const maxCap = 1000
+const maxFrequencyCap = 1000
 
 func planPutPreferences(req *pb.PutPreferencesRequest, _ serve.Who) (serve.Step, error) {
 	var c check.Fields
@@ -183,7 +184,7 @@ func checkPreference(c *check.Fields, path string, given *pb.Preference) *pb.Pre
 	}
 
 	limit := given.Settings.GetFrequencyCap()
-	c.Between(path+".settings.frequency_cap", float64(limit), 0, maxCap)
+	c.Between(path+".settings.frequency_cap", float64(limit), 0, maxFrequencyCap)
 	p := &pb.Preference{Category: given.Category, Channel: given.Channel, Enabled: given.Enabled}
 	if from != "" || limit != 0 {
 		p.Settings = &pb.PreferenceSettings{QuietHoursStart: from, QuietHoursEnd: until, FrequencyCap: limit}

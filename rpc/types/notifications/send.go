@@ -32,13 +32,13 @@ import (
 )
 
 const (
-	maxVariables = 32 << 10 // bytes of JSON
-	// maxLifetime is the maximum expires_in, in seconds. It leaves time for delivery receipts before a notification is deleted.
-	maxLifetime = 21 * 24 * 3600
-	// maxAhead is how far in the future a job can be scheduled.
-	maxAhead = 5 * 365 * 24 * time.Hour
-	// latestZone is the furthest that a time zone can be behind UTC.
-	latestZone = 12 * time.Hour
+	maxVariablesBytes = 32 << 10 // bytes of JSON
+	// maxLifetimeSeconds is the maximum expires_in. It leaves time for delivery receipts before a notification is deleted.
+	maxLifetimeSeconds = 21 * 24 * 3600
+	// maxScheduleAhead is how far in the future a job can be scheduled.
+	maxScheduleAhead = 5 * 365 * 24 * time.Hour
+	// maxBehindUTC is the furthest that a time zone can be behind UTC.
+	maxBehindUTC = 12 * time.Hour
 )
 
 // jobRequest is what SendRequest and BulkRequest have in common.
@@ -105,13 +105,13 @@ func (s *service) createJob(ctx context.Context, req jobRequest, a *audience) (*
 		j.User = a.users[0]
 	}
 
-	request, err := s.identify(ctx, req, j)
+	request, err := s.assignJobID(ctx, req, j)
 	if err != nil {
 		return nil, err
 	}
 
 	if err := s.planJob(ctx, req, j); err != nil {
-		return s.earlierJob(ctx, j, err)
+		return s.existingJobOrError(ctx, j, err)
 	}
 	if err := s.tickets.EnsureKey(ctx); err != nil { // in case the call that stored the template was interrupted
 		return nil, err
@@ -123,9 +123,9 @@ func (s *service) createJob(ctx context.Context, req jobRequest, a *audience) (*
 	return shards.Next[state.Job](ctx, request, machine.OpCreateJob, &state.CreateJob{Job: j})
 }
 
-// identify derives a job id that is stable across retries of the request. The job row then serves as the idempotency record, so
+// assignJobID derives a job id that is stable across retries of the request. The job row then serves as the idempotency record, so
 // no separate record is needed.
-func (s *service) identify(ctx context.Context, req jobRequest, j *state.Job) (request *shards.Request, err error) {
+func (s *service) assignJobID(ctx context.Context, req jobRequest, j *state.Job) (request *shards.Request, err error) {
 	key := serve.IdempotencyKey(ctx)
 	if key != "" {
 		request = &shards.Request{Node: s.node, Caller: serve.Anonymous(s.node)}
@@ -152,15 +152,16 @@ func (s *service) identify(ctx context.Context, req jobRequest, j *state.Job) (r
 
 	hash := sha256.Sum256([]byte(key))
 	j.Id = hash[:machine.JobIDSize]
+	// A job id begins with its slot. Use the user's slot, so that one command can create both the job and its notification.
 	if j.User != "" {
 		binary.BigEndian.PutUint16(j.Id, routing.Slot(j.User))
 	}
 	return request, nil
 }
 
-// earlierJob handles a request that failed validation. If an earlier attempt of the same request created a job, it returns that
-// job, because the template may have changed since. Otherwise it returns the validation error.
-func (s *service) earlierJob(ctx context.Context, j *state.Job, validationErr error) (*state.Job, error) {
+// existingJobOrError handles a request that failed validation. If an earlier attempt of the same request created a job, it returns
+// that job, because the template may have changed since. Otherwise it returns the validation error.
+func (s *service) existingJobOrError(ctx context.Context, j *state.Job, validationErr error) (*state.Job, error) {
 	if kind := serve.KindOf(validationErr); j.Fingerprint == 0 || (kind != serve.Invalid && kind != serve.NotFound) {
 		return nil, validationErr
 	}
@@ -182,7 +183,7 @@ func (s *service) planJob(ctx context.Context, req jobRequest, j *state.Job) err
 	checkChannels(&c, req.GetChannels())
 	c.Between("priority", float64(req.GetPriority()), 0, pb.Critical)
 
-	lifetime := c.Millis("expires_in", req.GetExpiresIn(), 0, maxLifetime)
+	lifetime := c.Millis("expires_in", req.GetExpiresIn(), 0, maxLifetimeSeconds)
 	variables := encodeVariables(&c, req.GetVariables())
 	if c.Err != nil {
 		return c.Err
@@ -203,13 +204,13 @@ func (s *service) planJob(ctx context.Context, req jobRequest, j *state.Job) err
 		plan.Digest = 0
 	}
 
-	held := plan.Digest // the longest intentional delay of a notification
+	maxHoldMillis := plan.Digest // the longest intentional delay of a notification
 	for _, v := range plan.Variants {
-		held = max(held, plan.Digest+v.Delay)
+		maxHoldMillis = max(maxHoldMillis, plan.Digest+v.Delay)
 	}
 
-	if plan.Lifetime = cmp.Or(lifetime, held+machine.Day); plan.Lifetime <= held {
-		return serve.Invalidf("expires_in must be above %v seconds, for which the template's digest or variants hold a notification back", serve.Seconds(held))
+	if plan.Lifetime = cmp.Or(lifetime, maxHoldMillis+machine.Day); plan.Lifetime <= maxHoldMillis {
+		return serve.Invalidf("expires_in must be above %v seconds, for which the template's digest or variants hold a notification back", serve.Seconds(maxHoldMillis))
 	}
 	if err := template.Check(ctx, variables, slices.Contains(plan.Channels, pb.Email)); err != nil {
 		return shards.RenderError(ctx, err)
@@ -219,6 +220,7 @@ func (s *service) planJob(ctx context.Context, req jobRequest, j *state.Job) err
 	return s.planStart(ctx, req, j)
 }
 
+// planOf returns the delivery settings of a template, with durations in milliseconds.
 func planOf(t *pb.Template) *state.Plan {
 	millis := func(seconds float64) int64 { return int64(math.Ceil(seconds * 1000)) }
 	plan := &state.Plan{
@@ -232,11 +234,12 @@ func planOf(t *pb.Template) *state.Plan {
 	return plan
 }
 
+// encodeVariables returns the variables as compact JSON, and records any error in c.
 func encodeVariables(c *check.Fields, variables *structpb.Struct) []byte {
 	if len(variables.GetFields()) == 0 {
 		return nil
 	}
-	if c.AtMost("variables", proto.Size(variables), 4*maxVariables, "bytes"); c.Err != nil { // before it is encoded
+	if c.AtMost("variables", proto.Size(variables), 4*maxVariablesBytes, "bytes"); c.Err != nil { // a cheap, loose bound before encoding
 		return nil
 	}
 
@@ -246,7 +249,7 @@ func encodeVariables(c *check.Fields, variables *structpb.Struct) []byte {
 		c.Failf("variables has a value that cannot be encoded as JSON")
 	}
 
-	c.AtMost("variables", compact.Len(), maxVariables, "bytes")
+	c.AtMost("variables", compact.Len(), maxVariablesBytes, "bytes")
 	return compact.Bytes()
 }
 
@@ -274,20 +277,20 @@ func (s *service) planStart(ctx context.Context, req jobRequest, j *state.Job) e
 
 	j.EstimatedStart = plan.Start
 	if req.GetLocalTime() != "" {
-		reading, err := time.Parse("2006-01-02T15:04", req.GetLocalTime())
+		wallClock, err := time.Parse("2006-01-02T15:04", req.GetLocalTime())
 		if err != nil {
-			reading, err = time.Parse("2006-01-02T15:04:05", req.GetLocalTime())
+			wallClock, err = time.Parse("2006-01-02T15:04:05", req.GetLocalTime())
 		}
-		if err != nil || reading.Add(latestZone).Before(now) {
+		if err != nil || wallClock.Add(maxBehindUTC).Before(now) {
 			c.Failf("local_time %.64q must be a time without a zone that is still in the future in some zone, such as %s", req.GetLocalTime(), now.AddDate(0, 0, 1).Format("2006-01-02T09:00"))
 		}
 
-		first, _ := walltime.Moments(reading, s.zones.Of(plan.Zone))
-		plan.Local, plan.Start, j.EstimatedStart = true, reading.UnixMilli(), first.UnixMilli()
+		first, _ := walltime.Moments(wallClock, s.zones.Of(plan.Zone))
+		plan.Local, plan.Start, j.EstimatedStart = true, wallClock.UnixMilli(), first.UnixMilli()
 	}
 
 	switch start := time.UnixMilli(plan.Start); {
-	case req.GetCron() == "" && start.After(now.Add(maxAhead)):
+	case req.GetCron() == "" && start.After(now.Add(maxScheduleAhead)):
 		c.Failf("the job would begin in more than five years: check scheduled_at or local_time")
 	case req.GetScheduledAt() != nil && start.Before(now) && req.GetExpiresIn() != 0:
 		// The job starts now, but its TTL counts from scheduled_at, so a late request cannot extend the deadline.

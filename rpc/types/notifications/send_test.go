@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func TestBadInputIsRejectedWithItsLocation(t *testing.T) {
+func TestInvalidRequestsAreRejectedWithSpecificErrors(t *testing.T) {
 	withInbox(t, func(n *node) {
 		const send = `{"template_id": "note", "user_ids": ["ann"], "variables": {"text": "x"}, `
 		for body, text := range map[string]string{
@@ -28,19 +28,19 @@ func TestBadInputIsRejectedWithItsLocation(t *testing.T) {
 			send + `"cron": "@daily", "zone": "Local"}`:                                              "IANA",
 			send + `"channels": ["fax"]}`:                                                            "use push",
 		} {
-			n.rejects(400, text, "POST", "/notifications/send", body)
+			n.wantError(400, text, "POST", "/notifications/send", body)
 		}
 
 		for _, segment := range []string{`{}`, `{"filter_type": "user_list"}`, `{"filter_type": "all_users", "user_list": ["ann"]}`, `{"filter_type": "criteria", "criteria": {"plan": []}}`} {
-			n.rejects(400, "", "POST", "/notifications/bulk", `{"template_id": "note", "variables": {"text": "x"}, "user_segment": `+segment+`}`)
+			n.wantError(400, "", "POST", "/notifications/bulk", `{"template_id": "note", "variables": {"text": "x"}, "user_segment": `+segment+`}`)
 		}
 
-		n.rejects(400, "content[0].body:2", "PUT", "/templates/t", `{"channels": ["in_app"], "content": [{"body": "Hello\n{{nope .x}}"}]}`)
-		n.rejects(400, "must not contain *", "POST", "/users/a*/inbox/ticket", "{}")
+		n.wantError(400, "content[0].body:2", "PUT", "/templates/t", `{"channels": ["in_app"], "content": [{"body": "Hello\n{{nope .x}}"}]}`)
+		n.wantError(400, "must not contain *", "POST", "/users/a*/inbox/ticket", "{}")
 	})
 }
 
-func TestOneBadRecipientCostsTheOthersNothing(t *testing.T) {
+func TestSendSkipsInvalidRecipientAndDeliversToOthers(t *testing.T) {
 	withMail(t, func(n *node, relay *mailServer) {
 		resp := n.call("POST", "/notifications/send", `{"template_id": "mail", "user_ids": ["ann", "", "stranger", "ann"], "variables": {"text": "x"}}`)
 		n.settle()
@@ -61,7 +61,7 @@ func TestAKeyFindsItsJobAfterTheTemplateHasChanged(t *testing.T) {
 		status, _ := send("y")
 		n.want("the status of another request with the key", status, 409)
 		n.call("DELETE", "/templates/note", "")
-		n.pass(48 * time.Hour)
+		n.advance(48 * time.Hour)
 
 		_, again := send("x")
 		n.want("the response two days later", again, first)
@@ -69,7 +69,7 @@ func TestAKeyFindsItsJobAfterTheTemplateHasChanged(t *testing.T) {
 	})
 }
 
-func TestTheClosestLanguageIsUsed(t *testing.T) {
+func TestClosestLanguageIsUsed(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.call("PUT", "/templates/t", `{"channels": ["in_app"], "content": [{"language": "en", "body": "Hello"}, {"language": "de", "body": "Hallo"}]}`)
 		for language, want := range map[string]string{"de-AT": "[Hallo]", "fr": "[Hello]", "en-GB": "[Hello]"} {
@@ -81,7 +81,7 @@ func TestTheClosestLanguageIsUsed(t *testing.T) {
 	})
 }
 
-func TestASegmentHasOnlyMatchingUsersOfTheCallerAlsoIfShardsSplit(t *testing.T) {
+func TestSegmentSelectsOnlyTenantsMatchingUsersDuringSplit(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.template("shop%2Fnote", `"channels": ["in_app"]`)
 		for i := range 1500 {
@@ -92,9 +92,9 @@ func TestASegmentHasOnlyMatchingUsersOfTheCallerAlsoIfShardsSplit(t *testing.T) 
 		const bulk = `{"template_id": "shop/note", "variables": {"text": "x"}, "user_segment": {"filter_type": "criteria", "criteria": {"plan": ["0", "1"]}}}`
 		_, resp := shop.REST("POST", "/api/v1/notifications/bulk", bulk)
 		n.SplitBefore(5)
-		n.pass(time.Second)
+		n.advance(time.Second)
 		n.Publish() // the job itself may have moved to the new shard
-		n.pass(5 * time.Second)
+		n.advance(5 * time.Second)
 
 		status := n.status(resp["job_id"].(string))
 		n.want("estimate, recipients, sent and status", []any{resp["estimated_users"], status["total_recipients"], at(status, "deliveries.0.sent"), status["status"]}, "[500 500 500 completed]")
@@ -108,17 +108,17 @@ func TestClicksAreCountedAndVariantsAreCompared(t *testing.T) {
 		n.call("PUT", "/templates/offer", `{"channels": ["webhook"], "content": [{"title": "a", "body": "{{track \"https://shop.example/?x=1\"}}"}], "variants": [
 			{"name": "now"}, {"name": "later", "delay_seconds": 60, "content": [{"title": "b", "body": "no link"}]}]}`)
 		n.sendMany("offer", 200, "")
-		n.pass(59 * time.Second)
+		n.advance(59 * time.Second)
 
 		early := hook.requests.all()
 		for _, r := range early {
 			for range 2 {
-				w := n.visit("GET", at(r.json(), "body"), "")
+				w := n.publicRequest("GET", at(r.json(), "body"), "")
 				n.want("the redirect", fmt.Sprint(w.Code, " ", w.Header().Get("Location")), "302 https://shop.example/?x=1")
 			}
 		}
 
-		n.pass(2 * time.Second)
+		n.advance(2 * time.Second)
 		stats := n.call("GET", "/templates/offer/stats", "")
 		n.want("the first variant", []string{at(stats, "variants.0.sent"), at(stats, "variants.0.read"), at(stats, "variants.0.clicked")}, slices.Repeat([]int{len(early)}, 3))
 
@@ -129,7 +129,7 @@ func TestClicksAreCountedAndVariantsAreCompared(t *testing.T) {
 	})
 }
 
-func TestErasingAUserLeavesNoRowWithTheirData(t *testing.T) {
+func TestEraseLeavesNoRowsWithUserData(t *testing.T) {
 	withInbox(t, func(n *node) {
 		const user = "canary-user"
 		n.call("PUT", "/templates/likes", `{"channels": ["in_app"], "digest_seconds": 60, "content": [{"body": "{{len .items}}"}]}`)
@@ -148,7 +148,7 @@ func TestErasingAUserLeavesNoRowWithTheirData(t *testing.T) {
 			view, _ := shard.View()
 			fsm.ScanBackup(view, nil, func(key, value []byte) bool {
 				if id, _, isExpiry := fsm.OwnerOf(key); id == pb.TypeID && !isExpiry && strings.Contains(string(key)+string(value), "canary") {
-					n.t.Errorf("the row %q is left", key)
+					n.t.Errorf("row %q still contains the user's data after erasure", key)
 				}
 				return !n.t.Failed()
 			})
@@ -157,7 +157,7 @@ func TestErasingAUserLeavesNoRowWithTheirData(t *testing.T) {
 	})
 }
 
-func TestATenantCannotCancelTheJobsOfOthersWithASharedTemplate(t *testing.T) {
+func TestTenantCannotCancelOtherTenantsJobWithSharedTemplate(t *testing.T) {
 	withInbox(t, func(n *node) {
 		tenant := func(name string) servetest.Caller {
 			grant := func(pattern string) access.Grant {
@@ -176,7 +176,7 @@ func TestATenantCannotCancelTheJobsOfOthersWithASharedTemplate(t *testing.T) {
 	})
 }
 
-func TestAnErasedUserDoesNotComeBack(t *testing.T) {
+func TestErasedUserIsNotRecreatedByRetryOrOptOut(t *testing.T) {
 	withInbox(t, func(n *node) {
 		n.profile("ann", `"language": "en"`)
 		send := func() {
@@ -188,10 +188,10 @@ func TestAnErasedUserDoesNotComeBack(t *testing.T) {
 		n.wantStates("ann", "in_app delivered")
 		n.call("DELETE", "/users/ann/notifications", "")
 		send()
-		n.prefer("ann", `{"category": "offers", "channel": "email", "enabled": false}`) // as the link in an old mail does
+		n.putPreference("ann", `{"category": "offers", "channel": "email", "enabled": false}`) // as an unsubscribe link in an old mail would
 		n.call("POST", "/notifications/bulk", `{"template_id": "note", "variables": {"text": "x"}, "user_segment": {"filter_type": "all_users"}}`)
 		n.settle()
 		n.wantStates("ann")
-		n.rejects(404, "no profile", "GET", "/users/ann/profile", "")
+		n.wantError(404, "no profile", "GET", "/users/ann/profile", "")
 	})
 }

@@ -40,14 +40,14 @@ func (s *service) stats(ctx context.Context, req *pb.TemplateStatsRequest) (*pb.
 	resp := &pb.TemplateStats{}
 	all := &state.Totals{}
 	for _, day := range slices.Sorted(maps.Keys(days)) {
-		shown := &pb.TemplateDay{Date: time.UnixMilli(int64(day) * machine.Day).UTC().Format(time.DateOnly)}
+		dayStats := &pb.TemplateDay{Date: time.UnixMilli(int64(day) * machine.Day).UTC().Format(time.DateOnly)}
 		for _, name := range pb.Channels() {
 			if slices.ContainsFunc(days[day].Counts, func(c *state.Tally) bool { return c.Channel == name }) {
-				shown.Deliveries = append(shown.Deliveries, showCounts(days[day].Counts, name))
+				dayStats.Deliveries = append(dayStats.Deliveries, showCounts(days[day].Counts, name))
 			}
 		}
 
-		resp.Days = append(resp.Days, shown)
+		resp.Days = append(resp.Days, dayStats)
 		machine.Merge(all, days[day])
 	}
 
@@ -76,15 +76,16 @@ func (s *service) readDays(ctx context.Context, template string, first uint32) (
 	})
 }
 
-// compareVariants compares each variant with the first one.
+// compareVariants runs a z-test of each variant against the first. compared names the metric: "clicked" if any variant has clicks,
+// and otherwise "read".
 func compareVariants(variants []*pb.TemplateVariant, all *state.Totals) (list []*pb.VariantCounts, compared string) {
 	for _, v := range variants {
 		sum := &pb.VariantCounts{Name: v.Name}
 		for _, c := range all.Counts {
 			if c.Variant == v.Name {
-				sum.Sent += count(c.Sent)
-				sum.Read += count(c.Read)
-				sum.Clicked += count(c.Clicked)
+				sum.Sent += clampCount(c.Sent)
+				sum.Read += clampCount(c.Read)
+				sum.Clicked += clampCount(c.Clicked)
 			}
 		}
 		list = append(list, sum)

@@ -22,10 +22,10 @@ import (
 const (
 	// maxStreams is the maximum number of inbox streams on one node.
 	maxStreams = 10_000
-	// streamTime is the maximum duration of a stream. Clients then reconnect, possibly to another node.
-	streamTime = time.Hour
-	streamPage = 20
-	waitTopic  = "notifications.inbox"
+	// maxStreamDuration is the maximum duration of a stream. Clients then reconnect, possibly to another node.
+	maxStreamDuration = time.Hour
+	streamPageSize    = 20
+	waitTopic         = "notifications.inbox"
 )
 
 // maxUserStreams limits the streams that the tickets of one user open on a node. A user needs one for each browser tab.
@@ -57,9 +57,9 @@ func (s *streams) changed(user string) {
 	defer s.mu.Unlock()
 
 	wake := func(waiters map[chan struct{}]bool) {
-		for woken := range waiters {
+		for wakeCh := range waiters {
 			select {
-			case woken <- struct{}{}:
+			case wakeCh <- struct{}{}:
 			default:
 			}
 		}
@@ -74,8 +74,8 @@ func (s *streams) changed(user string) {
 }
 
 // watch returns a channel that receives when a user's inbox may have changed, until stop is called.
-func (s *streams) watch(user string) (woken chan struct{}, stop func()) {
-	woken = make(chan struct{}, 1)
+func (s *streams) watch(user string) (wakeCh chan struct{}, stop func()) {
+	wakeCh = make(chan struct{}, 1)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -83,11 +83,11 @@ func (s *streams) watch(user string) (woken chan struct{}, stop func()) {
 		s.waiters[user] = make(map[chan struct{}]bool)
 	}
 
-	s.waiters[user][woken] = true
-	return woken, func() {
+	s.waiters[user][wakeCh] = true
+	return wakeCh, func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		if delete(s.waiters[user], woken); len(s.waiters[user]) == 0 {
+		if delete(s.waiters[user], wakeCh); len(s.waiters[user]) == 0 {
 			delete(s.waiters, user)
 		}
 	}
@@ -101,7 +101,7 @@ func (s *streams) waitAtLeader(ctx context.Context, _ uint32, request []byte) ([
 		return nil, err
 	}
 
-	woken, stop := s.watch(req.User)
+	wakeCh, stop := s.watch(req.User)
 	defer stop()
 
 	page, err := shards.Do[state.InboxPage](ctx, s.node, machine.OpInbox, &req)
@@ -113,7 +113,7 @@ func (s *streams) waitAtLeader(ctx context.Context, _ uint32, request []byte) ([
 	}
 
 	select {
-	case <-woken:
+	case <-wakeCh:
 	case <-time.After(sse.Heartbeat):
 	case <-s.draining:
 	case <-ctx.Done():
@@ -131,6 +131,7 @@ func (s *streams) serve(w http.ResponseWriter, r *http.Request) error {
 	return err
 }
 
+// stream writes new inbox items to w until the client disconnects, the node drains or maxStreamDuration has passed.
 func (s *streams) stream(w http.ResponseWriter, r *http.Request) error {
 	req, err := s.startOf(r)
 	if err != nil {
@@ -144,10 +145,11 @@ func (s *streams) stream(w http.ResponseWriter, r *http.Request) error {
 	}
 	defer release()
 
-	ctx, cancel := serve.LongPoll(r.Context(), streamTime)
+	ctx, cancel := serve.LongPoll(r.Context(), maxStreamDuration)
 	defer cancel()
 
 	var watching sync.WaitGroup
+	// Deferred calls run in reverse order, so the second cancel stops the goroutine before Wait.
 	defer watching.Wait()
 	defer cancel()
 
@@ -172,7 +174,7 @@ func (s *streams) stream(w http.ResponseWriter, r *http.Request) error {
 		}
 
 		for _, item := range items {
-			data, _ := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(showItem(item)) // its texts are UTF-8
+			data, _ := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(showItem(item)) // cannot fail: the strings are valid UTF-8
 			events.Send(item.Id, string(data))
 			req.Id = item.Id
 		}
@@ -183,7 +185,7 @@ func (s *streams) stream(w http.ResponseWriter, r *http.Request) error {
 
 // startOf returns the query for a stream's first items: those after Last-Event-ID or, without that header, only new ones.
 func (s *streams) startOf(r *http.Request) (*state.ReadInbox, error) {
-	req := &state.ReadInbox{User: r.PathValue("user_id"), Newer: true, Limit: streamPage}
+	req := &state.ReadInbox{User: r.PathValue("user_id"), Newer: true, Limit: streamPageSize}
 	if err := checkName("user_id", req.User); err != nil {
 		return nil, err
 	}

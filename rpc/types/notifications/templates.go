@@ -24,14 +24,14 @@ import (
 )
 
 const (
-	maxTemplate  = 96 << 10 // bytes
-	maxLanguages = 100
-	maxVariants  = 10
-	// maxDelay is the limit for digest windows, variant delays and escalation intervals, in seconds.
-	maxDelay = 7 * 24 * 3600
+	maxTemplateBytes = 96 << 10 // bytes
+	maxLanguages     = 100
+	maxVariants      = 10
+	// maxDelaySeconds is the limit for digest windows, variant delays and escalation intervals, in seconds.
+	maxDelaySeconds = 7 * 24 * 3600
 
-	defaultCategory, defaultPriority, defaultEscalation = "general", 3, 60
-	routeAll, routeFirst                                = "all", "first"
+	defaultCategory, defaultPriority, defaultEscalateSeconds = "general", 3, 60
+	routeAll, routeFirst                                     = "all", "first"
 )
 
 func (s *service) putTemplate(ctx context.Context, t *pb.Template) (*pb.Template, error) {
@@ -62,7 +62,7 @@ func (s *service) putTemplate(ctx context.Context, t *pb.Template) (*pb.Template
 
 func checkTemplate(t *pb.Template) error {
 	var c check.Fields
-	c.AtMost("the template", t.SizeVT(), maxTemplate, "bytes")
+	c.AtMost("the template", t.SizeVT(), maxTemplateBytes, "bytes")
 	c.Add(checkName("template_id", t.TemplateId))
 	if t.Category != "" {
 		c.Add(checkLabel("category", t.Category))
@@ -73,8 +73,8 @@ func checkTemplate(t *pb.Template) error {
 
 	checkChannels(&c, t.Channels)
 	c.Between("priority", float64(t.Priority), 0, pb.Critical)
-	c.Between("digest_seconds", t.DigestSeconds, 0, maxDelay)
-	c.Between("escalate_seconds", t.EscalateSeconds, 0, maxDelay)
+	c.Between("digest_seconds", t.DigestSeconds, 0, maxDelaySeconds)
+	c.Between("escalate_seconds", t.EscalateSeconds, 0, maxDelaySeconds)
 
 	if t.Route != "" && t.Route != routeAll && t.Route != routeFirst {
 		c.Failf("route %.64q: use all or first", t.Route)
@@ -103,9 +103,9 @@ func checkContent(c *check.Fields, field string, all []*pb.Content) {
 	for i, content := range all {
 		path := fmt.Sprintf("%s[%d]", field, i)
 		c.Add(serve.CheckLongText(path+".language", content.Language, maxLabel))
-		c.Add(serve.CheckLongText(path+".title", content.Title, maxTemplate))
-		c.Add(serve.CheckLongText(path+".body", content.Body, maxTemplate))
-		c.Add(serve.CheckLongText(path+".html", content.Html, maxTemplate))
+		c.Add(serve.CheckLongText(path+".title", content.Title, maxTemplateBytes))
+		c.Add(serve.CheckLongText(path+".body", content.Body, maxTemplateBytes))
+		c.Add(serve.CheckLongText(path+".html", content.Html, maxTemplateBytes))
 
 		if content.Title == "" && content.Body == "" && content.Html == "" {
 			c.Failf("%s needs a title, a body or html", path)
@@ -115,7 +115,7 @@ func checkContent(c *check.Fields, field string, all []*pb.Content) {
 
 func checkVariants(c *check.Fields, variants []*pb.TemplateVariant) {
 	const maxWeight = 1_000_000
-	hasUsers := len(variants) == 0
+	hasWeight := len(variants) == 0
 	for i, v := range variants {
 		path := fmt.Sprintf("variants[%d]", i)
 		c.Add(checkLabel(path+".name", v.Name))
@@ -124,12 +124,12 @@ func checkVariants(c *check.Fields, variants []*pb.TemplateVariant) {
 		}
 
 		c.Between(path+".weight", float64(v.GetWeight()), 0, maxWeight)
-		c.Between(path+".delay_seconds", v.DelaySeconds, 0, maxDelay)
+		c.Between(path+".delay_seconds", v.DelaySeconds, 0, maxDelaySeconds)
 		checkContent(c, path+".content", v.Content)
-		hasUsers = hasUsers || v.Weight == nil || *v.Weight > 0
+		hasWeight = hasWeight || v.Weight == nil || *v.Weight > 0
 	}
 
-	if !hasUsers {
+	if !hasWeight {
 		c.Failf("all variants have the weight 0: give one a weight")
 	}
 }
@@ -138,7 +138,7 @@ func checkVariants(c *check.Fields, variants []*pb.TemplateVariant) {
 func withDefaults(given *pb.Template) *pb.Template {
 	t := proto.CloneOf(given)
 	t.Category, t.Route = cmp.Or(t.Category, defaultCategory), cmp.Or(t.Route, routeAll)
-	t.Priority, t.EscalateSeconds = cmp.Or(t.Priority, defaultPriority), cmp.Or(t.EscalateSeconds, defaultEscalation)
+	t.Priority, t.EscalateSeconds = cmp.Or(t.Priority, defaultPriority), cmp.Or(t.EscalateSeconds, defaultEscalateSeconds)
 
 	for _, v := range t.Variants {
 		v.Weight = cmp.Or(v.Weight, new(uint32(1)))
@@ -150,6 +150,7 @@ func withDefaults(given *pb.Template) *pb.Template {
 	return t
 }
 
+// warnAboutTemplate adds response warnings for a template that is valid but probably will not work as intended.
 func (s *service) warnAboutTemplate(ctx context.Context, t *pb.Template) {
 	contents := slices.Clone(t.Content)
 	for _, v := range t.Variants {
@@ -175,8 +176,8 @@ func (s *service) warnAboutTemplate(ctx context.Context, t *pb.Template) {
 }
 
 func planGetTemplate(req *pb.TemplateRequest, _ serve.Who) (serve.Step, error) {
-	same := func(t *pb.Template) proto.Message { return t }
-	return shards.Step(machine.OpTemplate, &state.TemplateRef{Id: req.TemplateId}, same), checkName("template_id", req.TemplateId)
+	identity := func(t *pb.Template) proto.Message { return t }
+	return shards.Step(machine.OpTemplate, &state.TemplateRef{Id: req.TemplateId}, identity), checkName("template_id", req.TemplateId)
 }
 
 func planDeleteTemplate(req *pb.TemplateRequest, _ serve.Who) (serve.Step, error) {
@@ -190,8 +191,8 @@ func (s *service) listTemplates(ctx context.Context, req *pb.ListTemplatesReques
 
 	resp := &pb.ListTemplatesResponse{}
 	query := fsm.Call{Type: pb.TypeID, Op: machine.OpTemplates}
-	own := tenant.From(ctx, serve.Read, Area)
-	resp.NextPageToken, err = serve.List(ctx, s.node, query, req, own.Patterns(), func(_ string, t *pb.Template) {
+	readable := tenant.From(ctx, serve.Read, Area)
+	resp.NextPageToken, err = serve.List(ctx, s.node, query, req, readable.Patterns(), func(_ string, t *pb.Template) {
 		if req.Category == "" || t.Category == req.Category {
 			resp.Templates = append(resp.Templates, t)
 		}

@@ -36,7 +36,7 @@ func (s *service) heldWork(ctx context.Context) (held []serve.HeldWork, _ error)
 	for _, waiting := range jobs {
 		count := waiting.Deliveries
 		if j := waiting.Job; j.Due != 0 {
-			count = max(count, j.EstimatedUsers) // it has not added all its deliveries yet
+			count = max(count, j.EstimatedUsers) // the job has not created all its deliveries yet
 		}
 		held = append(held, serve.HeldWork{Kind: jobKind, Name: hex.EncodeToString(waiting.Id), Waiting: &count, Due: fsm.Time(waiting.Due)})
 	}
@@ -45,13 +45,13 @@ func (s *service) heldWork(ctx context.Context) (held []serve.HeldWork, _ error)
 
 // unfinishedJobs returns the selected jobs that may still send something, ordered by id: jobs that have yet to create
 // notifications, and jobs with waiting deliveries. On error, it also returns the jobs found so far.
-func (s *service) unfinishedJobs(ctx context.Context, selects func(*state.Job) bool) ([]*state.WaitingJob, error) {
+func (s *service) unfinishedJobs(ctx context.Context, filter func(*state.Job) bool) ([]*state.WaitingJob, error) {
 	if !s.tickets.HasKey() { // notifications were never used
 		return nil, nil
 	}
 
 	// Scan the open jobs first. A job that ends between the two scans has created its deliveries by then, so it is not missed.
-	found := jobSet{selects: selects, byID: make(map[string]*state.WaitingJob)}
+	found := jobSet{filter: filter, byID: make(map[string]*state.WaitingJob)}
 	err := s.findOpenJobs(ctx, found)
 	if err == nil {
 		err = s.findWaitingJobs(ctx, found)
@@ -68,11 +68,11 @@ func (s *service) unfinishedJobs(ctx context.Context, selects func(*state.Job) b
 
 // jobSet merges the per-shard reports about jobs.
 type jobSet struct {
-	selects func(*state.Job) bool
-	byID    map[string]*state.WaitingJob
+	filter func(*state.Job) bool
+	byID   map[string]*state.WaitingJob
 }
 
-func (set jobSet) wants(j *state.Job) bool { return j != nil && !j.Cancelled && set.selects(j) }
+func (set jobSet) wants(j *state.Job) bool { return j != nil && !j.Cancelled && set.filter(j) }
 
 func (set jobSet) add(part *state.WaitingJob) {
 	if part.Job != nil && !set.wants(part.Job) {

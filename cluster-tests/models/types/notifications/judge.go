@@ -19,52 +19,52 @@ import (
 
 // The kinds of violations.
 const (
-	Lost      = "notification lost"      // it did not arrive or has no outcome, or its outcome disagrees with the sink
-	Twice     = "notification twice"     // it exists or arrived twice, or although its send had no effect
-	Forbidden = "notification forbidden" // it began above a cap, or after an opt-out, a cancellation or an acknowledgement
+	Lost      = "notification lost"      // a message did not arrive or has no outcome, or its outcome disagrees with the sink
+	Twice     = "notification twice"     // a message was duplicated, or exists although its send definitely failed
+	Forbidden = "notification forbidden" // an attempt exceeded a cap, or started after an opt-out, cancellation or acknowledgement
 )
 
 // The names of the checker's coverage counters.
 const (
-	lookedDeliveries = "deliveries compared with what their sinks received"
-	lookedCapped     = "deliveries that a cap has skipped"
-	lookedStopped    = "deliveries that were stopped before they began"
+	coverageDeliveries = "deliveries compared with what their sinks received"
+	coverageCapped     = "deliveries that a cap has skipped"
+	coverageStopped    = "deliveries that were stopped before they began"
 )
 
-// settleTime is how long deliveries may stay open once the cluster is healthy. It allows for lost attempts, backoff and open
+// settleTimeout is how long deliveries may stay open once the cluster is healthy. It allows for lost attempts, backoff and open
 // circuit breakers.
-const settleTime = 3 * time.Minute
+const settleTimeout = 3 * time.Minute
 
 // outcome is the final state of a user, as seen by the cluster and by the sinks.
 type outcome struct {
 	log *pb.NotificationLog
-	got map[string][]arrival // by channel
+	got map[string][]arrival // the messages that arrived, by channel
 }
 
 // Finish implements models.Finisher.
-func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged) {
-	j.Looked = map[string]int{lookedDeliveries: 0}
-	deadline := time.Now().Add(settleTime)
+func (l *load) Finish(ctx context.Context, proc *models.Process) (j models.Judged) {
+	j.Looked = map[string]int{coverageDeliveries: 0}
+	deadline := time.Now().Add(settleTimeout)
 	var mu sync.Mutex
-	var reading errgroup.Group
-	reading.SetLimit(16)
+	var readers errgroup.Group
+	readers.SetLimit(16)
 
 	for _, u := range l.users {
-		reading.Go(func() error {
-			o, err := l.await(ctx, by.Client, u, deadline)
+		readers.Go(func() error {
+			o, err := l.await(ctx, proc.Client, u, deadline)
 			mu.Lock()
 			defer mu.Unlock()
 
 			if err != nil {
 				j.Violations = append(j.Violations, models.Violationf(Lost, "user %s: %v", u.id, err))
 			} else {
-				j.Add(judge(u, o))
+				j.Add(checkUser(u, o))
 			}
 			return nil
 		})
 	}
 
-	_ = reading.Wait() // errors have become violations
+	_ = readers.Wait() // errors have become violations
 	return j
 }
 
@@ -78,6 +78,8 @@ func (l *load) await(ctx context.Context, c *client.Client, u *user, deadline ti
 	}
 }
 
+// read fetches a user's outcome once. It returns an error if a job or delivery is unfinished, or if the log changed during the
+// read.
 func (l *load) read(ctx context.Context, c *client.Client, u *user) (o outcome, err error) {
 	api := c.Notifications()
 	for _, s := range u.sends {
@@ -124,29 +126,30 @@ func (l *load) read(ctx context.Context, c *client.Client, u *user) (o outcome, 
 	return o, nil
 }
 
-// verdict collects the check results for one user.
-type verdict struct {
+// userChecker collects the check results for one user.
+type userChecker struct {
 	models.Judged
 	*user
 	outcome
 }
 
-func judge(u *user, o outcome) models.Judged {
-	v := &verdict{user: u, outcome: o}
+// checkUser returns the violations and coverage counts for one user.
+func checkUser(u *user, o outcome) models.Judged {
+	v := &userChecker{user: u, outcome: o}
 	v.Looked = make(map[string]int)
 
-	possible := 0
+	maxNotifications := 0
 	for _, s := range u.sends {
 		if !s.failed {
-			possible++
+			maxNotifications++
 		}
-		if s.job != "" && !u.mayStop && deliveryOf(o.log, s.job, pb.InApp) == nil {
-			v.violate(Lost, "send %d succeeded, but is not in the log", s.number)
+		if s.job != "" && !u.mayBeStopped && deliveryOf(o.log, s.job, pb.InApp) == nil {
+			v.addViolation(Lost, "send %d succeeded, but is not in the log", s.number)
 		}
 	}
 
-	if len(o.log.Notifications) > possible {
-		v.violate(Twice, "%d sends may have had an effect", possible)
+	if len(o.log.Notifications) > maxNotifications {
+		v.addViolation(Twice, "%d sends may have had an effect", maxNotifications)
 	}
 
 	for _, channel := range []string{pb.InApp, pb.Webhook} {
@@ -156,7 +159,7 @@ func judge(u *user, o outcome) models.Judged {
 	return v.Judged
 }
 
-func (v *verdict) violate(kind, format string, args ...any) {
+func (v *userChecker) addViolation(kind, format string, args ...any) {
 	v.Violations = append(v.Violations, models.Violationf(kind, "user %s: %s; the log is {%v}; the sinks have %v", v.id, fmt.Sprintf(format, args...), v.log, v.got))
 }
 
@@ -169,8 +172,8 @@ func deliveryOf(log *pb.NotificationLog, job, channel string) *pb.LoggedDelivery
 	return nil
 }
 
-// checkArrivals compares the outcomes on a channel with its sink.
-func (v *verdict) checkArrivals(channel string) {
+// checkArrivals compares the logged outcomes on a channel with the messages that actually arrived.
+func (v *userChecker) checkArrivals(channel string) {
 	arrived := 0
 	for _, s := range v.sends {
 		var ids []string
@@ -182,53 +185,53 @@ func (v *verdict) checkArrivals(channel string) {
 
 		arrived += min(len(ids), 1)
 		if len(slices.Compact(slices.Clone(ids))) > 1 || (s.failed && len(ids) > 0) {
-			v.violate(Twice, "send %d arrived by %s as %q", s.number, channel, ids)
+			v.addViolation(Twice, "send %d arrived by %s as %q", s.number, channel, ids)
 		}
 
 		d := deliveryOf(v.log, s.job, channel)
-		if d == nil { // its job is not known, or was cancelled before it reached the user
+		if d == nil { // the send returned no job id, or was cancelled before it reached the user
 			if s.job != "" && len(ids) > 0 {
-				v.violate(Lost, "send %d arrived, but is not in the log", s.number)
+				v.addViolation(Lost, "send %d arrived, but is not in the log", s.number)
 			}
 			continue
 		}
 
-		v.Looked[lookedDeliveries]++
+		v.Looked[coverageDeliveries]++
 		sent := d.State == "sent" || d.State == "delivered"
 
 		isCapped := d.Reason == "capped" && v.capped && channel == pb.Webhook
 		if isCapped {
-			v.Looked[lookedCapped]++
+			v.Looked[coverageCapped]++
 		}
 
 		switch {
 		case len(ids) > int(d.Attempts):
-			v.violate(Twice, "send %d arrived %d times by %s", s.number, len(ids), channel)
+			v.addViolation(Twice, "send %d arrived %d times by %s", s.number, len(ids), channel)
 		case sent != (len(ids) > 0) && d.State != "unknown":
-			v.violate(Lost, "send %d is %s on %s, but arrived %d times", s.number, d.State, channel, len(ids))
-		case !sent && !isCapped && !v.mayStop:
-			v.violate(Lost, "nothing explains that send %d is %s on %s", s.number, d.State, channel)
+			v.addViolation(Lost, "send %d is %s on %s, but arrived %d times", s.number, d.State, channel, len(ids))
+		case !sent && !isCapped && !v.mayBeStopped:
+			v.addViolation(Lost, "nothing explains that send %d is %s on %s", s.number, d.State, channel)
 		}
 	}
 
 	if v.capped && channel == pb.Webhook && arrived > frequencyCap {
-		v.violate(Forbidden, "%d messages arrived, and the cap is %d", arrived, frequencyCap)
+		v.addViolation(Forbidden, "%d messages arrived, and the cap is %d", arrived, frequencyCap)
 	}
 }
 
 // checkStop checks that no attempt started after an opt-out, a cancellation or an acknowledgement returned.
-func (v *verdict) checkStop(channel string) {
-	if v.stopped == nil {
+func (v *userChecker) checkStop(channel string) {
+	if v.logAtStop == nil {
 		return
 	}
 
 	job := v.sends[0].job
-	before := deliveryOf(v.stopped, job, channel).GetAttempts()
+	before := deliveryOf(v.logAtStop, job, channel).GetAttempts()
 	after := deliveryOf(v.log, job, channel).GetAttempts()
 	if before == 0 {
-		v.Looked[lookedStopped]++
+		v.Looked[coverageStopped]++
 	}
 	if after > before || len(v.got[channel]) > int(before) {
-		v.violate(Forbidden, "%s had %d attempts when it was stopped", channel, before)
+		v.addViolation(Forbidden, "%s had %d attempts when it was stopped", channel, before)
 	}
 }

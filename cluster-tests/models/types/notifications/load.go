@@ -25,13 +25,13 @@ const name = "notifications"
 
 // Type returns the data type.
 func Type() models.Type {
-	with := func(pairs int) func() models.Load {
+	newLoad := func(pairs int) func() models.Load {
 		return func() models.Load { return &load{pairs: pairs, sink: &sink{got: make(map[target][]arrival)}} }
 	}
-	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: with(1), Chaos: with(models.RealCallers / 2)}
+	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: newLoad(1), Chaos: newLoad(models.RealCallers / 2)}
 }
 
-// The templates. Each message lists the numbers of its sends.
+// The ids of the templates. The body of each message lists the numbers of the sends that it delivers.
 const (
 	plain    = "plain"
 	digested = "digested"
@@ -39,14 +39,14 @@ const (
 	critical = "critical"
 )
 
-// frequencyCap is the cap of the users who have one.
+// frequencyCap is the maximum number of webhook messages for a capped user.
 const frequencyCap = 2
 
 // load is the workload. Each step creates its own users, so that the checker knows every operation that could affect them.
 type load struct {
-	pairs  int // of clients
-	sink   *sink
-	serial atomic.Int64
+	pairs          int // the number of client pairs; in each pair, one client runs deliver and the other runs stop
+	sink           *sink
+	lastSendNumber atomic.Int64
 
 	mu    sync.Mutex
 	users []*user
@@ -56,18 +56,18 @@ type load struct {
 type user struct {
 	id     string
 	sends  []*send
-	capped bool
-	// stopped is the user's log just after a successful opt-out, cancellation or acknowledgement, if the log could be read.
-	stopped *pb.NotificationLog
-	// mayStop is true if an opt-out, cancellation or acknowledgement may have taken effect.
-	mayStop bool
+	capped bool // frequencyCap applies to this user
+	// logAtStop is the user's log just after a successful opt-out, cancellation or acknowledgement, if it could be read.
+	logAtStop *pb.NotificationLog
+	// mayBeStopped is true if an opt-out, cancellation or acknowledgement may have taken effect.
+	mayBeStopped bool
 }
 
 // send is a call of Send.
 type send struct {
-	number int64
+	number int64  // unique; appears in the message body
 	job    string // empty unless the call succeeded
-	failed bool   // it certainly had no effect
+	failed bool   // the call definitely had no effect
 }
 
 // call is the Input of an operation.
@@ -83,24 +83,24 @@ func (call) DataType() string { return name }
 func (c call) Describe() string { return c.What + " for " + c.User }
 
 // Prepare implements models.Preparer.
-func (l *load) Prepare(ctx context.Context, by *models.Process) error {
-	url, err := by.Serve(l.sink)
+func (l *load) Prepare(ctx context.Context, proc *models.Process) error {
+	url, err := proc.Serve(l.sink)
 	if err != nil {
 		return err
 	}
 
-	api := by.Client.Notifications()
+	api := proc.Client.Notifications()
 	if _, err := api.PutProvider(ctx, &sdk.Provider{Name: "sink", Kind: "webhook", Url: url}); err != nil {
 		return err
 	}
 
-	both := []string{sdk.InApp, sdk.Webhook}
-	one := []*sdk.Content{{Body: "{{.number}}"}}
+	channels := []string{sdk.InApp, sdk.Webhook}
+	content := []*sdk.Content{{Body: "{{.number}}"}}
 	for _, t := range []*sdk.Template{
-		{TemplateId: plain, Channels: both, Content: one},
-		{TemplateId: digested, Channels: both, DigestSeconds: 0.5, Content: []*sdk.Content{{Body: "{{range .items}}{{.number}} {{end}}"}}},
-		{TemplateId: delayed, Channels: both, Content: one, Variants: []*sdk.Variant{{Name: "later", DelaySeconds: 0.5}}},
-		{TemplateId: critical, Channels: both, Content: one, Priority: 5, EscalateSeconds: 0.5},
+		{TemplateId: plain, Channels: channels, Content: content},
+		{TemplateId: digested, Channels: channels, DigestSeconds: 0.5, Content: []*sdk.Content{{Body: "{{range .items}}{{.number}} {{end}}"}}},
+		{TemplateId: delayed, Channels: channels, Content: content, Variants: []*sdk.Variant{{Name: "later", DelaySeconds: 0.5}}},
+		{TemplateId: critical, Channels: channels, Content: content, Priority: 5, EscalateSeconds: 0.5},
 	} {
 		if _, err := api.PutTemplate(ctx, t); err != nil {
 			return err
@@ -126,8 +126,8 @@ func (l *load) newUsers(n int) (users []*user) {
 	return users
 }
 
-func (l *load) send(by *models.Process, template string, to ...*user) (*send, error) {
-	s := &send{number: l.serial.Add(1)}
+func (l *load) send(proc *models.Process, template string, to ...*user) (*send, error) {
+	s := &send{number: l.lastSendNumber.Add(1)}
 	var ids []string
 
 	l.mu.Lock()
@@ -136,8 +136,8 @@ func (l *load) send(by *models.Process, template string, to ...*user) (*send, er
 	}
 	l.mu.Unlock()
 
-	err := by.Do(call{fmt.Sprint("send ", s.number, " of ", template), ids[0]}, func(ctx context.Context) (any, error) {
-		job, err := by.Client.Notifications().Send(ctx, sdk.Message{Template: template, Variables: map[string]int64{"number": s.number}}, ids...)
+	err := proc.Do(call{fmt.Sprint("send ", s.number, " of ", template), ids[0]}, func(ctx context.Context) (any, error) {
+		job, err := proc.Client.Notifications().Send(ctx, sdk.Message{Template: template, Variables: map[string]int64{"number": s.number}}, ids...)
 		s.job = job.GetJobId()
 		return s.job, err
 	})
@@ -146,92 +146,94 @@ func (l *load) send(by *models.Process, template string, to ...*user) (*send, er
 	return s, err
 }
 
-func prefer(by *models.Process, u *user, p *sdk.Preference) error {
-	return by.Do(call{"preference", u.id}, func(ctx context.Context) (any, error) {
-		return nil, by.Client.Notifications().PutPreferences(ctx, u.id, p)
+func putPreference(proc *models.Process, u *user, p *sdk.Preference) error {
+	return proc.Do(call{"preference", u.id}, func(ctx context.Context) (any, error) {
+		return nil, proc.Client.Notifications().PutPreferences(ctx, u.id, p)
 	})
 }
 
 // deliver sends notifications that must arrive, unless a cap forbids it.
-func (l *load) deliver(by *models.Process) error {
+func (l *load) deliver(proc *models.Process) error {
 	template := plain
 	users := l.newUsers(1)
 
-	switch by.Rand.IntN(6) {
+	switch proc.Rand.IntN(6) {
 	case 0:
 		template = digested
 	case 1:
 		capped := &sdk.Preference{Category: pb.Any, Channel: sdk.Webhook, Settings: &sdk.Settings{FrequencyCap: frequencyCap}}
-		if err := prefer(by, users[0], capped); err != nil {
+		if err := putPreference(proc, users[0], capped); err != nil {
 			return err
 		}
 		users[0].capped = true
 	case 2:
-		_, err := l.send(by, plain, append(users, l.newUsers(2)...)...)
+		_, err := l.send(proc, plain, append(users, l.newUsers(2)...)...)
 		return err
 	default:
-		_, err := l.send(by, plain, users...)
+		_, err := l.send(proc, plain, users...)
 		return err
 	}
 
-	return by.Together(2*frequencyCap, func(by *models.Process, _ int) error {
-		_, err := l.send(by, template, users...)
+	// Send concurrently, so that the sends share a digest or exceed the cap.
+	return proc.Together(2*frequencyCap, func(proc *models.Process, _ int) error {
+		_, err := l.send(proc, template, users...)
 		return err
 	})
 }
 
 // stop races an opt-out, a cancellation or an acknowledgement against the beginning of deliveries.
-func (l *load) stop(by *models.Process) error {
+func (l *load) stop(proc *models.Process) error {
 	const optOut, cancel, acknowledge = 0, 1, 2
-	how := by.Rand.IntN(3)
+	action := proc.Rand.IntN(3)
 	template := delayed
 	count := 1
 
-	switch how {
+	switch action {
 	case cancel:
-		count += by.Rand.IntN(3)
+		count += proc.Rand.IntN(3)
 	case acknowledge:
 		template = critical
 	}
 
 	users := l.newUsers(count)
-	s, err := l.send(by, template, users...)
+	s, err := l.send(proc, template, users...)
 	if err != nil {
 		return err
 	}
 
-	time.Sleep(time.Duration(by.Rand.IntN(700)) * time.Millisecond)
-	api := by.Client.Notifications()
+	// The templates delay a delivery by 500 ms, so the stop can land on either side of its start.
+	time.Sleep(time.Duration(proc.Rand.IntN(700)) * time.Millisecond)
+	api := proc.Client.Notifications()
 	first := users[0]
 
 	for _, u := range users {
-		u.mayStop = true
+		u.mayBeStopped = true
 	}
 
-	switch how {
+	switch action {
 	case optOut:
-		err = prefer(by, first, &sdk.Preference{Category: pb.Any, Channel: pb.Any, Enabled: new(false)})
+		err = putPreference(proc, first, &sdk.Preference{Category: pb.Any, Channel: pb.Any, Enabled: new(false)})
 	case cancel:
-		err = by.Do(call{"cancel", first.id}, func(ctx context.Context) (any, error) {
+		err = proc.Do(call{"cancel", first.id}, func(ctx context.Context) (any, error) {
 			status, err := api.Cancel(ctx, s.job)
 			return status.GetStatus(), err
 		})
 	case acknowledge:
-		err = by.Do(call{"acknowledge", first.id}, func(ctx context.Context) (any, error) {
+		err = proc.Do(call{"acknowledge", first.id}, func(ctx context.Context) (any, error) {
 			return nil, api.Record(ctx, &sdk.Event{JobId: s.job, UserId: first.id, Type: "acknowledged"})
 		})
 	}
 
 	for i := 0; i < len(users) && err == nil; i++ {
-		err = by.Do(call{"log", users[i].id}, func(ctx context.Context) (_ any, err error) {
-			users[i].stopped, err = readLog(ctx, by.Client, users[i].id)
+		err = proc.Do(call{"log", users[i].id}, func(ctx context.Context) (_ any, err error) {
+			users[i].logAtStop, err = readLog(ctx, proc.Client, users[i].id)
 			return nil, err
 		})
 	}
 	return err
 }
 
-// readLog returns the log of a user, which fits on a page.
+// readLog returns the whole delivery log of a user.
 func readLog(ctx context.Context, c *client.Client, user string) (*pb.NotificationLog, error) {
 	log := &pb.NotificationLog{}
 	for n, err := range c.Notifications().Log(ctx, user) {
@@ -248,8 +250,8 @@ type target struct{ user, channel string }
 
 // arrival is a message that a sink has received.
 type arrival struct {
-	id      string // of the webhook or the item
-	numbers []string
+	id      string   // the Webhook-Id header, or the id of the inbox item
+	numbers []string // the send numbers in the body; several for a digest
 }
 
 // sink receives webhooks. It rejects some requests, and aborts others without responding.
@@ -270,6 +272,7 @@ func (s *sink) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
+	// Reject every 23rd request, and abort every 31st after recording it. The periods are coprime, so the faults rarely coincide.
 	if s.requests++; err != nil || s.requests%23 == 0 {
 		w.WriteHeader(http.StatusServiceUnavailable)
 		return

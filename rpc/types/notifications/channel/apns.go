@@ -18,12 +18,13 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 )
 
-// renewAfter is the age at which a provider token is replaced. Apple rejects renewals within 20 minutes, and tokens older than
-// 60.
-const renewAfter = 40 * time.Minute
+// tokenRenewInterval is the age at which a provider token is replaced. Apple rejects renewals less than 20 minutes apart, and
+// tokens older than 60 minutes.
+const tokenRenewInterval = 40 * time.Minute
 
+// apns is the Transport for the Apple Push Notification service.
 type apns struct {
-	poster
+	httpTransport
 	url, topic  string
 	team, keyID string
 	key         *ecdsa.PrivateKey
@@ -55,16 +56,17 @@ func openAPNs(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &apns{poster: poster{webhook.NewHTTP2Client(dial)}, url: base, topic: p.From, team: secret.Team, keyID: secret.KeyID, key: key}, nil
+	return &apns{httpTransport: httpTransport{webhook.NewHTTP2Client(dial)}, url: base, topic: p.From, team: secret.Team, keyID: secret.KeyID, key: key}, nil
 }
 
+// providerToken returns the cached JWT that authenticates requests, renewing it when needed.
 func (t *apns) providerToken() (string, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
 	// Strip the monotonic clock reading, so that the age includes any time for which the machine was suspended.
 	now := time.Now().Round(0)
-	if t.token != "" && now.Sub(t.issued).Abs() < renewAfter {
+	if t.token != "" && now.Sub(t.issued).Abs() < tokenRenewInterval {
 		return t.token, nil
 	}
 
@@ -80,7 +82,7 @@ func apnsPayload(m *Message) []byte {
 }
 
 // Fits implements Transport.
-func (*apns) Fits(m *Message) bool { return len(apnsPayload(m)) <= maxPush }
+func (*apns) Fits(m *Message) bool { return len(apnsPayload(m)) <= maxPushBytes }
 
 // Send implements Transport.
 func (t *apns) Send(ctx context.Context, m *Message) Result {
@@ -91,7 +93,7 @@ func (t *apns) Send(ctx context.Context, m *Message) Result {
 
 	priority := "10"
 	if m.Priority <= 2 {
-		priority = "5" // when it suits the battery
+		priority = "5" // lets the device delay delivery to save power
 	}
 
 	id := m.ID
@@ -103,23 +105,23 @@ func (t *apns) Send(ctx context.Context, m *Message) Result {
 	return t.post(ctx, m, t.url+"/3/device/"+url.PathEscape(m.Address), header, apnsPayload(m), classifyAPNs)
 }
 
-func classifyAPNs(resp webhook.Response, r *Result) {
+func classifyAPNs(resp webhook.Response, result *Result) {
 	var body struct {
 		Reason    string
 		Timestamp int64
 	}
 
 	_ = json.Unmarshal(resp.Body, &body) // without a reason, the status decides
-	r.explain(body.Reason)
+	result.appendDetail(body.Reason)
 
-	switch r.Outcome = byStatus(resp.Status); {
+	switch result.Outcome = outcomeForStatus(resp.Status); {
 	case resp.Status == http.StatusGone && body.Timestamp != 0:
-		r.Outcome, r.GoneSince = Gone, time.UnixMilli(body.Timestamp)
+		result.Outcome, result.GoneSince = Gone, time.UnixMilli(body.Timestamp)
 	case resp.Status == http.StatusGone, body.Reason == "BadDeviceToken":
-		r.Outcome = Gone
-	case body.Reason == "TooManyRequests": // for this device
-		r.AddressSpecific = true
+		result.Outcome = Gone
+	case body.Reason == "TooManyRequests": // APNs throttles per device token
+		result.AddressSpecific = true
 	case body.Reason == "DeviceTokenNotForTopic", body.Reason == "TopicDisallowed", body.Reason == "BadTopic":
-		r.Outcome = Declined
+		result.Outcome = Declined
 	}
 }

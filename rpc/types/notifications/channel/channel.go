@@ -22,7 +22,7 @@ const (
 	Webhook = "webhook"
 )
 
-// KindFor returns the kind of the providers of a channel, or "" for push and in_app.
+// KindFor returns the provider kind that serves a channel. It returns "" for push, which has several kinds, and for in_app.
 func KindFor(channel string) string {
 	switch channel {
 	case pb.Email:
@@ -93,28 +93,31 @@ type Result struct {
 	GoneSince time.Time
 }
 
-const maxDetail = 200
+const maxDetailBytes = 200
 
+// resultf returns a Result whose detail is collapsed to one line and truncated to maxDetailBytes.
 func resultf(o Outcome, format string, args ...any) Result {
 	detail := strings.Join(strings.Fields(fmt.Sprintf(format, args...)), " ")
-	return Result{Outcome: o, Detail: strings.ToValidUTF8(detail[:min(len(detail), maxDetail)], "")}
+	return Result{Outcome: o, Detail: strings.ToValidUTF8(detail[:min(len(detail), maxDetailBytes)], "")}
 }
 
-// expired returns the result for a message that expired during its attempt, before it was sent.
-func expired() Result {
+// expiredResult returns the result for a message that expired during its attempt, before it was sent.
+func expiredResult() Result {
 	return Result{Outcome: Retry, Detail: "it expired before the provider was ready", AddressSpecific: true}
 }
 
 // Transport sends messages through one provider. It is safe for concurrent use.
 type Transport interface {
-	// Fits reports whether a message is small enough.
+	// Fits reports whether a message is within the provider's size limit.
 	Fits(m *Message) bool
+	// Send makes one attempt to send a message.
 	Send(ctx context.Context, m *Message) Result
 	// Close closes idle connections.
 	Close()
 }
 
-// Open checks a provider with its secret, and returns its transport. It does not connect. dial is nil except in tests.
+// Open validates a provider's configuration, including its secret, and returns its transport. It does not connect. dial is nil
+// except in tests.
 func Open(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	if len(p.Hosts) > 0 && p.Kind != WebPush {
 		return nil, fmt.Errorf("hosts is only for the kind %s", WebPush)

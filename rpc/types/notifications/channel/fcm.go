@@ -22,20 +22,21 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 )
 
-// maxPush is the maximum payload size for FCM and APNs, in bytes.
-const maxPush = 4096
+// maxPushBytes is the maximum payload size for FCM and APNs, in bytes.
+const maxPushBytes = 4096
 
-// tokenTimeout limits a request for an access token. tokenPause is the backoff after such a request fails.
-const tokenTimeout, tokenPause = 4 * time.Second, time.Second
+// tokenTimeout limits a request for an access token. tokenRetryDelay is the backoff after such a request fails.
+const tokenTimeout, tokenRetryDelay = 4 * time.Second, time.Second
 
+// fcm is the Transport for Firebase Cloud Messaging.
 type fcm struct {
-	poster
+	httpTransport
 	url     string
 	account jwt.Config
 
 	lock     chan struct{} // a mutex that guards the fields below
 	token    *oauth2.Token
-	failure  error
+	failure  error // the error of the last token request
 	failedAt time.Time
 }
 
@@ -69,7 +70,7 @@ func openFCM(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	}
 
 	return &fcm{
-		poster: poster{webhook.NewClient(dial)}, url: base + "/v1/projects/" + url.PathEscape(account.Project) + "/messages:send", lock: make(chan struct{}, 1),
+		httpTransport: httpTransport{webhook.NewClient(dial)}, url: base + "/v1/projects/" + url.PathEscape(account.Project) + "/messages:send", lock: make(chan struct{}, 1),
 		account: jwt.Config{
 			Email: account.Email, PrivateKey: []byte(account.Key), PrivateKeyID: account.KeyID, TokenURL: account.TokenURL,
 			Scopes: []string{"https://www.googleapis.com/auth/firebase.messaging"},
@@ -106,7 +107,7 @@ func (t *fcm) accessToken(ctx context.Context, rejected string) (string, error) 
 	if t.token.Valid() && t.token.AccessToken != rejected {
 		return t.token.AccessToken, nil
 	}
-	if t.failure != nil && time.Since(t.failedAt) < tokenPause {
+	if t.failure != nil && time.Since(t.failedAt) < tokenRetryDelay {
 		return "", t.failure
 	}
 
@@ -119,20 +120,21 @@ func (t *fcm) accessToken(ctx context.Context, rejected string) (string, error) 
 }
 
 // Fits implements Transport.
-func (*fcm) Fits(m *Message) bool { return len(webPushPayload(m)) <= maxPush }
+func (*fcm) Fits(m *Message) bool { return len(webPushPayload(m)) <= maxPushBytes }
 
 // Send implements Transport.
 func (t *fcm) Send(ctx context.Context, m *Message) Result {
-	r, token := t.send(ctx, m, "")
-	if r.Outcome == Denied && token != "" { // the token may have been revoked before its expiry
-		r, _ = t.send(ctx, m, token)
+	result, token := t.send(ctx, m, "")
+	if result.Outcome == Denied && token != "" { // the token may have been revoked before its expiry
+		result, _ = t.send(ctx, m, token)
 	}
-	return r
+	return result
 }
 
+// send makes one request with an access token other than rejected. It also returns the token that it used, or "" if it got none.
 func (t *fcm) send(ctx context.Context, m *Message, rejected string) (_ Result, token string) {
 	token, err := t.accessToken(ctx, rejected)
-	if resp, ok := errors.AsType[*oauth2.RetrieveError](err); ok && byStatus(resp.Response.StatusCode) != Retry {
+	if resp, ok := errors.AsType[*oauth2.RetrieveError](err); ok && outcomeForStatus(resp.Response.StatusCode) != Retry {
 		return resultf(Denied, "no access token for the service account: status %d", resp.Response.StatusCode), ""
 	}
 	if err != nil {
@@ -157,7 +159,7 @@ func (t *fcm) send(ctx context.Context, m *Message, rejected string) (_ Result, 
 	return t.post(ctx, m, t.url, header, body, classifyFCM), token
 }
 
-func classifyFCM(resp webhook.Response, r *Result) {
+func classifyFCM(resp webhook.Response, result *Result) {
 	var body struct {
 		Error struct {
 			Message string
@@ -169,20 +171,20 @@ func classifyFCM(resp webhook.Response, r *Result) {
 	}
 
 	_ = json.Unmarshal(resp.Body, &body) // without details, the status decides
-	r.explain(body.Error.Message)
-	if r.Outcome = byStatus(resp.Status); resp.Status == http.StatusNotFound {
-		r.Outcome = Declined // the project or the URL is wrong
+	result.appendDetail(body.Error.Message)
+	if result.Outcome = outcomeForStatus(resp.Status); resp.Status == http.StatusNotFound {
+		result.Outcome = Declined // the project or the URL is wrong
 	}
 
 	for _, d := range body.Error.Details {
 		badToken := slices.ContainsFunc(d.FieldViolations, func(v struct{ Field string }) bool { return v.Field == "message.token" })
 		switch {
 		case d.ErrorCode == "UNREGISTERED", d.ErrorCode == "SENDER_ID_MISMATCH", badToken && resp.Status == http.StatusBadRequest:
-			r.Outcome = Gone
+			result.Outcome = Gone
 			return
 		case d.ErrorCode == "THIRD_PARTY_AUTH_ERROR": // FCM's own key for Apple is wrong, which does not affect Android
-			r.Outcome = Retry
-			r.AddressSpecific = true
+			result.Outcome = Retry
+			result.AddressSpecific = true
 		}
 	}
 }

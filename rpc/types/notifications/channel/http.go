@@ -13,16 +13,16 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 )
 
-// poster holds the code that the HTTP transports share.
-type poster struct{ client *webhook.Client }
+// httpTransport holds the code that the HTTP transports share.
+type httpTransport struct{ client *webhook.Client }
 
 // Close implements Transport.
-func (p poster) Close() { p.client.Close() }
+func (p httpTransport) Close() { p.client.Close() }
 
 // post sends a request. For a non-2xx response, it calls classify to set the Outcome of an otherwise complete Result.
-func (p poster) post(ctx context.Context, m *Message, target string, header http.Header, body []byte, classify func(webhook.Response, *Result)) Result {
+func (p httpTransport) post(ctx context.Context, m *Message, target string, header http.Header, body []byte, classify func(webhook.Response, *Result)) Result {
 	if !time.Now().Before(m.Expires) {
-		return expired()
+		return expiredResult()
 	}
 
 	resp, sent, err := p.client.Exchange(ctx, target, header, body)
@@ -35,17 +35,17 @@ func (p poster) post(ctx context.Context, m *Message, target string, header http
 		return Result{Outcome: Sent}
 	}
 
-	r := resultf(0, "status %d", resp.Status)
-	r.RetryAfter = retryAfter(resp.Header.Get("Retry-After"))
-	classify(resp, &r)
-	return r
+	result := resultf(0, "status %d", resp.Status)
+	result.RetryAfter = retryAfter(resp.Header.Get("Retry-After"))
+	classify(resp, &result)
+	return result
 }
 
-// explain appends the provider's error message to the result's detail.
-func (r *Result) explain(words string) { r.Detail = resultf(0, "%s %s", r.Detail, words).Detail }
+// appendDetail appends the provider's error message to the result's detail.
+func (r *Result) appendDetail(msg string) { r.Detail = resultf(0, "%s %s", r.Detail, msg).Detail }
 
-// byStatus returns the default outcome for a non-2xx status.
-func byStatus(status int) Outcome {
+// outcomeForStatus returns the default outcome for a non-2xx status.
+func outcomeForStatus(status int) Outcome {
 	switch {
 	case status == http.StatusUnauthorized, status == http.StatusForbidden:
 		return Denied
@@ -55,7 +55,7 @@ func byStatus(status int) Outcome {
 	return Rejected
 }
 
-// retryAfter parses the header Retry-After, which has seconds or a date.
+// retryAfter parses a Retry-After header, which is a number of seconds or a date. The result is capped at an hour.
 func retryAfter(text string) time.Duration {
 	const limit = time.Hour
 	if seconds, err := strconv.ParseUint(text, 10, 32); err == nil {

@@ -13,8 +13,8 @@ import (
 	"golang.org/x/net/idna"
 )
 
-// maxAddress is the length of a path in SMTP without its brackets (RFC 5321, section 4.5.3.1.3).
-const maxAddress = 254
+// maxAddressBytes is the maximum length of an SMTP path without its brackets (RFC 5321, section 4.5.3.1.3).
+const maxAddressBytes = 254
 
 // MailAddress checks an address such as ann@example.com, and returns it with its domain in ASCII.
 func MailAddress(address string) (string, error) {
@@ -25,13 +25,13 @@ func MailAddress(address string) (string, error) {
 
 	at := strings.LastIndexByte(address, '@')
 	domain, err := idna.Lookup.ToASCII(address[at+1:])
-	if err != nil || at+1+len(domain) > maxAddress {
+	if err != nil || at+1+len(domain) > maxAddressBytes {
 		return "", errors.New("its domain is not valid, or it is too long")
 	}
 	return address[:at+1] + domain, nil
 }
 
-// compose returns a mail with its header. The addresses have passed MailAddress.
+// compose encodes a message as a MIME mail. Both addresses must have been validated by MailAddress.
 func compose(from *netmail.Address, to string, m *Message) ([]byte, error) {
 	msg := mail.NewMsg(mail.WithNoDefaultUserAgent())
 	if err := errors.Join(msg.From(from.String()), msg.To(to)); err != nil {
@@ -65,7 +65,7 @@ func compose(from *netmail.Address, to string, m *Message) ([]byte, error) {
 // encodeSubject encodes a title so that every mail client decodes it unchanged. go-mail would not fold a word that is too long
 // for a line, and would not escape a title that looks like an encoded word.
 func encodeSubject(title string) string {
-	const maxPlain, wordBytes = 900, 39 // an encoded word then fits behind "Subject: " (RFC 2047, section 2)
+	const maxPlain, wordBytes = 900, 39 // 39 bytes encode to a word that fits on the "Subject: " line (RFC 2047, section 2)
 	isPlain := !strings.ContainsFunc(title, func(r rune) bool { return r > '~' }) && !strings.Contains(title, "=?")
 	if isPlain && len(title) <= maxPlain {
 		return title

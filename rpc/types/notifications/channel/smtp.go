@@ -23,19 +23,20 @@ import (
 )
 
 const (
-	// commandTimeout is short: before the final dot, it is safe to give up and to try another relay.
+	// commandTimeout can be short: until the dot that ends the mail data is sent, it is safe to give up and try another relay.
 	commandTimeout = 15 * time.Second
-	// dotTimeout is long, because timing out after the final dot can send the mail twice (RFC 5321, section 4.5.3.2.6).
-	dotTimeout = 10 * time.Minute
-	// idleTimeout is how long a connection waits for another mail.
+	// endOfDataTimeout is long, because timing out after the final dot can send the mail twice (RFC 5321, section 4.5.3.2.6).
+	endOfDataTimeout = 10 * time.Minute
+	// idleTimeout is how long an idle connection is kept for reuse.
 	idleTimeout = 5 * time.Second
-	// maxReplies is the maximum number of bytes that a relay may send in reply to one mail.
-	maxReplies = 64 << 10
+	// maxReplyBytes is the maximum number of bytes that a relay may send in reply to one mail.
+	maxReplyBytes = 64 << 10
 )
 
-// The values of the parameter tls.
+// The TLS modes of a relay.
 const tlsOff, tlsStart, tlsImplicit = "off", "starttls", "implicit"
 
+// relay is the Transport for an SMTP relay. It keeps a pool of idle sessions.
 type relay struct {
 	dial           webhook.Dialer
 	host, address  string
@@ -52,13 +53,13 @@ type relay struct {
 type session struct {
 	conn   *limitedConn
 	client *smtp.Client
-	expiry *time.Timer // while it is idle
+	expiry *time.Timer // closes the session after idleTimeout in the pool
 }
 
 // limitedConn fails once it has read too much. Otherwise an endless reply would use up the node's memory.
 type limitedConn struct {
 	net.Conn
-	left int
+	left int // the number of bytes that may still be read
 }
 
 func (c *limitedConn) Read(b []byte) (int, error) {
@@ -128,8 +129,8 @@ func (t *relay) Send(ctx context.Context, m *Message) Result {
 	}
 
 	if s := t.takeIdle(); s != nil {
-		if r, stale := t.transfer(ctx, s, to, text, m.Expires); !stale {
-			return r
+		if result, stale := t.transfer(ctx, s, to, text, m.Expires); !stale {
+			return result
 		}
 	}
 
@@ -138,8 +139,8 @@ func (t *relay) Send(ctx context.Context, m *Message) Result {
 		return failure
 	}
 
-	r, _ := t.transfer(ctx, s, to, text, m.Expires)
-	return r
+	result, _ := t.transfer(ctx, s, to, text, m.Expires)
+	return result
 }
 
 // connect returns a new session, or nil and the reason.
@@ -153,7 +154,7 @@ func (t *relay) connect(ctx context.Context) (*session, Result) {
 	}
 	defer context.AfterFunc(ctx, func() { _ = raw.Close() })()
 
-	s := &session{conn: &limitedConn{raw, maxReplies}}
+	s := &session{conn: &limitedConn{raw, maxReplyBytes}}
 	if err := t.greet(s); err != nil {
 		_ = raw.Close()
 		return nil, resultf(Retry, "cannot begin a session: %v", err)
@@ -169,6 +170,7 @@ func (t *relay) connect(ctx context.Context) (*session, Result) {
 	return s, Result{}
 }
 
+// greet reads the relay's greeting, sends EHLO and sets up TLS.
 func (t *relay) greet(s *session) (err error) {
 	config := &tls.Config{ServerName: t.host, MinVersion: tls.VersionTLS12}
 	var conn net.Conn = s.conn
@@ -205,25 +207,25 @@ func (t *relay) logIn(client *smtp.Client) error {
 
 // transfer sends a mail, and then returns the session to the idle pool or closes it. stale reports that the session was no
 // longer usable.
-func (t *relay) transfer(ctx context.Context, s *session, to string, text []byte, expires time.Time) (r Result, stale bool) {
+func (t *relay) transfer(ctx context.Context, s *session, to string, text []byte, expires time.Time) (result Result, stale bool) {
 	stop := context.AfterFunc(ctx, func() { _ = s.conn.Close() })
 	defer func() {
-		if stop() && r.Outcome == Sent {
-			t.keepIdle(s)
+		if stop() && result.Outcome == Sent {
+			t.putIdle(s)
 		} else {
 			_ = s.conn.Close()
 		}
 	}()
 
-	s.conn.left = maxReplies
-	_ = s.conn.SetDeadline(time.Now().Add(commandTimeout)) // an error shows in the next command
+	s.conn.left = maxReplyBytes
+	_ = s.conn.SetDeadline(time.Now().Add(commandTimeout)) // if this fails, so does the next command
 
-	isASCII := !strings.ContainsFunc(t.from.Address+to, func(r rune) bool { return r >= utf8.RuneSelf })
+	isASCII := !strings.ContainsFunc(t.from.Address+to, func(result rune) bool { return result >= utf8.RuneSelf })
 	if offered, _ := s.client.Extension("SMTPUTF8"); !offered && !isASCII {
 		return resultf(Declined, "the address needs SMTPUTF8, which the relay does not offer"), false
 	}
 
-	s.client.SkipSMTPUTF8(isASCII) // or the relay could not pass the mail on to a server without it
+	s.client.SkipSMTPUTF8(isASCII) // otherwise the relay could not forward the mail to a server without SMTPUTF8
 	if err := s.client.Mail("<" + t.from.Address + ">"); err != nil {
 		code, _ := replyOf(err)
 		return failure("MAIL FROM", err, Declined), code < 500
@@ -243,10 +245,10 @@ func (t *relay) transfer(ctx context.Context, s *session, to string, text []byte
 		return failure("DATA", err, Rejected), false
 	}
 	if !time.Now().Before(expires) { // closing the connection before the dot discards the mail
-		return expired(), false
+		return expiredResult(), false
 	}
 
-	_ = s.conn.SetDeadline(time.Now().Add(dotTimeout))
+	_ = s.conn.SetDeadline(time.Now().Add(endOfDataTimeout))
 	if err := w.Close(); err != nil {
 		if code, _ := replyOf(err); code < 400 {
 			return resultf(Unknown, "no response to the end of the message: %v", err), false
@@ -264,46 +266,48 @@ func replyOf(err error) (code int, text string) {
 	return 0, ""
 }
 
-// failure returns the result for a command that has failed. permanent is the outcome for a reply of 5yz.
+// failure classifies the error of an SMTP command. permanent is the default outcome for a 5xx reply.
 func failure(command string, err error, permanent Outcome) Result {
-	const needsLogin = 530
+	const authRequired = 530
 	switch code, text := replyOf(err); {
 	case code == 0:
 		return resultf(Retry, "%s: %v", command, err)
-	case code == needsLogin:
+	case code == authRequired:
 		return resultf(Denied, "%s: %d %s", command, code, text)
-	case code >= 500 && aboutRelay.MatchString(text):
+	case code >= 500 && relayRejection.MatchString(text):
 		return resultf(Declined, "%s: %d %s", command, code, text)
 	case code >= 500:
 		return resultf(permanent, "%s: %d %s", command, code, text)
 	default:
-		r := resultf(Retry, "%s: %d %s", command, code, text)
-		r.AddressSpecific = strings.HasPrefix(text, "4.2.") // about the mailbox (RFC 3463)
-		return r
+		result := resultf(Retry, "%s: %d %s", command, code, text)
+		result.AddressSpecific = strings.HasPrefix(text, "4.2.") // about the mailbox (RFC 3463)
+		return result
 	}
 }
 
-// aboutRelay matches rejections caused by a relay's own policies or limits. Another relay may accept the mail.
-var aboutRelay = regexp.MustCompile(`(?i)^5\.7\.|^5\.4\.5\b|\b(sender|relay(ing)?|not verified|quota|limit)\b`)
+// relayRejection matches rejections caused by a relay's own policies or limits. Another relay may accept the mail.
+var relayRejection = regexp.MustCompile(`(?i)^5\.7\.|^5\.4\.5\b|\b(sender|relay(ing)?|not verified|quota|limit)\b`)
 
 // noMailbox matches the enhanced status codes for an address that does not exist (RFC 3463, RFC 7505).
 var noMailbox = regexp.MustCompile(`^5\.1\.(1|6|10)\b`)
 
-// aboutSender matches Postfix's reply for a rejected sender, which it sends only after RCPT TO.
-var aboutSender = regexp.MustCompile(`(?i)\bsender (address|verify)\b`)
+// senderRejection matches Postfix's reply for a rejected sender, which it sends only after RCPT TO.
+var senderRejection = regexp.MustCompile(`(?i)\bsender (address|verify)\b`)
 
+// recipientFailure classifies the error of RCPT TO.
 func recipientFailure(err error) Result {
 	const shuttingDown = 421
-	r := failure("RCPT TO", err, Rejected)
+	result := failure("RCPT TO", err, Rejected)
 	switch code, text := replyOf(err); {
-	case r.Outcome == Retry:
-		r.AddressSpecific = code != 0 && code != shuttingDown
-	case code >= 500 && noMailbox.MatchString(text) && !aboutSender.MatchString(text):
-		r.Outcome = Gone
+	case result.Outcome == Retry:
+		result.AddressSpecific = code != 0 && code != shuttingDown
+	case code >= 500 && noMailbox.MatchString(text) && !senderRejection.MatchString(text):
+		result.Outcome = Gone
 	}
-	return r
+	return result
 }
 
+// takeIdle removes and returns the most recently used idle session, or nil. It skips sessions that their timer is closing.
 func (t *relay) takeIdle() *session {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -318,7 +322,7 @@ func (t *relay) takeIdle() *session {
 	return nil
 }
 
-func (t *relay) keepIdle(s *session) {
+func (t *relay) putIdle(s *session) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 

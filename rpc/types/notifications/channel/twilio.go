@@ -25,11 +25,11 @@ import (
 // The maximum sizes of an SMS and of a call's TwiML, in UTF-16 code units.
 const maxSMS, maxTwiML = 1600, 4000
 
-// maxValidity is the longest time for which Twilio queues a message, in seconds.
-const maxValidity = 36_000
+// maxValiditySeconds is the longest time for which Twilio queues a message, in seconds.
+const maxValiditySeconds = 36_000
 
 type twilio struct {
-	poster
+	httpTransport
 	url, from, authorization string
 }
 
@@ -50,7 +50,7 @@ func openTwilio(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	}
 
 	authorization := "Basic " + base64.StdEncoding.EncodeToString([]byte(p.Secret))
-	return &twilio{poster{webhook.NewClient(dial)}, base + "/2010-04-01/Accounts/" + parts[1], p.From, authorization}, nil
+	return &twilio{httpTransport{webhook.NewClient(dial)}, base + "/2010-04-01/Accounts/" + parts[1], p.From, authorization}, nil
 }
 
 // textOf returns the text of an SMS, or the TwiML of a call.
@@ -88,14 +88,14 @@ func (t *twilio) Send(ctx context.Context, m *Message) Result {
 		form.Set("Twiml", textOf(m))
 	} else {
 		form.Set("Body", textOf(m))
-		form.Set("ValidityPeriod", strconv.FormatInt(min(max(secondsLeft(m), 1), maxValidity), 10))
+		form.Set("ValidityPeriod", strconv.FormatInt(min(max(secondsLeft(m), 1), maxValiditySeconds), 10))
 	}
 
 	header := http.Header{"Authorization": {t.authorization}, "Content-Type": {"application/x-www-form-urlencoded"}}
 	return t.post(ctx, m, t.url+resource, header, []byte(form.Encode()), classifyTwilio)
 }
 
-func classifyTwilio(resp webhook.Response, r *Result) {
+func classifyTwilio(resp webhook.Response, result *Result) {
 	var body struct {
 		Code    int
 		Message string
@@ -103,16 +103,16 @@ func classifyTwilio(resp webhook.Response, r *Result) {
 
 	_ = json.Unmarshal(resp.Body, &body) // without a code, the status decides
 	if body.Code != 0 {
-		r.explain(strconv.Itoa(body.Code) + " " + body.Message)
+		result.appendDetail(strconv.Itoa(body.Code) + " " + body.Message)
 	}
 
-	switch r.Outcome = byStatus(resp.Status); {
+	switch result.Outcome = outcomeForStatus(resp.Status); {
 	case resp.Status >= http.StatusInternalServerError: // Twilio has no idempotency key, and may have sent it
-		r.Outcome = Unknown
+		result.Outcome = Unknown
 	case IsGoneCode(strconv.Itoa(body.Code)):
-		r.Outcome = Gone
-	case r.Outcome == Rejected: // most other errors are about the account or its number
-		r.Outcome = Declined
+		result.Outcome = Gone
+	case result.Outcome == Rejected: // most other errors are about the account or its number
+		result.Outcome = Declined
 	}
 }
 

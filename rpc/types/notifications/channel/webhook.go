@@ -11,7 +11,7 @@ import (
 )
 
 type webhookTransport struct {
-	poster
+	httpTransport
 	url string
 	key []byte
 }
@@ -28,7 +28,7 @@ func openWebhook(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &webhookTransport{poster{webhook.NewClient(dial)}, p.Url, key}, nil
+	return &webhookTransport{httpTransport{webhook.NewClient(dial)}, p.Url, key}, nil
 }
 
 // Fits implements Transport.
@@ -44,11 +44,11 @@ func (t *webhookTransport) Send(ctx context.Context, m *Message) Result {
 	}{m.JobID, m.UserID, m.Title, m.Body})
 
 	header := webhook.Signed(t.key, "msg_"+hex.EncodeToString(m.ID[:]), body)
-	return t.post(ctx, m, t.url, header, body, func(resp webhook.Response, r *Result) {
-		r.Outcome = byStatus(resp.Status)
+	return t.post(ctx, m, t.url, header, body, func(resp webhook.Response, result *Result) {
+		result.Outcome = outcomeForStatus(resp.Status)
 		// The URL may be wrong, or the receiver may reject only this user. Neither should open the circuit breaker.
 		if resp.Status < http.StatusBadRequest || resp.Status == http.StatusForbidden || resp.Status == http.StatusNotFound {
-			r.Outcome = Declined
+			result.Outcome = Declined
 		}
 	})
 }

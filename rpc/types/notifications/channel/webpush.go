@@ -29,14 +29,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 )
 
-// maxWebPush is the size of a payload that all push services must accept (RFC 8291, section 4).
-const maxWebPush = 3993
+// maxWebPushBytes is the size of a payload that all push services must accept (RFC 8291, section 4).
+const maxWebPushBytes = 3993
 
 // defaultHosts are the push services of Google, Mozilla, Apple and Microsoft.
 var defaultHosts = []string{"fcm.googleapis.com", "updates.push.services.mozilla.com", "*.push.apple.com", "*.notify.windows.com"}
 
 type webPush struct {
-	poster
+	httpTransport
 	provider  *pb.Provider
 	key       *ecdsa.PrivateKey
 	publicKey string
@@ -47,7 +47,7 @@ func newVAPIDKey() string {
 	return base64.RawURLEncoding.EncodeToString(key.Bytes())
 }
 
-// DecodeKey decodes a key of Web Push. Libraries differ in their alphabet and padding.
+// DecodeKey decodes a Web Push key. It accepts both base64 alphabets, with or without padding, because libraries differ.
 func DecodeKey(text string) ([]byte, error) {
 	return base64.RawURLEncoding.DecodeString(strings.NewReplacer("+", "-", "/", "_", "=", "").Replace(text))
 }
@@ -65,7 +65,8 @@ func parseVAPIDKey(secret string) (key *ecdsa.PrivateKey, public string, _ error
 	return key, base64.RawURLEncoding.EncodeToString(point), err
 }
 
-// PublicKey returns the key that browsers need to subscribe to a valid provider, or "" if it has another kind.
+// PublicKey returns the VAPID public key that browsers need to subscribe. p must be valid. It returns "" unless p's kind is
+// WebPush.
 func PublicKey(p *pb.Provider) string {
 	if p.Kind != WebPush {
 		return ""
@@ -93,7 +94,7 @@ func openWebPush(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &webPush{poster{webhook.NewClient(dial)}, p, key, public}, nil
+	return &webPush{httpTransport{webhook.NewClient(dial)}, p, key, public}, nil
 }
 
 // AllowsEndpoint reports whether a provider may post to a subscription's endpoint. Browsers choose their endpoints, so this
@@ -101,7 +102,7 @@ func openWebPush(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 // also use HTTP, and any port if its allowlist entry has none.
 func AllowsEndpoint(p *pb.Provider, endpoint string) bool {
 	u, err := url.Parse(endpoint)
-	// The zone of an IPv6 address can end like an allowed name.
+	// Reject IPv6 zone identifiers: "[::1%.push.example]" would end with an allowed suffix.
 	if err != nil || u.User != nil || strings.Contains(u.Host, "%") {
 		return false
 	}
@@ -121,8 +122,8 @@ func AllowsEndpoint(p *pb.Provider, endpoint string) bool {
 
 	return slices.ContainsFunc(hosts, func(host string) bool {
 		allowed := url.URL{Host: strings.ToLower(host)}
-		suffix, isWild := strings.CutPrefix(allowed.Hostname(), "*")
-		sameName := name == allowed.Hostname() || (isWild && !address.IsValid() && strings.HasSuffix(name, suffix))
+		suffix, isWildcard := strings.CutPrefix(allowed.Hostname(), "*")
+		sameName := name == allowed.Hostname() || (isWildcard && !address.IsValid() && strings.HasSuffix(name, suffix))
 		samePort := cmp.Or(u.Port(), "443") == cmp.Or(allowed.Port(), "443") || (isLocal && allowed.Port() == "")
 		return sameName && samePort
 	})
@@ -133,7 +134,7 @@ func webPushPayload(m *Message) []byte {
 }
 
 // Fits implements Transport.
-func (*webPush) Fits(m *Message) bool { return len(webPushPayload(m)) <= maxWebPush }
+func (*webPush) Fits(m *Message) bool { return len(webPushPayload(m)) <= maxWebPushBytes }
 
 // Send implements Transport.
 func (t *webPush) Send(ctx context.Context, m *Message) Result {
@@ -148,10 +149,10 @@ func (t *webPush) Send(ctx context.Context, m *Message) Result {
 		return resultf(Retry, "sign the request: %v", err)
 	}
 
-	own, _ := ecdh.P256().GenerateKey(rand.Reader) // the reader never fails
+	senderKey, _ := ecdh.P256().GenerateKey(rand.Reader) // the reader never fails
 	var salt [16]byte
 	_, _ = rand.Read(salt[:])
-	body, err := encrypt(webPushPayload(m), m.PublicKey, m.Auth, own, salt[:])
+	body, err := encrypt(webPushPayload(m), m.PublicKey, m.Auth, senderKey, salt[:])
 	if err != nil {
 		return resultf(Rejected, "encrypt for the subscription: %v", err)
 	}
@@ -162,34 +163,34 @@ func (t *webPush) Send(ctx context.Context, m *Message) Result {
 		"Urgency": {[...]string{"very-low", "low", "normal", "high", "high"}[m.Priority-1]},
 	}
 
-	r := t.post(ctx, m, m.Address, header, body, func(resp webhook.Response, r *Result) {
-		switch r.Outcome = byStatus(resp.Status); {
+	result := t.post(ctx, m, m.Address, header, body, func(resp webhook.Response, result *Result) {
+		switch result.Outcome = outcomeForStatus(resp.Status); {
 		case resp.Status == http.StatusNotFound, resp.Status == http.StatusGone:
-			r.Outcome = Gone
-		case r.Outcome == Denied: // the browser has subscribed with another key
-			r.Outcome = Rejected
+			result.Outcome = Gone
+		case result.Outcome == Denied: // the browser has subscribed with another key
+			result.Outcome = Rejected
 		}
 	})
 
-	r.AddressSpecific = true // other subscriptions have other push services
-	return r
+	result.AddressSpecific = true // one failing push service must not open the breaker for the others
+	return result
 }
 
-// encrypt returns a message with one record, as RFC 8291 specifies.
-func encrypt(payload, receiverKey, auth []byte, own *ecdh.PrivateKey, salt []byte) ([]byte, error) {
+// encrypt encrypts a payload for a subscription as a single aes128gcm record (RFC 8291).
+func encrypt(payload, receiverKey, auth []byte, senderKey *ecdh.PrivateKey, salt []byte) ([]byte, error) {
 	const recordSize, lastRecord = 4096, 2
 	receiver, err := ecdh.P256().NewPublicKey(receiverKey)
 	if err != nil {
 		return nil, err
 	}
 
-	shared, err := own.ECDH(receiver)
+	shared, err := senderKey.ECDH(receiver)
 	if err != nil {
 		return nil, err
 	}
 
-	ownKey := own.PublicKey().Bytes()
-	material, materialErr := hkdf.Key(sha256.New, shared, auth, "WebPush: info\x00"+string(receiverKey)+string(ownKey), 32)
+	senderPublicKey := senderKey.PublicKey().Bytes()
+	material, materialErr := hkdf.Key(sha256.New, shared, auth, "WebPush: info\x00"+string(receiverKey)+string(senderPublicKey), 32)
 	key, keyErr := hkdf.Key(sha256.New, material, salt, "Content-Encoding: aes128gcm\x00", 16)
 	nonce, nonceErr := hkdf.Key(sha256.New, material, salt, "Content-Encoding: nonce\x00", 12)
 
@@ -203,7 +204,7 @@ func encrypt(payload, receiverKey, auth []byte, own *ecdh.PrivateKey, salt []byt
 		return nil, err
 	}
 
-	header := slices.Concat(salt, binary.BigEndian.AppendUint32(nil, recordSize), []byte{byte(len(ownKey))}, ownKey)
+	header := slices.Concat(salt, binary.BigEndian.AppendUint32(nil, recordSize), []byte{byte(len(senderPublicKey))}, senderPublicKey)
 	return gcm.Seal(header, nonce, slices.Concat(payload, []byte{lastRecord}), nil), nil
 }
 

@@ -1,6 +1,6 @@
 // Package provider manages a node's notification providers and controls admission to them. A message needs a concurrency slot, a
 // token from the provider's rate limit policy, and a closed circuit breaker. Each node keeps its own circuit breakers, based on
-// its own attempts. A provider whose breaker is open is called paused, as in the metric name.
+// its own attempts. A provider whose breaker is open is called paused, as in holdfast_notifications_provider_paused.
 package provider
 
 import (
@@ -22,9 +22,9 @@ import (
 const (
 	// The number of concurrency slots per provider and priority on a node. SMTP relays allow few connections.
 	httpSlots, mailSlots = 128, 20
-	// stalledAfter is how long all slots can be held without progress before the provider counts as Slow and the next one is
+	// stallTimeout is how long all slots can be held without progress before the provider counts as Slow and the next one is
 	// used.
-	stalledAfter = 3 * time.Second
+	stallTimeout = 3 * time.Second
 
 	// The circuit breaker opens after this many consecutive failures. Each time it reopens, it stays open twice as long.
 	failureThreshold   = 5
@@ -44,16 +44,16 @@ type Provider struct {
 	Transport channel.Transport
 
 	log      *slog.Logger
-	revision uint64
-	slots    [pb.Critical]slotPool
-	rate     *rate // nil without a policy
+	revision uint64                // of the catalog setting
+	slots    [pb.Critical]slotPool // indexed by priority-1
+	rate     *rateLimiter          // nil without a policy
 
 	mu          sync.Mutex
-	failures    int
-	pause       time.Duration
+	failures    int           // consecutive failed attempts
+	pause       time.Duration // how long the breaker last opened for after failures; reset by a success
 	pausedUntil time.Time
-	cause       string
-	probedAt    time.Time
+	cause       string    // why the breaker last opened: an outcome label, causeRetryAfter or causePolicy
+	probedAt    time.Time // when Probe last allowed a message
 }
 
 // slotPool holds the concurrency slots of one priority, so that urgent messages never wait for less urgent ones.
@@ -74,7 +74,7 @@ func newProvider(config *pb.Provider, transport channel.Transport, log *slog.Log
 	}
 
 	if config.RatePolicy != "" {
-		p.rate = newRate(limits, config.Name, config.RatePolicy)
+		p.rate = newRateLimiter(limits, config.Name, config.RatePolicy)
 	}
 	return p
 }
@@ -119,28 +119,28 @@ func (p *Provider) Probe() bool {
 }
 
 // Record updates the circuit breaker with the result of an attempt.
-func (p *Provider) Record(r channel.Result) {
-	failed := r.Outcome == channel.Retry || r.Outcome == channel.Unknown || r.Outcome == channel.Denied
+func (p *Provider) Record(result channel.Result) {
+	failed := result.Outcome == channel.Retry || result.Outcome == channel.Unknown || result.Outcome == channel.Denied
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
 	switch {
-	case r.Outcome == channel.Sent:
+	case result.Outcome == channel.Sent:
 		p.failures = 0
 		p.pause = 0
 		if p.mayHaveRecovered() {
 			p.pausedUntil = time.Time{}
 		}
-	case !failed || r.AddressSpecific:
+	case !failed || result.AddressSpecific:
 	default:
 		p.failures++
 
 		// Failures of attempts that were already in flight when the breaker opened do not double the pause again.
-		if (p.failures >= failureThreshold || r.Outcome == channel.Denied) && time.Now().After(p.pausedUntil) {
+		if (p.failures >= failureThreshold || result.Outcome == channel.Denied) && time.Now().After(p.pausedUntil) {
 			p.pause = min(max(2*p.pause, minPause), maxPause)
-			p.openBreaker(p.pause, r.Outcome.String())
+			p.openBreaker(p.pause, result.Outcome.String())
 		}
-		p.openBreaker(r.RetryAfter, causeRetryAfter)
+		p.openBreaker(result.RetryAfter, causeRetryAfter)
 	}
 }
 
@@ -158,10 +158,10 @@ func (p *Provider) openBreaker(d time.Duration, cause string) {
 	p.cause = cause
 }
 
-// Obstacle is the reason why a provider cannot accept a message now.
+// Obstacle is the result of Acquire: success, or the reason why the provider cannot accept a message now.
 type Obstacle int
 
-// The obstacles.
+// The results of Acquire.
 const (
 	None Obstacle = iota
 	// Busy means that all concurrency slots are in use, but messages are making progress.
@@ -170,37 +170,38 @@ const (
 	Slow
 )
 
-// Acquire waits until deadline for a concurrency slot and a rate limit token. If it returns None, the caller must call Release.
-// If patient is false, it does not wait for a Slow provider.
-func (p *Provider) Acquire(ctx context.Context, priority uint32, deadline time.Time, patient bool) Obstacle {
-	own := &p.slots[priority-1]
-	if !own.free.TryAcquire(1) {
+// Acquire waits until deadline for a concurrency slot and a rate limit token. On success, the caller must call Release.
+// If waitIfSlow is false, it does not wait for a Slow provider.
+func (p *Provider) Acquire(ctx context.Context, priority uint32, deadline time.Time, waitIfSlow bool) Obstacle {
+	pool := &p.slots[priority-1]
+	if !pool.free.TryAcquire(1) {
 		obstacle := Busy
-		if time.Since(time.Unix(0, own.acquiredAt.Load())) > stalledAfter {
+		if time.Since(time.Unix(0, pool.acquiredAt.Load())) > stallTimeout {
 			obstacle = Slow
 		}
-		if obstacle == Slow && !patient {
+		if obstacle == Slow && !waitIfSlow {
 			return Slow
 		}
 
-		waiting, cancel := context.WithDeadline(ctx, deadline)
+		waitCtx, cancel := context.WithDeadline(ctx, deadline)
 		defer cancel()
-
-		if own.free.Acquire(waiting, 1) != nil {
+		if pool.free.Acquire(waitCtx, 1) != nil {
 			return obstacle
 		}
 	}
 
-	own.acquiredAt.Store(time.Now().UnixNano())
-	if p.rate == nil || p.takeToken(ctx, priority, deadline, patient) {
+	pool.acquiredAt.Store(time.Now().UnixNano())
+	if p.rate == nil || p.takeToken(ctx, priority, deadline, waitIfSlow) {
 		return None
 	}
 
-	own.free.Release(1)
+	pool.free.Release(1)
 	return Slow
 }
 
-func (p *Provider) takeToken(ctx context.Context, priority uint32, deadline time.Time, patient bool) bool {
+// takeToken takes a rate limit token, waiting until deadline if waitIfSlow is set. If the policy is missing or invalid, it opens
+// the circuit breaker.
+func (p *Provider) takeToken(ctx context.Context, priority uint32, deadline time.Time, waitIfSlow bool) bool {
 	for {
 		wait, err := p.rate.take(ctx, priority)
 		if kind := serve.KindOf(err); kind == serve.NotFound || kind == serve.Invalid {
@@ -213,7 +214,7 @@ func (p *Provider) takeToken(ctx context.Context, priority uint32, deadline time
 		if wait == 0 {
 			return true
 		}
-		if !patient || sleep.For(ctx, min(wait, time.Until(deadline))) != nil || !time.Now().Before(deadline) {
+		if !waitIfSlow || sleep.For(ctx, min(wait, time.Until(deadline))) != nil || !time.Now().Before(deadline) {
 			return false
 		}
 	}

@@ -20,37 +20,37 @@ const (
 	tokenTTL = 100 * time.Millisecond
 	// maxTokenWait is the longest wait before the policy is checked again, because it may have changed.
 	maxTokenWait = time.Second
-	// reservationTime is how long after a token becomes available it stays reserved for a waiting higher priority.
-	reservationTime = 100 * time.Millisecond
+	// reservationTTL is how long after a token becomes available it stays reserved for a waiting higher priority.
+	reservationTTL = 100 * time.Millisecond
 )
 
-// rate takes a provider's tokens from a rate limit policy that all nodes share.
-type rate struct {
+// rateLimiter takes a provider's tokens from a rate limit policy that all nodes share.
+type rateLimiter struct {
 	limits limitspb.LimitsClient
 	name   string
 	policy string
 
 	lock          chan struct{} // a cancellable mutex that guards the fields below
-	tokens        uint32
-	batch         uint32 // the size of the last batch
-	remaining     uint32 // the policy's remaining quota at the last fetch
+	tokens        uint32        // prefetched and not yet used
+	batch         uint32        // the size of the last batch
+	remaining     uint32        // the policy's remaining quota at the last fetch
 	fetchedAt     time.Time
-	notBefore     time.Time
-	reservedUntil [pb.Critical]time.Time // by priority
+	notBefore     time.Time              // the earliest time of the next fetch
+	reservedUntil [pb.Critical]time.Time // by priority-1: until when lower priorities must not take a token
 }
 
-func newRate(limits limitspb.LimitsClient, name, policy string) *rate {
-	return &rate{limits: limits, name: name, policy: policy, lock: make(chan struct{}, 1)}
+func newRateLimiter(limits limitspb.LimitsClient, name, policy string) *rateLimiter {
+	return &rateLimiter{limits: limits, name: name, policy: policy, lock: make(chan struct{}, 1)}
 }
 
-// request returns the rate limit check for a provider's tokens. A policy with the scope "client" limits each provider
+// checkRequest returns the rate limit check for a provider's tokens. A policy with the scope "client" limits each provider
 // separately, and a policy with the scope "resource" limits all its providers together.
-func request(name, policy string, weight uint32) *limitspb.CheckRequest {
+func checkRequest(name, policy string, weight uint32) *limitspb.CheckRequest {
 	return &limitspb.CheckRequest{ClientId: "provider:" + name, Resource: "notifications", Policies: []string{policy}, Weight: &weight}
 }
 
 // take takes a token and returns 0. If none is available, it returns how long to wait before trying again.
-func (r *rate) take(ctx context.Context, priority uint32) (wait time.Duration, err error) {
+func (r *rateLimiter) take(ctx context.Context, priority uint32) (wait time.Duration, err error) {
 	select {
 	case r.lock <- struct{}{}:
 		defer func() { <-r.lock }()
@@ -58,8 +58,9 @@ func (r *rate) take(ctx context.Context, priority uint32) (wait time.Duration, e
 		return maxTokenWait, ctx.Err()
 	}
 
+	// Yield to any higher priority that is waiting for a token.
 	if slices.ContainsFunc(r.reservedUntil[priority:], time.Now().Before) {
-		return reservationTime, nil
+		return reservationTTL, nil
 	}
 
 	if time.Since(r.fetchedAt) > tokenTTL {
@@ -76,13 +77,14 @@ func (r *rate) take(ctx context.Context, priority uint32) (wait time.Duration, e
 		return 0, nil
 	}
 
-	r.reservedUntil[priority-1] = r.notBefore.Add(reservationTime)
+	r.reservedUntil[priority-1] = r.notBefore.Add(reservationTTL)
 	return max(time.Until(r.notBefore), time.Millisecond), err
 }
 
-func (r *rate) fetch(ctx context.Context) error {
+// fetch requests a batch of tokens. Under load the batch size doubles, up to maxBatch and half of the remaining quota.
+func (r *rateLimiter) fetch(ctx context.Context) error {
 	size := max(1, min(2*r.batch, r.remaining/2, maxBatch))
-	decision, err := r.limits.Check(ctx, request(r.name, r.policy, size))
+	decision, err := r.limits.Check(ctx, checkRequest(r.name, r.policy, size))
 	if err != nil {
 		r.notBefore = time.Now().Add(maxTokenWait)
 		return err
@@ -114,7 +116,7 @@ func checkPolicy(ctx context.Context, limits limitspb.LimitsClient, p *pb.Provid
 		return err
 	}
 
-	decision, err := limits.Peek(ctx, request(p.Name, p.RatePolicy, 1))
+	decision, err := limits.Peek(ctx, checkRequest(p.Name, p.RatePolicy, 1))
 	if kind := serve.KindOf(err); kind == serve.NotFound || kind == serve.Invalid {
 		return serve.Invalidf("rate_policy: %s; create a policy with the scope client or resource", err.Error())
 	}

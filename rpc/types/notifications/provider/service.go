@@ -38,7 +38,7 @@ func (s *Set) Put(ctx context.Context, req *pb.Provider) (*pb.Provider, error) {
 	}
 
 	p := &pb.Provider{Name: req.Name, Kind: req.Kind, Url: req.Url, From: req.From, Secret: req.Secret, RatePolicy: req.RatePolicy, Hosts: req.Hosts}
-	if p.Secret == "" && old != nil && keepsSecret(old.Config, p) {
+	if p.Secret == "" && old != nil && canKeepSecret(old.Config, p) {
 		if old.Transport == nil {
 			return nil, serve.Invalidf("this node cannot read the stored secret: send the secret again")
 		}
@@ -55,8 +55,8 @@ func (s *Set) Put(ctx context.Context, req *pb.Provider) (*pb.Provider, error) {
 	if err != nil {
 		return nil, serve.Invalidf("%v", err)
 	}
-
 	transport.Close()
+
 	if p.RatePolicy != "" {
 		if err := checkPolicy(ctx, s.limits, p); err != nil {
 			return nil, err
@@ -72,7 +72,7 @@ func (s *Set) Put(ctx context.Context, req *pb.Provider) (*pb.Provider, error) {
 	if (p.Kind == channel.SMTP || p.Kind == channel.Twilio) && !s.env.Web.PublicURLGiven {
 		serve.Warnf(ctx, "links and callbacks will lead to %s: start all nodes with --public-url if the internet cannot reach that", s.env.Web.PublicURL)
 	}
-	if p.Secret = ""; p.Kind == channel.Webhook { // the receiver needs it
+	if p.Secret = ""; p.Kind == channel.Webhook { // the receiver needs the secret to verify signatures
 		p.Secret = generated
 	}
 
@@ -98,9 +98,9 @@ func checkFields(req *pb.Provider) error {
 	return c.Err
 }
 
-// keepsSecret reports whether an update that omits the secret keeps the stored one. A stored password is never sent to a
+// canKeepSecret reports whether an update that omits the secret keeps the stored one. A stored password is never sent to a
 // different server.
-func keepsSecret(old, next *pb.Provider) bool {
+func canKeepSecret(old, next *pb.Provider) bool {
 	return old.Kind == next.Kind && (old.Url == next.Url || next.Kind == channel.Webhook)
 }
 

@@ -63,7 +63,7 @@ func (s *Set) All() []*Provider {
 		if old := slices.IndexFunc(s.open, func(p *Provider) bool { return same(p, setting) }); old >= 0 {
 			next[i] = s.open[old]
 		} else {
-			next[i] = s.start(setting)
+			next[i] = s.openProvider(setting)
 		}
 	}
 
@@ -82,7 +82,8 @@ func (s *Set) replace(next []*Provider) {
 	s.open = next
 }
 
-func (s *Set) start(setting serve.Setting[*pb.StoredProvider]) *Provider {
+// openProvider decrypts a stored provider's secret and opens its transport. On failure, the provider has a nil Transport.
+func (s *Set) openProvider(setting serve.Setting[*pb.StoredProvider]) *Provider {
 	config := proto.CloneOf(setting.Value.Provider)
 	config.Name = setting.Name
 	var transport channel.Transport
@@ -101,6 +102,7 @@ func (s *Set) start(setting serve.Setting[*pb.StoredProvider]) *Provider {
 	return p
 }
 
+// secretAAD returns the additional authenticated data that binds an encrypted secret to its provider's name.
 func secretAAD(name string) []byte { return []byte("notification provider\x00" + name) }
 
 // Await waits until this node knows about the named provider, if it exists.

@@ -24,8 +24,8 @@ func (p *program) functions() map[string]any {
 	}
 }
 
-// wrongCall returns a function's usage if it is called with the wrong number of arguments, and "" otherwise.
-func wrongCall(function string, arguments int) (usage string) {
+// usageIfWrongArity returns a function's usage if it is called with the wrong number of arguments, and "" otherwise.
+func usageIfWrongArity(function string, arguments int) (usage string) {
 	switch {
 	case function == "track" && arguments != 1:
 		return "track URL"
@@ -39,22 +39,23 @@ func wrongCall(function string, arguments int) (usage string) {
 	return ""
 }
 
-var errBuilt = fmt.Errorf("functions would build more than %d bytes of text", maxBuilt)
+var errBuiltTooLarge = fmt.Errorf("functions would build more than %d bytes of text", maxBuiltBytes)
 
-// charge counts the size of values, multiplied by times, against the maxBuilt budget.
+// charge counts the size of values, multiplied by times, against the maxBuiltBytes budget.
 func (p *program) charge(times int, values ...any) error {
 	for _, value := range values {
 		text, isText := value.(string)
 		if !isText {
 			text = fmt.Sprint(value)
 		}
-		if p.built += times * (len(text) + 1); p.built > maxBuilt {
-			return errBuilt
+		if p.builtBytes += times * (len(text) + 1); p.builtBytes > maxBuiltBytes {
+			return errBuiltTooLarge
 		}
 	}
 	return nil
 }
 
+// limited wraps a string-building function so that its arguments count against the budget and its result is size-checked.
 func (p *program) limited(build func(...any) string) func(...any) (string, error) {
 	return func(values ...any) (string, error) {
 		if err := p.charge(1, values...); err != nil {
@@ -66,8 +67,8 @@ func (p *program) limited(build func(...any) string) func(...any) (string, error
 
 // checkBuilt rejects a string that is too long to be output. Such a string could only serve to make comparisons slow.
 func checkBuilt(text string) (string, error) {
-	if len(text) > maxOutput {
-		return "", errOutput
+	if len(text) > maxOutputBytes {
+		return "", errOutputTooLarge
 	}
 	return text, nil
 }
@@ -77,17 +78,18 @@ var wideVerb = regexp.MustCompile(`%[-+# 0-9.]*(\*|\[|[1-9][0-9]{2})`)
 
 var verb = regexp.MustCompile(`%[-+# 0-9.]*[a-zA-Z%]`)
 
+// printf is fmt.Sprintf, restricted so that the size of its result can be bounded in advance.
 func (p *program) printf(format string, values ...any) (string, error) {
 	if wideVerb.MatchString(format) {
 		return "", errors.New("the format must not have *, [n] or a width above 99")
 	}
 
 	// The width of a verb applies to each element of a list.
-	const widest = 100
+	const maxWidth = 100
 	for _, value := range values {
 		times := 1
 		if _, isText := value.(string); !isText {
-			times = widest
+			times = maxWidth
 		}
 		if err := p.charge(times, value); err != nil {
 			return "", err
@@ -130,12 +132,12 @@ func (p *program) unsubscribe() (string, error) {
 	return link, p.charge(1, link)
 }
 
-const maxTracked = 2048
+const maxTrackedURLBytes = 2048
 
 func (p *program) track(target string) (string, error) {
 	u, err := url.Parse(target)
-	if err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Host == "" || len(target) > maxTracked {
-		return "", fmt.Errorf("track needs an http or https URL of up to %d bytes", maxTracked)
+	if err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Host == "" || len(target) > maxTrackedURLBytes {
+		return "", fmt.Errorf("track needs an http or https URL of up to %d bytes", maxTrackedURLBytes)
 	}
 	if p.input.Track != nil {
 		target = p.input.Track(target)
@@ -143,7 +145,7 @@ func (p *program) track(target string) (string, error) {
 	return target, p.charge(1, target)
 }
 
-// formNames has the names that CLDR gives to the forms of a plural.
+// formNames maps plural forms to their Unicode CLDR category names.
 var formNames = map[plural.Form]string{
 	plural.Zero: "zero", plural.One: "one", plural.Two: "two", plural.Few: "few", plural.Many: "many", plural.Other: "other",
 }
@@ -194,16 +196,16 @@ func (p *program) formOf(number string) (plural.Form, error) {
 		return 0, errors.New("plural needs a number as its first argument")
 	}
 
-	// These are the operands of CLDR's rules, which need only their last digits.
-	last := func(digits string) int {
-		const enough = 10_000_000
+	// CLDR's plural rules depend only on the last digits of large operands, so reduce them to fit an int.
+	operand := func(digits string) int {
+		const modulus = 10_000_000
 		n, _ := strconv.ParseInt(digits, 10, 64) // no digits mean 0
-		if n >= enough {
-			n = enough + n%enough
+		if n >= modulus {
+			n = modulus + n%modulus
 		}
 		return int(n)
 	}
 
 	fraction, trimmed := parts[2], strings.TrimRight(parts[2], "0")
-	return plural.Cardinal.MatchPlural(p.language, last(parts[1]), len(fraction), len(trimmed), last(fraction), last(trimmed)), nil
+	return plural.Cardinal.MatchPlural(p.language, operand(parts[1]), len(fraction), len(trimmed), operand(fraction), operand(trimmed)), nil
 }

@@ -8,9 +8,9 @@ import (
 )
 
 const (
-	// maxDefined is the number of templates that a text can define.
+	// maxDefined is the maximum number of templates that one text can define.
 	maxDefined = 50
-	// maxDepth limits the nesting of actions, parentheses and calls of templates, and with it the stack. Each "else if" counts.
+	// maxDepth limits the nesting of actions, parentheses and template calls, which bounds stack use. Each "else if" adds a level.
 	maxDepth = 200
 	// maxEscaping limits how many times html/template reads the source of a text. It reads the body of each loop twice, and
 	// each called template up to twice, so nesting multiplies its work before the first step is counted.
@@ -37,7 +37,7 @@ type cost struct {
 	// size approximates the bytes of the node's actions. It excludes loop bodies and called templates, which are counted
 	// separately.
 	size     int
-	escaping float64
+	escaping float64 // the bytes of source that html/template reads to escape the node
 	depth    int
 }
 
@@ -50,12 +50,12 @@ func (c *cost) add(others ...cost) {
 	}
 }
 
-// walker visits the nodes of templates.
+// walker traverses the parse trees of a text to validate them, estimate their cost and instrument them.
 type walker struct {
 	trees map[string]*parse.Tree
 	done  map[string]*cost // nil for a template that is being visited
-	tree  *parse.Tree
-	err   error
+	tree  *parse.Tree      // the template being visited
+	err   error            // the first error
 }
 
 func (w *walker) failf(n parse.Node, format string, args ...any) {
@@ -65,9 +65,10 @@ func (w *walker) failf(n parse.Node, format string, args ...any) {
 	}
 }
 
+// template instruments the named template on its first visit, and returns its cost.
 func (w *walker) template(name string) cost {
-	if known := w.done[name]; known != nil {
-		return *known
+	if cached := w.done[name]; cached != nil {
+		return *cached
 	}
 
 	caller := w.tree
@@ -76,18 +77,19 @@ func (w *walker) template(name string) cost {
 	w.tree = w.trees[name]
 	w.done[name] = nil
 	c := w.list(w.tree.Root)
-	w.countSteps(w.tree.Root, c.size)
+	w.insertStepCall(w.tree.Root, c.size)
 	w.done[name] = &c
 	return c
 }
 
+// call returns the cost of a {{template}} action. It rejects undefined templates and recursion.
 func (w *walker) call(n *parse.TemplateNode) cost {
-	known, begun := w.done[n.Name]
+	cached, visited := w.done[n.Name]
 	switch {
 	case w.trees[n.Name] == nil:
 		w.failf(n, "no template %q is defined in this text", n.Name)
 		return cost{}
-	case begun && known == nil:
+	case visited && cached == nil:
 		w.failf(n, "the template %q must not call itself", n.Name)
 		return cost{}
 	}
@@ -96,8 +98,8 @@ func (w *walker) call(n *parse.TemplateNode) cost {
 	return cost{escaping: 2 * called.escaping, depth: called.depth}
 }
 
-// deeper returns c with one more level of nesting, and fails if that exceeds maxDepth.
-func (w *walker) deeper(n parse.Node, c cost) cost {
+// addNestingLevel returns c with one more level of nesting, and fails if that exceeds maxDepth.
+func (w *walker) addNestingLevel(n parse.Node, c cost) cost {
 	if c.depth++; c.depth > maxDepth {
 		w.failf(n, `actions, "else if" and parentheses are nested more than %d deep`, maxDepth)
 	}
@@ -122,15 +124,15 @@ func (w *walker) list(list *parse.ListNode) (c cost) {
 			c.add(w.pipe(n.Pipe), w.list(n.List), w.list(n.ElseList))
 		case *parse.RangeNode:
 			iteration := w.list(n.List)
-			w.countSteps(n.List, iteration.size)
+			w.insertStepCall(n.List, iteration.size)
 			c.add(w.pipe(n.Pipe), cost{escaping: 2 * iteration.escaping, depth: iteration.depth}, w.list(n.ElseList))
-			w.countKeys(n.Pipe)
+			w.insertLoopCall(n.Pipe)
 		case *parse.TemplateNode:
 			c.add(w.pipe(n.Pipe), w.call(n))
 		}
 	}
 
-	return w.deeper(list, c)
+	return w.addNestingLevel(list, c)
 }
 
 func (w *walker) pipe(pipe *parse.PipeNode) (c cost) {
@@ -141,7 +143,7 @@ func (w *walker) pipe(pipe *parse.PipeNode) (c cost) {
 	for i, command := range pipe.Cmds {
 		arguments := len(command.Args) - 1 + min(i, 1) // later commands also get the result of the previous one
 		if name, isCall := command.Args[0].(*parse.IdentifierNode); isCall {
-			if usage := wrongCall(name.Ident, arguments); usage != "" {
+			if usage := usageIfWrongArity(name.Ident, arguments); usage != "" {
 				w.failf(command, "wrong number of arguments: write %s", usage)
 			}
 		}
@@ -151,7 +153,7 @@ func (w *walker) pipe(pipe *parse.PipeNode) (c cost) {
 		}
 	}
 
-	return w.deeper(pipe, c)
+	return w.addNestingLevel(pipe, c)
 }
 
 func (w *walker) argument(node parse.Node) cost {
@@ -168,15 +170,15 @@ func (w *walker) argument(node parse.Node) cost {
 	return cost{size: size, escaping: float64(size)}
 }
 
-// countKeys appends "| loop" to the pipeline of a range.
-func (w *walker) countKeys(pipe *parse.PipeNode) {
+// insertLoopCall appends "| loop" to the pipeline of a range.
+func (w *walker) insertLoopCall(pipe *parse.PipeNode) {
 	at := pipe.Position()
 	name := parse.NewIdentifier(loopFunction).SetTree(w.tree).SetPos(at)
 	pipe.Cmds = append(pipe.Cmds, &parse.CommandNode{NodeType: parse.NodeCommand, Pos: at, Args: []parse.Node{name}})
 }
 
-// countSteps puts {{$_ := step SIZE}} at the beginning of a list. A declaration prints nothing, so HTML is not affected.
-func (w *walker) countSteps(list *parse.ListNode, size int) {
+// insertStepCall puts {{$_ := step SIZE}} at the beginning of a list. A declaration prints nothing, so HTML is not affected.
+func (w *walker) insertStepCall(list *parse.ListNode, size int) {
 	at := list.Position()
 	call := &parse.CommandNode{NodeType: parse.NodeCommand, Pos: at, Args: []parse.Node{
 		parse.NewIdentifier(stepFunction).SetTree(w.tree).SetPos(at),

@@ -15,13 +15,13 @@ import (
 
 // The limits of one text.
 const (
-	maxOutput = 256 << 10
-	maxTitle  = 1000 // characters
-	// maxSteps limits loop iterations and template calls. maxExecuted limits the bytes of source that they execute.
-	maxSteps    = 10_000
-	maxExecuted = 4 << 20
-	// maxBuilt limits the total size of the strings that functions build.
-	maxBuilt = 4 << 20
+	maxOutputBytes = 256 << 10
+	maxTitle       = 1000 // characters
+	// maxSteps limits loop iterations and template calls. maxExecutedBytes limits the bytes of source that they execute.
+	maxSteps         = 10_000
+	maxExecutedBytes = 4 << 20
+	// maxBuiltBytes limits the total size of the strings that functions build.
+	maxBuiltBytes = 4 << 20
 )
 
 // executable is a template of text/template or html/template.
@@ -35,10 +35,11 @@ type program struct {
 	language          language.Tag
 	title, body, html executable
 
-	input                  *Input
-	steps, executed, built int
-	sorted                 int
-	output                 []byte
+	// The state of the current run.
+	input                            *Input
+	steps, executedBytes, builtBytes int
+	sortedKeys                       int
+	output                           []byte
 }
 
 func (t *translation) compile() (p *program, err error) {
@@ -101,33 +102,33 @@ func (p *program) parseHTML(name, source string) (executable, error) {
 func (p *program) run(text executable, in *Input, data map[string]any) (string, error) {
 	p.input = in
 	p.steps = 0
-	p.executed = 0
-	p.built = 0
-	p.sorted = 0
+	p.executedBytes = 0
+	p.builtBytes = 0
+	p.sortedKeys = 0
 	defer func() { p.input, p.output = nil, nil }()
 
 	if err := text.Execute(p, data); err != nil {
-		return "", explain(err)
+		return "", rewordError(err)
 	}
 	return strings.ToValidUTF8(string(p.output), "\uFFFD"), nil
 }
 
-var errOutput = fmt.Errorf("the text would have more than %d bytes", maxOutput)
+var errOutputTooLarge = fmt.Errorf("the text would have more than %d bytes", maxOutputBytes)
 
 // Write implements io.Writer for the output of a run.
 func (p *program) Write(b []byte) (int, error) {
-	if len(p.output)+len(b) > maxOutput {
-		return 0, errOutput
+	if len(p.output)+len(b) > maxOutputBytes {
+		return 0, errOutputTooLarge
 	}
 	p.output = append(p.output, b...)
-	return len(b), p.input.watch.tick(1)
+	return len(b), p.input.stopwatch.tick(1)
 }
 
-// The wording of text/template for a missing variable, and ours.
+// noEntry is text/template's error text for a missing variable. rewordError replaces it with noVariable.
 const noEntry, noVariable = "map has no entry for key", "the send has no variable"
 
-// explain rewords text/template errors that would confuse a template's author.
-func explain(err error) error {
+// rewordError rewords text/template errors that would confuse a template's author.
+func rewordError(err error) error {
 	return errors.New(strings.Replace(err.Error(), noEntry, noVariable, 1))
 }
 
@@ -153,27 +154,27 @@ func (p *program) tryWithoutVariables(in *Input) error {
 // stepFunction is added after parsing, so templates cannot call it themselves.
 const stepFunction = "step"
 
-var errSteps = fmt.Errorf("the template takes more than %d loop iterations and template calls, or too much work in them", maxSteps)
+var errTooManySteps = fmt.Errorf("the template takes more than %d loop iterations and template calls, or too much work in them", maxSteps)
 
 // step is called at the start of each loop iteration and each template, with the size of its source.
 func (p *program) step(size int) (string, error) {
 	p.steps++
-	p.executed += size
-	if p.steps > maxSteps+1 || p.executed > maxExecuted { // the text itself takes a step too
-		return "", errSteps
+	p.executedBytes += size
+	if p.steps > maxSteps+1 || p.executedBytes > maxExecutedBytes { // the text itself takes a step too
+		return "", errTooManySteps
 	}
-	return "", p.input.watch.tick(1 + size/bytesPerTick)
+	return "", p.input.stopwatch.tick(1 + size/bytesPerTick)
 }
 
-// loopFunction is added after parsing, like stepFunction. It gets what a loop ranges over, and returns it.
+// loopFunction is added after parsing, like stepFunction. It passes the operand of a range through unchanged.
 const loopFunction = "loop"
 
 // loop counts an object's keys, because range sorts them all before the first iteration, even if that iteration breaks.
 func (p *program) loop(over any) (any, error) {
 	object, _ := over.(map[string]any)
-	p.sorted += len(object)
-	if p.sorted > maxSteps {
-		return nil, errSteps
+	p.sortedKeys += len(object)
+	if p.sortedKeys > maxSteps {
+		return nil, errTooManySteps
 	}
-	return over, p.input.watch.tick(len(object))
+	return over, p.input.stopwatch.tick(len(object))
 }

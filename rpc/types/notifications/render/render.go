@@ -25,7 +25,7 @@ import (
 // Template is a version of a template that is ready to render. It is safe for concurrent use.
 type Template struct {
 	Source *pb.Template
-	// variants has the texts by the name of their variant. The template's own texts have the name "".
+	// variants maps each variant's name to its texts. The template's default texts have the name "".
 	variants  map[string]*translations
 	scheduler *Scheduler
 }
@@ -47,14 +47,14 @@ type translation struct {
 // ctx is cancelled, which does not mean that the template is invalid.
 func (s *Scheduler) Compile(ctx context.Context, source *pb.Template) (*Template, error) {
 	t := &Template{Source: source, variants: make(map[string]*translations), scheduler: s}
-	trial := &Input{watch: s.start(ctx)}
-	defer trial.watch.releaseSlot()
+	dryRunInput := &Input{stopwatch: s.start(ctx)}
+	defer dryRunInput.stopwatch.releaseSlot()
 
-	if err := t.add("", "content", source.Content, trial); err != nil {
+	if err := t.add("", "content", source.Content, dryRunInput); err != nil {
 		return nil, err
 	}
 	for i, v := range source.Variants {
-		if err := t.add(v.Name, fmt.Sprintf("variants[%d].content", i), v.Content, trial); err != nil {
+		if err := t.add(v.Name, fmt.Sprintf("variants[%d].content", i), v.Content, dryRunInput); err != nil {
 			return nil, err
 		}
 		if t.variants[v.Name] == nil && t.variants[""] == nil {
@@ -67,7 +67,8 @@ func (s *Scheduler) Compile(ctx context.Context, source *pb.Template) (*Template
 	return t, nil
 }
 
-func (t *Template) add(variant, field string, contents []*pb.Content, trial *Input) error {
+// add compiles and dry-runs the translations of one variant. field names them in errors.
+func (t *Template) add(variant, field string, contents []*pb.Content, dryRunInput *Input) error {
 	if len(contents) == 0 {
 		return nil
 	}
@@ -84,17 +85,17 @@ func (t *Template) add(variant, field string, contents []*pb.Content, trial *Inp
 			return fmt.Errorf("%s has the language %s again", path, tag)
 		}
 
-		one := &translation{fieldPath: path, language: tag, content: c}
-		p, err := one.compile()
+		tr := &translation{fieldPath: path, language: tag, content: c}
+		p, err := tr.compile()
 		if err == nil {
-			err = p.tryWithoutVariables(trial)
+			err = p.tryWithoutVariables(dryRunInput)
 		}
 		if err != nil {
 			return err
 		}
 
-		one.programs.Put(p)
-		all.list, tags = append(all.list, one), append(tags, tag)
+		tr.programs.Put(p)
+		all.list, tags = append(all.list, tr), append(tags, tag)
 	}
 
 	all.matcher = language.NewMatcher(tags)
@@ -105,7 +106,7 @@ func (t *Template) add(variant, field string, contents []*pb.Content, trial *Inp
 // Input holds the data from which a message is rendered.
 type Input struct {
 	Variant string
-	// Language is a user's language. The closest one of the template is used, or else its first.
+	// Language is the user's language. The closest translation is used, or the first one if none is close.
 	Language string
 	// Variables has a JSON object for each notification. There are several only for a digest.
 	Variables [][]byte
@@ -114,10 +115,10 @@ type Input struct {
 	Attribute   func(name string) (string, bool)
 	Track       func(url string) string
 	Unsubscribe func() string
-	// WithHTML says whether Output.HTML is needed.
+	// WithHTML requests Output.HTML, which is otherwise left empty.
 	WithHTML bool
 
-	watch *stopwatch
+	stopwatch *stopwatch
 }
 
 // Output has the texts of a message.
@@ -128,13 +129,14 @@ type Output struct {
 
 // Render renders a message.
 func (t *Template) Render(ctx context.Context, in Input) (Output, error) {
-	in.watch = t.scheduler.start(ctx)
-	defer in.watch.releaseSlot()
+	in.stopwatch = t.scheduler.start(ctx)
+	defer in.stopwatch.releaseSlot()
 
 	all := cmp.Or(t.variants[in.Variant], t.variants[""])
 	if all == nil {
 		return Output{}, fmt.Errorf("the template has no variant %q", in.Variant)
 	}
+
 	chosen := all.list[0]
 	if in.Language != "" && len(all.list) > 1 {
 		// A low confidence means another language that the user may merely understand.
@@ -142,6 +144,7 @@ func (t *Template) Render(ctx context.Context, in Input) (Output, error) {
 			chosen = all.list[i]
 		}
 	}
+
 	data, err := t.data(in.Variables)
 	if err != nil {
 		return Output{}, err
@@ -151,16 +154,16 @@ func (t *Template) Render(ctx context.Context, in Input) (Output, error) {
 
 // Check renders the variables in every language and variant, and returns the first error.
 func (t *Template) Check(ctx context.Context, variables []byte, withHTML bool) error {
-	in := Input{Variables: [][]byte{variables}, WithHTML: withHTML, watch: t.scheduler.start(ctx)}
-	defer in.watch.releaseSlot()
+	in := Input{Variables: [][]byte{variables}, WithHTML: withHTML, stopwatch: t.scheduler.start(ctx)}
+	defer in.stopwatch.releaseSlot()
 
 	data, err := t.data(in.Variables)
 	if err != nil {
 		return err
 	}
 	for _, name := range slices.Sorted(maps.Keys(t.variants)) {
-		for _, one := range t.variants[name].list {
-			if _, err := one.render(&in, data); err != nil {
+		for _, tr := range t.variants[name].list {
+			if _, err := tr.render(&in, data); err != nil {
 				return err
 			}
 		}
@@ -182,7 +185,7 @@ func (t *Template) data(variables [][]byte) (map[string]any, error) {
 				return nil, fmt.Errorf("decode the variables: %w", err)
 			}
 		}
-		items = append(items, plain(last))
+		items = append(items, normalizeJSON(last))
 	}
 
 	if t.Source.DigestSeconds == 0 {
@@ -202,25 +205,25 @@ type decimal float64
 
 func (d decimal) String() string { return strconv.FormatFloat(float64(d), 'f', -1, 64) }
 
-// plain converts the numbers in a decoded JSON value to types that templates can compare. It removes null fields, so they count
-// as missing variables.
-func plain(value any) any {
+// normalizeJSON converts the numbers in a decoded JSON value to types that templates can compare. It removes null fields, so they
+// count as missing variables.
+func normalizeJSON(value any) any {
 	switch v := value.(type) {
 	case json.Number:
 		if n, err := v.Int64(); err == nil {
 			return n
 		}
-		f, _ := v.Float64() // the request had it as a float64
+		f, _ := v.Float64() // cannot fail: the number came from a float64 in the request
 		return decimal(f)
 	case map[string]any:
 		for name, inner := range v {
-			if v[name] = plain(inner); inner == nil {
+			if v[name] = normalizeJSON(inner); inner == nil {
 				delete(v, name)
 			}
 		}
 	case []any:
 		for i := range v {
-			v[i] = plain(v[i])
+			v[i] = normalizeJSON(v[i])
 		}
 	}
 

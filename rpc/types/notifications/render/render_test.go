@@ -25,6 +25,7 @@ func renderBody(language, body, variables string) (string, error) {
 
 func TestTextsAreRendered(t *testing.T) {
 	const polish = `{{plural .n "=0" "nic" "one" "# plik" "few" "# pliki" "many" "# plików" "other" "# pliku"}}`
+	// Each case is: language, body, variables, expected output.
 	for _, c := range [][4]string{
 		{"en", `{{.n}} {{.f}} {{gt .n 5}}`, `{"n": 1000000, "f": 1234567.5}`, "1000000 1234567.5 true"},
 		{"en", `{{printf "%.2f %.2f %d%%" .a .b .a}}`, `{"a": 5, "b": 5.5}`, "5.00 5.50 5%"},
@@ -39,12 +40,12 @@ func TestTextsAreRendered(t *testing.T) {
 		{"en", `{{range 10000}}{{end}}done`, `{}`, "done"},
 	} {
 		if got, err := renderBody(c[0], c[1], c[2]); err != nil || got != c[3] {
-			t.Errorf("%s with %s: got %q and %v, want %q", c[1], c[2], got, err, c[3])
+			t.Errorf("render(%s, %s) = %q, %v, want %q", c[1], c[2], got, err, c[3])
 		}
 	}
 }
 
-func TestMistakesAreFoundWhenATemplateIsCompiled(t *testing.T) {
+func TestCompileRejectsInvalidTemplates(t *testing.T) {
 	for want, c := range map[string]*pb.Content{
 		"content[0].body:2":     {Body: "a\n{{.x"},
 		`no template "missing"`: {Body: `{{if .x}}{{template "missing"}}{{end}}`},
@@ -58,12 +59,12 @@ func TestMistakesAreFoundWhenATemplateIsCompiled(t *testing.T) {
 		"not a language tag":    {Language: "not a tag", Body: "x"},
 	} {
 		if _, err := NewScheduler().Compile(context.Background(), &pb.Template{Content: []*pb.Content{c}}); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%v: got %v, want an error with %q", c, err, want)
+			t.Errorf("Compile(%v) = %v, want an error containing %q", c, err, want)
 		}
 	}
 }
 
-var malicious = []string{
+var maliciousTemplates = []string{
 	`{{range 1000000000000}}{{end}}`,
 	`{{range 200}}{{range 200}}{{end}}{{end}}`,
 	`{{define "a"}}{{template "a"}}{{template "a"}}{{end}}{{template "a"}}`,
@@ -76,15 +77,15 @@ var malicious = []string{
 	`{{range 9000}}` + strings.Repeat(`{{$a := 1}}`, 1000) + `{{end}}`,
 }
 
-func TestTheWorkOfATemplateIsLimited(t *testing.T) {
-	for _, body := range malicious {
+func TestMaliciousTemplatesExceedResourceLimits(t *testing.T) {
+	for _, body := range maliciousTemplates {
 		if got, err := renderBody("en", "{{.x}}"+body, `{"x": "x"}`); err == nil {
 			t.Errorf("%.80s: got %d bytes, want an error", body, len(got))
 		}
 	}
 }
 
-func TestWorkThatNoCountSeesIsEndedByTheClock(t *testing.T) {
+func TestRenderTimesOutOnSlowCallsButToleratesOneStall(t *testing.T) {
 	for name, c := range map[string]struct {
 		delay func(call int) time.Duration
 		fails bool
@@ -105,13 +106,13 @@ func TestWorkThatNoCountSeesIsEndedByTheClock(t *testing.T) {
 				return "x", true
 			}})
 			if (err != nil) != c.fails {
-				t.Errorf("%s: got the error %v after %d calls, want one: %v", name, err, calls, c.fails)
+				t.Errorf("%s: Render() = %v after %d calls, want error: %v", name, err, calls, c.fails)
 			}
 		})
 	}
 }
 
-func TestALoopPaysForSortingAnObjectEvenIfItBreaks(t *testing.T) {
+func TestRangeCountsSortedKeysEvenIfLoopBreaks(t *testing.T) {
 	var keys []string
 	for i := range 2500 {
 		keys = append(keys, fmt.Sprintf(`"k%d": 1`, i))
@@ -121,8 +122,8 @@ func TestALoopPaysForSortingAnObjectEvenIfItBreaks(t *testing.T) {
 	if got, err := renderBody("en", `{{range $k, $v := .o}}{{$k}}{{break}}{{end}}`, variables); got != "k0" || err != nil {
 		t.Errorf("one loop: got %q and %v, want k0", got, err)
 	}
-	if _, err := renderBody("en", `{{range 60}}{{range $.o}}{{break}}{{end}}{{end}}`, variables); err == nil || !strings.Contains(err.Error(), errSteps.Error()) {
-		t.Errorf("60 loops: got %v, want %v", err, errSteps)
+	if _, err := renderBody("en", `{{range 60}}{{range $.o}}{{break}}{{end}}{{end}}`, variables); err == nil || !strings.Contains(err.Error(), errTooManySteps.Error()) {
+		t.Errorf("60 loops: got %v, want %v", err, errTooManySteps)
 	}
 }
 
@@ -137,7 +138,7 @@ func renderSlowly(ctx context.Context, t *Template, busy *atomic.Int64) error {
 	return err
 }
 
-func TestSlowRenderingsShareOneSlotAndEndWithTheirContext(t *testing.T) {
+func TestSlowRenderingsShareOneSlotAndStopOnCancel(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		scheduler := &Scheduler{slots: make(chan struct{}, 1)}
 		compile := func(body string) *Template {
@@ -161,7 +162,7 @@ func TestSlowRenderingsShareOneSlotAndEndWithTheirContext(t *testing.T) {
 			})
 		}
 
-		// This is longer than maxTime, which waiting for the slot must not use up.
+		// This is longer than renderTimeout, which waiting for the slot must not use up.
 		time.Sleep(3 * time.Second)
 		synctest.Wait()
 		if got := busy.Load(); got != 1 {
@@ -175,13 +176,13 @@ func TestSlowRenderingsShareOneSlotAndEndWithTheirContext(t *testing.T) {
 		cancel()
 		renderings.Wait()
 		if took := time.Since(began); took > 100*time.Millisecond {
-			t.Errorf("the renderings ended %v after their context", took)
+			t.Errorf("renderings returned %v after cancellation, want at most 100ms", took)
 		}
 	})
 }
 
 func FuzzTemplatesStayWithinTheirLimits(f *testing.F) {
-	for _, body := range malicious {
+	for _, body := range maliciousTemplates {
 		f.Add(body, `{"x": [1, {"y": null}]}`)
 	}
 
@@ -192,7 +193,7 @@ func FuzzTemplatesStayWithinTheirLimits(f *testing.F) {
 		}
 
 		out, err := compiled.Render(context.Background(), Input{Variables: [][]byte{[]byte(variables)}, WithHTML: true})
-		if err == nil && (len(out.Body) > 3*maxOutput || !utf8.ValidString(out.Body+out.HTML)) {
+		if err == nil && (len(out.Body) > 3*maxOutputBytes || !utf8.ValidString(out.Body+out.HTML)) {
 			t.Errorf("got %d bytes, or a text that is not UTF-8", len(out.Body))
 		}
 	})

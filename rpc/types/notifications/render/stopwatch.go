@@ -8,14 +8,14 @@ import (
 )
 
 const (
-	// maxTime limits how long rendering one message, or one check, may take. The step counters cannot see work inside Go's
+	// renderTimeout limits how long rendering one message, or one check, may take. The step counters cannot see work inside Go's
 	// built-in functions, such as comparing long strings.
-	maxTime = time.Second
+	renderTimeout = time.Second
 	// The clock is read once every ticksPerClockRead writes and steps, so small texts never read it. A large step counts as several
 	// ticks.
 	ticksPerClockRead, bytesPerTick = 64, 64
-	// maxInterval caps the time counted between two clock reads, so that a stalled process does not fail a message.
-	maxInterval = maxTime / 4
+	// maxClockInterval caps the time counted between two clock reads, so that a stalled process does not fail a message.
+	maxClockInterval = renderTimeout / 4
 	// timeSlice is how long a rendering runs before it needs a slot, and how long it then keeps the slot.
 	timeSlice = 2 * time.Millisecond
 )
@@ -41,13 +41,14 @@ type stopwatch struct {
 	ticks         int
 	lastClockRead time.Time
 	elapsed       time.Duration
-	// sliceBegan is the value of elapsed when the current time slice began.
-	sliceBegan time.Duration
+	// sliceStart is the value of elapsed when the current time slice began.
+	sliceStart time.Duration
 }
 
 // start returns a stopwatch. The caller must call releaseSlot when it is done.
 func (s *Scheduler) start(ctx context.Context) *stopwatch { return &stopwatch{ctx: ctx, scheduler: s} }
 
+// tick records count units of work. It returns errSlow after renderTimeout, and blocks for a slot when a time slice ends.
 func (s *stopwatch) tick(count int) error {
 	s.ticks += count
 	if s.ticks < ticksPerClockRead {
@@ -57,20 +58,20 @@ func (s *stopwatch) tick(count int) error {
 
 	now := time.Now()
 	if !s.lastClockRead.IsZero() {
-		s.elapsed += min(now.Sub(s.lastClockRead), maxInterval)
+		s.elapsed += min(now.Sub(s.lastClockRead), maxClockInterval)
 	}
 	s.lastClockRead = now
 
 	switch {
-	case s.elapsed > maxTime:
+	case s.elapsed > renderTimeout:
 		return errSlow
-	case s.elapsed-s.sliceBegan >= timeSlice:
+	case s.elapsed-s.sliceStart >= timeSlice:
 		return s.nextSlice()
 	}
 	return nil
 }
 
-// nextSlice waits behind the other slow renderings.
+// nextSlice releases the slot and queues for it again, behind the other slow renderings.
 func (s *stopwatch) nextSlice() error {
 	s.releaseSlot()
 	if err := s.ctx.Err(); err != nil {
@@ -84,7 +85,7 @@ func (s *stopwatch) nextSlice() error {
 		return s.ctx.Err()
 	}
 
-	s.sliceBegan = s.elapsed
+	s.sliceStart = s.elapsed
 	s.lastClockRead = time.Now()
 	return nil
 }

@@ -19,12 +19,12 @@ import (
 )
 
 const (
-	// maxItem limits the combined size of an inbox item's title and body, in bytes.
-	maxItem = 64 << 10
+	// maxInboxItemBytes limits the combined size of an inbox item's title and body, in bytes.
+	maxInboxItemBytes = 64 << 10
 	// maxUnknownMailAttempts is how many times a mail may be sent without a response. Not every mail client hides duplicates.
 	maxUnknownMailAttempts = 5
-	// reportTime is how long a node keeps trying to store an outcome. If it gives up, the leader records the outcome as unknown.
-	reportTime = 10 * time.Minute
+	// reportTimeout is how long a node keeps trying to store an outcome. If it gives up, the leader records the outcome as unknown.
+	reportTimeout = 10 * time.Minute
 )
 
 // compose renders a delivery's message. If a digest is too large, its later items are left out and stay due. If no message can
@@ -32,10 +32,10 @@ const (
 func (t *term) compose(ctx context.Context, d *delivery, fits func(*channel.Message) bool) (*channel.Message, *state.Step) {
 	template, err := t.Templates.Version(ctx, d.plan.Template, d.plan.Version)
 	if kind := serve.KindOf(err); kind == serve.NotFound || kind == serve.Invalid {
-		return nil, end(state.State_FAILED, machine.ReasonTemplate, err.Error())
+		return nil, endStep(state.State_FAILED, machine.ReasonTemplate, err.Error())
 	}
 	if err != nil {
-		return nil, postpone(t.now()+unreadyDelay.Milliseconds(), machine.ReasonRetry)
+		return nil, postponeStep(t.now()+notReadyDelay.Milliseconds(), machine.ReasonRetry)
 	}
 
 	for {
@@ -45,13 +45,13 @@ func (t *term) compose(ctx context.Context, d *delivery, fits func(*channel.Mess
 		case err == nil && fits(m):
 			return m, nil
 		case ctx.Err() != nil: // the rendering was cancelled, which is no fault of the template
-			return nil, postpone(t.now()+unreadyDelay.Milliseconds(), machine.ReasonRetry)
+			return nil, postponeStep(t.now()+notReadyDelay.Milliseconds(), machine.ReasonRetry)
 		case count > 1:
 			d.work.Notifications = d.work.Notifications[:count/2]
 		case err != nil:
-			return nil, end(state.State_FAILED, machine.ReasonTemplate, err.Error())
+			return nil, endStep(state.State_FAILED, machine.ReasonTemplate, err.Error())
 		default:
-			return nil, end(state.State_FAILED, machine.ReasonTooLarge, "the text is too long for this channel")
+			return nil, endStep(state.State_FAILED, machine.ReasonTooLarge, "the text is too long for this channel")
 		}
 	}
 }
@@ -66,7 +66,7 @@ func (t *term) render(ctx context.Context, template *render.Template, d *deliver
 	in := render.Input{
 		Variant: n.Variant.GetName(), Language: user.Profile.GetLanguage(), WithHTML: d.Channel == pb.Email, Unsubscribe: unsubscribe,
 		Attribute: func(name string) (string, bool) { return machine.AttributeOf(user, name) },
-		Track:     func(url string) string { return t.Tickets.ClickLink(d.forTickets(), url) },
+		Track:     func(url string) string { return t.Tickets.ClickLink(d.ticketDelivery(), url) },
 	}
 
 	// The id covers all items. A digest with different items is a different message, which a receiver must not discard as a
@@ -98,13 +98,14 @@ func (t *term) render(ctx context.Context, template *render.Template, d *deliver
 	return m, nil
 }
 
-func (d *delivery) forTickets() tickets.Delivery {
+func (d *delivery) ticketDelivery() tickets.Delivery {
 	return tickets.Delivery{User: d.notification.User, Notification: d.notification.Id, Channel: d.Channel}
 }
 
+// deliverToInbox renders a delivery and adds it to the user's inbox. moved is false if any part of it is still due.
 func (t *term) deliverToInbox(ctx context.Context, d *delivery) (moved bool, _ error) {
-	all := len(d.work.Notifications)
-	m, step := t.compose(ctx, d, func(m *channel.Message) bool { return len(m.Title)+len(m.Body) <= maxItem })
+	memberCount := len(d.work.Notifications)
+	m, step := t.compose(ctx, d, func(m *channel.Message) bool { return len(m.Title)+len(m.Body) <= maxInboxItemBytes })
 	if m != nil {
 		step = &state.Step{Action: &state.Step_Item{Item: &state.InboxEntry{Title: m.Title, Body: m.Body}}}
 	}
@@ -114,29 +115,29 @@ func (t *term) deliverToInbox(ctx context.Context, d *delivery) (moved bool, _ e
 		t.observeDelay(d)
 		t.metrics.attempts.WithLabelValues(d.Channel, channel.Sent.String()).Inc()
 	}
-	return done && len(d.work.Notifications) == all, err
+	return done && len(d.work.Notifications) == memberCount, err
 }
 
 // startAttempt starts a delivery and sends it in the background. The caller must have acquired a concurrency slot from the
 // provider; startAttempt releases it.
 func (t *term) startAttempt(ctx context.Context, d *delivery, o option, p *page) {
 	p.steps.Add(1)
-	t.work.Go(func() {
-		attempt, end := t.newAttempt()
-		defer end()
+	t.wg.Go(func() {
+		attempt, release := t.newAttempt()
+		defer release()
 
-		all := len(d.work.Notifications)
+		memberCount := len(d.work.Notifications)
 		m, step := t.compose(ctx, d, o.provider.Transport.Fits)
 		if m != nil {
 			step = &state.Step{Action: &state.Step_Begin{Begin: &state.Begin{Attempt: attempt, Provider: o.provider.Config.Name}}}
 		}
 
 		// Keep waiting even if the term ends: once the step has committed, the message can still be sent.
-		waiting, cancel := context.WithTimeout(t.sending, serve.RequestTimeout)
+		stepCtx, cancel := context.WithTimeout(t.sendCtx, serve.RequestTimeout)
 		defer cancel()
 
-		done, err := t.step(waiting, d, step)
-		p.note(d.work, done && len(d.work.Notifications) == all, err)
+		done, err := t.step(stepCtx, d, step)
+		p.recordResult(d.work, done && len(d.work.Notifications) == memberCount, err)
 		p.steps.Done()
 		if done && m != nil {
 			t.report(t.send(d, o, m, attempt))
@@ -160,25 +161,26 @@ func (t *term) send(d *delivery, o option, m *channel.Message, attempt uint64) *
 		m.Auth = o.device.Auth
 	}
 	if o.provider.Config.Kind == channel.Twilio {
-		m.Callback = t.Tickets.CallbackLink(tickets.Callback{Delivery: d.forTickets(), Attempt: attempt, Provider: o.provider.Config.Name})
+		m.Callback = t.Tickets.CallbackLink(tickets.Callback{Delivery: d.ticketDelivery(), Attempt: attempt, Provider: o.provider.Config.Name})
 	}
-	result := o.provider.Transport.Send(t.sending, m)
+
+	result := o.provider.Transport.Send(t.sendCtx, m)
 	o.provider.Record(result)
 	o.provider.Release(d.plan.Priority)
 	t.metrics.attempts.WithLabelValues(d.Channel, result.Outcome.String()).Inc()
 
-	r := &state.Report{Target: d.target(), Attempt: attempt, End: endOf(result), Tried: d.Tried, Done: d.Done}
+	report := &state.Report{Target: d.target(), Attempt: attempt, End: endForResult(result), Tried: d.Tried, Done: d.Done}
 	if result.Outcome == channel.Gone {
-		r.Gone = &state.Gone{Address: m.Address}
+		report.Gone = &state.Gone{Address: m.Address}
 		if !result.GoneSince.IsZero() {
-			r.Gone.Since = result.GoneSince.UnixMilli()
+			report.Gone.Since = result.GoneSince.UnixMilli()
 		}
 	}
-	t.planRetry(d, o, result, r)
-	return r
+	t.planRetry(d, o, result, report)
+	return report
 }
 
-func endOf(result channel.Result) *state.End {
+func endForResult(result channel.Result) *state.End {
 	end := &state.End{State: state.State_FAILED, Reason: machine.ReasonRefused, Detail: result.Detail}
 	switch result.Outcome {
 	case channel.Sent:
@@ -194,40 +196,41 @@ func endOf(result channel.Result) *state.End {
 }
 
 // planRetry decides whether and when the delivery is retried, and records that in the report.
-func (t *term) planRetry(d *delivery, o option, result channel.Result, r *state.Report) {
+func (t *term) planRetry(d *delivery, o option, result channel.Result, report *state.Report) {
 	temporary := result.Outcome == channel.Retry || result.Outcome == channel.Denied || result.Outcome == channel.Unknown
 	switch {
 	case result.Outcome == channel.Unknown && !d.mayRetryUnknown():
 		return
 	case temporary:
-		if !slices.Contains(r.Tried, o.key()) {
-			r.Tried = append(r.Tried, o.key())
+		if !slices.Contains(report.Tried, o.key()) {
+			report.Tried = append(report.Tried, o.key())
 		}
 	case o.device != nil || result.Outcome == channel.Declined:
-		r.Done = append(r.Done, o.key())
-		r.PartlySent = result.Outcome == channel.Sent
+		report.Done = append(report.Done, o.key())
+		report.PartlySent = result.Outcome == channel.Sent
 	default:
 		return
 	}
 
-	options := t.optionsFor(d.work.User, d.Channel, r.Done)
+	options := t.optionsFor(d.work.User, d.Channel, report.Done)
 	if len(options) == 0 && !temporary {
 		return
 	}
 
-	hasFresh := slices.ContainsFunc(options, func(o option) bool { return !slices.Contains(r.Tried, o.key()) && o.provider.Paused() == 0 })
-	if hasFresh {
-		r.RetryAfter = 1
+	// Fail over at once if another option is available. RetryAfter is 1 ms because 0 means no retry.
+	hasUntried := slices.ContainsFunc(options, func(o option) bool { return !slices.Contains(report.Tried, o.key()) && o.provider.Paused() == 0 })
+	if hasUntried {
+		report.RetryAfter = 1
 		return
 	}
 
-	delay := t.beforeExpiry(d, backoff(int(d.Attempts)/max(1, len(options)+len(r.Done))))
+	delay := t.capToTTL(d, backoff(int(d.Attempts)/max(1, len(options)+len(report.Done))))
 	if len(options) == 1 || result.AddressSpecific { // otherwise the circuit breaker honors Retry-After, and other providers need not wait
 		delay = max(delay, result.RetryAfter)
 	}
 
-	r.RetryAfter = withJitter(delay).Milliseconds()
-	r.Tried = nil
+	report.RetryAfter = withJitter(delay).Milliseconds()
+	report.Tried = nil
 }
 
 // backoff returns the exponential backoff after the given number of rounds through all options.
@@ -245,40 +248,41 @@ func (d *delivery) mayRetryUnknown() bool {
 }
 
 // report stores the outcome of an attempt, even if this node is no longer the leader.
-func (s *Sender) report(r *state.Report) {
-	all, cancel := context.WithTimeout(s.sending, reportTime)
+func (s *Sender) report(req *state.Report) {
+	retryCtx, cancel := context.WithTimeout(s.sendCtx, reportTimeout)
 	defer cancel()
 
 	for {
-		ctx, cancel := context.WithTimeout(all, serve.RequestTimeout)
-		dropped, err := shards.Do[state.Dropped](ctx, s.Node, machine.OpReport, r)
+		ctx, cancel := context.WithTimeout(retryCtx, serve.RequestTimeout)
+		dropped, err := shards.Do[state.Dropped](ctx, s.Node, machine.OpReport, req)
 		if err == nil {
 			_ = shards.Release(ctx, s.Node, dropped.Devices) // a leftover claim is replaced by the next registration
 		}
 
 		cancel()
-		if err == nil || sleep.For(all, 100*time.Millisecond) != nil {
+		if err == nil || sleep.For(retryCtx, 100*time.Millisecond) != nil {
 			return
 		}
 	}
 }
 
-// recover reports an overdue attempt as unknown, unless this node is still running it.
-func (t *term) recover(ctx context.Context, d *delivery) (moved bool, _ error) {
+// recoverAttempt reports an overdue attempt as unknown, unless this node is still running it.
+func (t *term) recoverAttempt(ctx context.Context, d *delivery) (moved bool, _ error) {
 	if t.isRunning(d.Attempt) {
 		return false, nil
 	}
+
 	lost := channel.Result{Outcome: channel.Unknown, Detail: "the node that was sending it has not reported"}
-	r := &state.Report{Target: d.target(), Attempt: d.Attempt, End: endOf(lost), Tried: d.Tried, Done: d.Done}
+	report := &state.Report{Target: d.target(), Attempt: d.Attempt, End: endForResult(lost), Tried: d.Tried, Done: d.Done}
 	isDropped, err := t.shouldDrop(ctx, d)
 	if err != nil {
 		return false, err
 	}
 	if d.mayRetryUnknown() && !isDropped {
-		r.RetryAfter = 1
+		report.RetryAfter = 1
 	}
 
-	_, err = shards.Do[state.Dropped](ctx, t.Node, machine.OpReport, r)
+	_, err = shards.Do[state.Dropped](ctx, t.Node, machine.OpReport, report)
 	if err == nil {
 		t.metrics.attempts.WithLabelValues(d.Channel, lost.Outcome.String()).Inc()
 	}

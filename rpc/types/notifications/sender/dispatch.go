@@ -20,12 +20,12 @@ import (
 )
 
 const (
-	// busyWait is how long a page waits for a busy provider before its deliveries are parked. parkedWait is how long a page of parked
-	// deliveries waits for its provider before the lane is read again.
-	busyWait, parkedWait = 50 * time.Millisecond, time.Second
-	// unreadyDelay is how long a delivery is postponed if this node does not yet have its template, signing key or providers.
-	unreadyDelay = time.Second
-	maxBackoff   = 5 * time.Minute
+	// busyWaitTimeout is how long a page waits for a busy provider before its deliveries are parked. parkedWaitTimeout is how long
+	// a page of parked deliveries waits for its provider before the queue is read again.
+	busyWaitTimeout, parkedWaitTimeout = 50 * time.Millisecond, time.Second
+	// notReadyDelay is how long a delivery is postponed if this node does not yet have its template, signing key or providers.
+	notReadyDelay = time.Second
+	maxBackoff    = 5 * time.Minute
 )
 
 // delivery is a delivery that is due. For a digest, the fields describe its first notification.
@@ -63,30 +63,30 @@ func (t *term) dispatch(ctx context.Context, d *delivery, p *page) {
 		return
 	}
 	if step == nil {
-		asked := time.Now()
+		acquireStart := time.Now()
 		chosen, blocker := t.acquire(ctx, d, options, p)
-		p.providerWait += time.Since(asked)
+		p.providerWait += time.Since(acquireStart)
 
 		switch {
 		case chosen != nil:
 			t.startAttempt(ctx, d, *chosen, p)
 			return
 		case blocker == nil:
-			step = postpone(t.now()+t.downDelay(d, options).Milliseconds(), machine.ReasonProviderDown)
-		case blocker.Config.Name == d.Parked:
-			p.note(d.work, false, nil)
+			step = postponeStep(t.now()+t.outageDelay(d, options).Milliseconds(), machine.ReasonProviderDown)
+		case blocker.Config.Name == d.Parked: // already parked for this provider
+			p.recordResult(d.work, false, nil)
 			return
 		case len(d.Tried) > 0 && d.Reason != machine.ReasonProviderBusy:
 			// The blocking provider may have no token for hours. Back off instead of parking, so that the providers that failed
 			// earlier can be tried again.
-			delay := withJitter(t.beforeExpiry(d, backoff(int(d.Attempts)-1)))
-			step = postpone(t.now()+delay.Milliseconds(), machine.ReasonProviderBusy)
+			delay := withJitter(t.capToTTL(d, backoff(int(d.Attempts)-1)))
+			step = postponeStep(t.now()+delay.Milliseconds(), machine.ReasonProviderBusy)
 		default:
 			step = &state.Step{Action: &state.Step_Postpone{Postpone: &state.Postpone{Reason: machine.ReasonProviderBusy, Parked: blocker.Config.Name}}}
 		}
 	}
 	p.do(d.work, func() (bool, error) {
-		// After a Schedule step, the delivery is often still due at the same lane position.
+		// After a Schedule step, the delivery is often still due at the same queue position.
 		done, err := t.step(ctx, d, step)
 		return done && step.GetSchedule() == 0, err
 	})
@@ -97,49 +97,51 @@ func (t *term) dispatch(ctx context.Context, d *delivery, p *page) {
 func (t *term) plan(d *delivery, isDropped bool) (*state.Step, []option) {
 	now := t.now()
 	user := d.work.User
+
+	// A step without an action makes the state machine end a forbidden or capped delivery itself.
 	if d.work.Forbidden {
 		return &state.Step{}, nil
 	}
 	if isDropped {
-		return end(state.State_SKIPPED, machine.ReasonDropped, ""), nil
+		return endStep(state.State_SKIPPED, machine.ReasonDropped, ""), nil
 	}
 
 	if d.notification.ExpiresAt == 0 {
 		start := t.startOf(d.plan, user)
 		if start > now {
-			return postpone(start, machine.ReasonScheduled), nil
+			return postponeStep(start, machine.ReasonScheduled), nil
 		}
 		return &state.Step{Action: &state.Step_Schedule{Schedule: start}}, nil
 	}
 
-	if end := t.AfterQuiet(now, d.plan, user, d.Channel); end > now {
-		return postpone(end, machine.ReasonQuietHours), nil
+	if quietEnd := t.AfterQuiet(now, d.plan, user, d.Channel); quietEnd > now {
+		return postponeStep(quietEnd, machine.ReasonQuietHours), nil
 	}
 	if d.work.Capped {
 		return &state.Step{}, nil
 	}
 	if !t.Tickets.HasKey() {
-		return postpone(now+unreadyDelay.Milliseconds(), machine.ReasonRetry), nil
+		return postponeStep(now+notReadyDelay.Milliseconds(), machine.ReasonRetry), nil
 	}
 	if d.Channel == pb.InApp {
 		return nil, nil
 	}
 
-	knowsProviders := t.knowsProviders.Load()
+	catalogCaughtUp := t.catalogCaughtUp.Load()
 	options := t.optionsFor(user, d.Channel, d.Done)
 	switch {
 	case len(options) > 0:
 		return nil, options
-	case !knowsProviders:
-		return postpone(now+unreadyDelay.Milliseconds(), machine.ReasonRetry), nil
+	case !catalogCaughtUp:
+		return postponeStep(now+notReadyDelay.Milliseconds(), machine.ReasonRetry), nil
 	case len(d.Done) > 0:
-		return end(state.State_FAILED, machine.ReasonRefused, d.Detail), nil
+		return endStep(state.State_FAILED, machine.ReasonRefused, d.Detail), nil
 	case d.Attempts > 0 || d.Parked != "" || d.Reason == machine.ReasonProviderDown:
 		// The provider was deleted, perhaps to be replaced. Keep the messages that were waiting for it.
-		return postpone(now+t.downDelay(d, nil).Milliseconds(), machine.ReasonProviderDown), nil
+		return postponeStep(now+t.outageDelay(d, nil).Milliseconds(), machine.ReasonProviderDown), nil
 	}
 
-	return end(state.State_SKIPPED, machine.ReasonNoProvider, ""), nil
+	return endStep(state.State_SKIPPED, machine.ReasonNoProvider, ""), nil
 }
 
 // shouldDrop reports whether a delivery must be dropped after a restore, because it was created and due before the cutoff that the
@@ -199,11 +201,13 @@ func (s *Sender) AfterQuiet(at int64, plan *state.Plan, user *state.User, channe
 	return walltime.AfterQuiet(time.UnixMilli(at), s.Zones.Of(user.Profile.GetTimezone()), from, until).UnixMilli()
 }
 
-func postpone(until int64, reason string) *state.Step {
+// postponeStep returns a step that delays a delivery until the given shard time.
+func postponeStep(until int64, reason string) *state.Step {
 	return &state.Step{Action: &state.Step_Postpone{Postpone: &state.Postpone{Until: until, Reason: reason}}}
 }
 
-func end(outcome state.State, reason, detail string) *state.Step {
+// endStep returns a step that gives a delivery its final state.
+func endStep(outcome state.State, reason, detail string) *state.Step {
 	const maxDetail = 300
 	detail = strings.ToValidUTF8(detail[:min(len(detail), maxDetail)], "")
 	return &state.Step{Action: &state.Step_End{End: &state.End{State: outcome, Reason: reason, Detail: detail}}}
@@ -263,38 +267,40 @@ func (s *Sender) HasProvider(user *state.User, channel string) bool {
 func (t *term) acquire(ctx context.Context, d *delivery, options []option, p *page) (chosen *option, blocker *provider.Provider) {
 	usable := slices.DeleteFunc(slices.Clone(options), func(o option) bool { return o.provider.Paused() > 0 })
 	if len(usable) == 0 {
-		lastChance := func(o option) bool { return o.provider.Paused() > t.timeLeft(d)/2 && o.provider.Probe() }
-		if i := slices.IndexFunc(options, lastChance); i >= 0 {
+		// All breakers are open. If one stays open for more than half of the remaining TTL, send this delivery as a probe.
+		shouldProbe := func(o option) bool { return o.provider.Paused() > t.timeLeft(d)/2 && o.provider.Probe() }
+		if i := slices.IndexFunc(options, shouldProbe); i >= 0 {
 			usable = options[i : i+1]
 		}
 	}
 
-	var first *option
+	var preferred *option
 	for _, o := range d.inRetryOrder(usable) {
-		obstacle := o.provider.Acquire(ctx, d.plan.Priority, p.began.Add(busyWait), false)
+		obstacle := o.provider.Acquire(ctx, d.plan.Priority, p.startedAt.Add(busyWaitTimeout), false)
 		if obstacle == provider.None {
 			return &o, nil
 		}
-		if first == nil || o.provider.Config.Name == d.Parked {
-			first = &o
+		if preferred == nil || o.provider.Config.Name == d.Parked {
+			preferred = &o
 		}
 		if obstacle == provider.Busy && o.device == nil { // do not fail over from a provider that is merely busy
 			break
 		}
 	}
 
-	if first == nil {
+	if preferred == nil {
 		return nil, nil
 	}
-	if first.provider.Config.Name != d.Parked || first.provider.Acquire(ctx, d.plan.Priority, p.began.Add(parkedWait), true) != provider.None {
-		return nil, first.provider
+	// Only a parked delivery may wait longer, because its queue holds no other provider's deliveries.
+	if preferred.provider.Config.Name != d.Parked || preferred.provider.Acquire(ctx, d.plan.Priority, p.startedAt.Add(parkedWaitTimeout), true) != provider.None {
+		return nil, preferred.provider
 	}
 
-	if first.provider.Paused() > 0 || t.Providers.Named(d.Parked) != first.provider { // the provider was paused or replaced during the wait
-		first.provider.Release(d.plan.Priority)
-		return nil, first.provider
+	if preferred.provider.Paused() > 0 || t.Providers.Named(d.Parked) != preferred.provider { // the provider was paused or replaced during the wait
+		preferred.provider.Release(d.plan.Priority)
+		return nil, preferred.provider
 	}
-	return first, nil
+	return preferred, nil
 }
 
 // inRetryOrder returns the options to try, starting with those that have not failed since the last backoff. The failed ones are
@@ -315,26 +321,26 @@ func (d *delivery) inRetryOrder(options []option) []option {
 	return untried
 }
 
-// downDelay returns how long to postpone a delivery while all its providers are paused. The delay grows with the delivery's age,
+// outageDelay returns how long to postpone a delivery while all its providers are paused. The delay grows with the delivery's age,
 // so that a long outage does not flood the shard with Postpone steps.
-func (t *term) downDelay(d *delivery, options []option) time.Duration {
-	pause := unreadyDelay
+func (t *term) outageDelay(d *delivery, options []option) time.Duration {
+	pause := notReadyDelay
 	for i, o := range options {
-		if left := o.provider.Paused(); i == 0 || left < pause {
-			pause = left
+		if remaining := o.provider.Paused(); i == 0 || remaining < pause {
+			pause = remaining
 		}
 	}
 
 	age := time.Duration(t.now()-(d.notification.ExpiresAt-d.plan.Lifetime)) * time.Millisecond
-	return withJitter(t.beforeExpiry(d, max(pause, min(age/4, maxBackoff), time.Millisecond)))
+	return withJitter(t.capToTTL(d, max(pause, min(age/4, maxBackoff), time.Millisecond)))
 }
 
 func (t *term) timeLeft(d *delivery) time.Duration {
 	return time.Duration(d.notification.ExpiresAt-t.now()) * time.Millisecond
 }
 
-// beforeExpiry caps a delay at half the remaining TTL, but not below a second, so that the delivery gets more attempts.
-func (t *term) beforeExpiry(d *delivery, delay time.Duration) time.Duration {
+// capToTTL caps a delay at half the remaining TTL, but not below a second, so that the delivery gets more attempts.
+func (t *term) capToTTL(d *delivery, delay time.Duration) time.Duration {
 	return min(delay, max(t.timeLeft(d)/2, time.Second))
 }
 

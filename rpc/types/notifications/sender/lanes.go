@@ -17,59 +17,60 @@ import (
 )
 
 const (
-	// The number of lane entries that are processed at a time. The pages are small because the shard's other commands queue
+	// The number of queue entries that are processed at a time. The pages are small because the shard's other commands wait
 	// behind their steps, and one step of a job creates many notifications.
-	deliveryPage, jobPage         = 128, 4
-	bulkDeliveryPage, bulkJobPage = 32, 1
-	// While a lane has a backlog from bulk sends, it is throttled: after each page, it sleeps for this multiple of the time that
-	// the page took. Bulk sends thus leave capacity for other clients, and back off further when the cluster is slow. Job lanes
+	deliveryPageSize, jobPageSize         = 128, 4
+	bulkDeliveryPageSize, bulkJobPageSize = 32, 1
+	// While a queue has a backlog from bulk sends, it is throttled: after each page, it sleeps for this multiple of the time that
+	// the page took. Bulk sends thus leave capacity for other clients, and back off further when the cluster is slow. Job queues
 	// sleep longer, because creating notifications faster than they are sent only fills the cache.
 	deliveryThrottle, jobThrottle = 1, 3
 	maxThrottleDelay              = 250 * time.Millisecond
-	// staleDelay is the delay before rereading entries that changed while they were being processed.
-	staleDelay = 5 * time.Millisecond
-	// runningDelay is the interval for rechecking attempts that run longer than machine.ReportWithin.
-	runningDelay = 5 * time.Second
+	// staleRetryDelay is the delay before rereading entries that changed while they were being processed.
+	staleRetryDelay = 5 * time.Millisecond
+	// runningRecheckInterval is the interval for rechecking attempts that run longer than machine.ReportWithin.
+	runningRecheckInterval = 5 * time.Second
 	// maxSleep limits the harm of a clock that jumps while a timer runs.
 	maxSleep = time.Minute
 	never    = math.MaxInt64
 )
 
-// lane is the leader's in-memory cursor for one lane, a queue ordered by due time. Times are shard times.
-type lane struct {
-	// from is the position at which the next read starts. The only entries before it are those accounted for by added. Starting
-	// there avoids scanning the tombstones of finished work.
+// queueCursor is the leader's in-memory read state for one of the state machine's queues, which are ordered by due time. Times are
+// shard times in milliseconds.
+type queueCursor struct {
+	// from is the position at which the next read starts, unless earliestAdded is earlier. Starting there avoids scanning the
+	// storage engine's tombstones for finished work.
 	from []byte
-	// added is the earliest time of the entries that were added since the lane was last read.
-	added int64
-	// wakeAt is when the lane must be read next.
+	// earliestAdded is the earliest due time of the entries that were added since the queue was last read.
+	earliestAdded int64
+	// wakeAt is when the queue must be read next.
 	wakeAt int64
-	// inBulk is true while the lane has a backlog from bulk sends. New entries then do not wake it before throttledUntil.
-	inBulk         bool
+	// hasBulkBacklog is true while the queue has a backlog from bulk sends. New entries then do not wake it before throttledUntil.
+	hasBulkBacklog bool
 	throttledUntil time.Time
 }
 
-// wake notes that a lane has a new entry.
+// wake records that a queue has a new entry, and schedules a read if the entry is due before the next planned one.
 func (t *term) wake(name string, due int64) {
-	t.lanesMu.Lock()
-	l := t.lanes[name]
-	if l == nil {
-		l = &lane{added: never, wakeAt: never}
-		t.lanes[name] = l
+	t.cursorsMu.Lock()
+	cursor := t.cursors[name]
+	if cursor == nil {
+		cursor = &queueCursor{earliestAdded: never, wakeAt: never}
+		t.cursors[name] = cursor
 	}
 
-	sooner := due < l.wakeAt
-	l.added = min(l.added, due)
-	l.wakeAt = min(l.wakeAt, due)
-	t.lanesMu.Unlock()
+	sooner := due < cursor.wakeAt
+	cursor.earliestAdded = min(cursor.earliestAdded, due)
+	cursor.wakeAt = min(cursor.wakeAt, due)
+	t.cursorsMu.Unlock()
 
 	if sooner {
-		t.queue.Add(name)
+		t.workQueue.Add(name)
 	}
 }
 
-// serveLane processes one page of a lane if the lane is due, and returns the delay until it should be called again.
-func (t *term) serveLane(ctx context.Context, name string) (time.Duration, error) {
+// processQueue processes one page of a queue if the queue is due, and returns the delay until it should be called again.
+func (t *term) processQueue(ctx context.Context, name string) (time.Duration, error) {
 	dropBefore, err := serve.AwaitDeliveries(ctx, t.Node, pb.TypeID)
 	if err != nil {
 		return 0, err
@@ -77,51 +78,54 @@ func (t *term) serveLane(ctx context.Context, name string) (time.Duration, error
 	t.dropBefore.Store(int64(dropBefore))
 
 	now := t.now()
-	t.lanesMu.Lock()
-	l := t.lanes[name]
-	if rest := time.Until(l.throttledUntil); rest > 0 {
-		t.lanesMu.Unlock()
-		return rest, nil
+	t.cursorsMu.Lock()
+	cursor := t.cursors[name]
+	if delay := time.Until(cursor.throttledUntil); delay > 0 {
+		t.cursorsMu.Unlock()
+		return delay, nil
 	}
-	if wakeAt := l.wakeAt; wakeAt > now {
-		t.lanesMu.Unlock()
+	if wakeAt := cursor.wakeAt; wakeAt > now {
+		t.cursorsMu.Unlock()
 		return delayUntil(wakeAt, now), nil
 	}
-	from := slices.MinFunc([][]byte{l.from, machine.PositionAt(l.added)}, bytes.Compare)
-	l.from = from
-	l.added = never
-	l.wakeAt = never
-	limit, rest := paceOf(name, l.inBulk)
-	t.lanesMu.Unlock()
 
-	p := &page{began: time.Now()}
-	next, wakeAt, err := t.servePage(ctx, &state.FindWork{Lane: name, From: from, Until: now, Limit: limit}, p)
+	// Reset the cursor before the read, so that entries added during the read are not missed.
+	from := slices.MinFunc([][]byte{cursor.from, machine.PositionAt(cursor.earliestAdded)}, bytes.Compare)
+	cursor.from = from
+	cursor.earliestAdded = never
+	cursor.wakeAt = never
+	limit, throttle := pageSizeAndThrottle(name, cursor.hasBulkBacklog)
+	t.cursorsMu.Unlock()
+
+	p := &page{startedAt: time.Now()}
+	next, wakeAt, err := t.processPage(ctx, &state.FindWork{Lane: name, From: from, Until: now, Limit: limit}, p)
 	if err != nil {
 		next = from
 		wakeAt = now
 	}
-	t.lanesMu.Lock()
-	defer t.lanesMu.Unlock()
-	l.from = next
-	l.wakeAt = min(l.wakeAt, wakeAt)
-	l.inBulk = p.hasBulk && (wakeAt <= now || machine.IsJobLane(name))
-	if l.inBulk {
-		l.throttledUntil = time.Now().Add(min(rest*(time.Since(p.began)-p.providerWait), maxThrottleDelay))
+	t.cursorsMu.Lock()
+	defer t.cursorsMu.Unlock()
+
+	cursor.from = next
+	cursor.wakeAt = min(cursor.wakeAt, wakeAt)
+	cursor.hasBulkBacklog = p.hasBulk && (wakeAt <= now || machine.IsJobLane(name))
+	if cursor.hasBulkBacklog {
+		cursor.throttledUntil = time.Now().Add(min(throttle*(time.Since(p.startedAt)-p.providerWait), maxThrottleDelay))
 	}
-	return delayUntil(l.wakeAt, t.now()), err
+	return delayUntil(cursor.wakeAt, t.now()), err
 }
 
-// paceOf returns the size of a lane's next page, and its throttle factor.
-func paceOf(lane string, inBulk bool) (limit uint32, rest time.Duration) {
+// pageSizeAndThrottle returns the size of a queue's next page, and its throttle factor.
+func pageSizeAndThrottle(queue string, hasBulkBacklog bool) (limit uint32, throttle time.Duration) {
 	switch {
-	case machine.IsJobLane(lane) && inBulk:
-		return bulkJobPage, jobThrottle
-	case machine.IsJobLane(lane):
-		return jobPage, jobThrottle
-	case inBulk:
-		return bulkDeliveryPage, deliveryThrottle
+	case machine.IsJobLane(queue) && hasBulkBacklog:
+		return bulkJobPageSize, jobThrottle
+	case machine.IsJobLane(queue):
+		return jobPageSize, jobThrottle
+	case hasBulkBacklog:
+		return bulkDeliveryPageSize, deliveryThrottle
 	}
-	return deliveryPage, deliveryThrottle
+	return deliveryPageSize, deliveryThrottle
 }
 
 // isBulk reports whether work belongs to a multi-user job that may be throttled in favor of other clients.
@@ -133,6 +137,7 @@ func isBulk(w *state.Work) bool {
 	return !first.Single && first.Plan.Priority != pb.Critical
 }
 
+// delayUntil returns how long to sleep before wakeAt, or leaderjob.Done if nothing is scheduled.
 func delayUntil(wakeAt, now int64) time.Duration {
 	if wakeAt == never {
 		return leaderjob.Done
@@ -140,15 +145,15 @@ func delayUntil(wakeAt, now int64) time.Duration {
 	return time.Duration(min(max(wakeAt-now, 0), maxSleep.Milliseconds())) * time.Millisecond
 }
 
-// servePage processes a page of due entries, and returns the position and time at which to continue.
-func (t *term) servePage(ctx context.Context, req *state.FindWork, p *page) (next []byte, wakeAt int64, _ error) {
+// processPage processes a page of due entries, and returns the position and time at which to continue.
+func (t *term) processPage(ctx context.Context, req *state.FindWork, p *page) (next []byte, wakeAt int64, _ error) {
 	name := req.Lane
 	now := req.Until
 	found, err := query[state.FoundWork](ctx, t, machine.OpFindWork, req)
 
-	// Attempts that are still running stay in the sending lane. Read past them, so that they do not hide lost attempts.
+	// Attempts that are still running stay in the sending queue. Read past them, so that they do not hide lost attempts.
 	for err == nil {
-		t.workOnAll(ctx, name, found.Work, p)
+		t.processEntries(ctx, name, found.Work, p)
 		if name != machine.SendingLane || found.Next == nil || found.NextDue > now {
 			break
 		}
@@ -172,16 +177,16 @@ func (t *term) servePage(ctx context.Context, req *state.FindWork, p *page) (nex
 	case p.firstRemaining == nil:
 		return next, wakeAt, nil
 	case name == machine.SendingLane:
-		return p.firstRemaining, t.now() + runningDelay.Milliseconds(), nil
+		return p.firstRemaining, t.now() + runningRecheckInterval.Milliseconds(), nil
 	}
-	return p.firstRemaining, t.now() + staleDelay.Milliseconds(), nil
+	return p.firstRemaining, t.now() + staleRetryDelay.Milliseconds(), nil
 }
 
-// page tracks the processing of a batch of lane entries. It is complete once their steps have returned, although their messages
+// page tracks the processing of a batch of queue entries. It is complete once their steps have returned, although their messages
 // may still be in flight.
 type page struct {
-	began time.Time
-	steps sync.WaitGroup
+	startedAt time.Time
+	steps     sync.WaitGroup
 	// hasBulk is true if one of its entries belongs to a bulk send.
 	hasBulk bool
 	// providerWait is the time spent waiting for providers. It puts no load on the cluster, so throttling ignores it.
@@ -192,15 +197,16 @@ type page struct {
 	err            error
 }
 
-// do calls step in the background. step reports whether w's entry has moved from its lane position.
+// do calls step in the background. step reports whether w's entry has moved from its queue position.
 func (p *page) do(w *state.Work, step func() (moved bool, _ error)) {
 	p.steps.Go(func() {
 		moved, err := step()
-		p.note(w, moved, err)
+		p.recordResult(w, moved, err)
 	})
 }
 
-func (p *page) note(w *state.Work, moved bool, err error) {
+// recordResult records the result of w's step. An entry that has not moved must be read again.
+func (p *page) recordResult(w *state.Work, moved bool, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.err = cmp.Or(p.err, err)
@@ -209,16 +215,17 @@ func (p *page) note(w *state.Work, moved bool, err error) {
 	}
 }
 
-func (t *term) workOnAll(ctx context.Context, lane string, all []*state.Work, p *page) {
+// processEntries processes a page's entries concurrently, and waits for their steps.
+func (t *term) processEntries(ctx context.Context, queue string, entries []*state.Work, p *page) {
 	defer p.steps.Wait()
-	for _, w := range all {
+	for _, w := range entries {
 		p.hasBulk = p.hasBulk || isBulk(w)
 		switch {
-		case machine.IsJobLane(lane):
-			// A job that advances within the same millisecond keeps its lane position.
+		case machine.IsJobLane(queue):
+			// A job that advances within the same millisecond keeps its queue position.
 			p.do(w, func() (bool, error) { return false, t.advance(ctx, w) })
-		case lane == machine.SendingLane:
-			p.do(w, func() (bool, error) { return t.recover(ctx, deliveryOf(w)) })
+		case queue == machine.SendingLane:
+			p.do(w, func() (bool, error) { return t.recoverAttempt(ctx, deliveryOf(w)) })
 		default:
 			t.dispatch(ctx, deliveryOf(w), p)
 		}

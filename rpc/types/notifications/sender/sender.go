@@ -27,8 +27,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/walltime"
 )
 
-// leadershipCheck is how often the node checks which shards it leads.
-const leadershipCheck = 250 * time.Millisecond
+// leadershipCheckInterval is how often the node checks which shards it leads.
+const leadershipCheckInterval = 250 * time.Millisecond
 
 // Config is what a Sender needs from its node.
 type Config struct {
@@ -47,10 +47,10 @@ type Sender struct {
 	Config
 	metrics   metrics
 	stopWatch func()
-	// leading is cancelled when the node starts to shut down. In-flight attempts continue until sending is cancelled.
-	leading, sending         context.Context
-	stopLeading, stopSending context.CancelFunc
-	work                     sync.WaitGroup
+	// leadCtx is cancelled when the node starts to shut down. In-flight attempts continue until sendCtx is cancelled.
+	leadCtx, sendCtx       context.Context
+	cancelLead, cancelSend context.CancelFunc
+	wg                     sync.WaitGroup
 
 	mu      sync.Mutex
 	running map[uint64]bool // the attempts that this node has not reported yet
@@ -59,37 +59,38 @@ type Sender struct {
 // Start returns a Sender. The caller must call Close.
 func Start(c Config) *Sender {
 	s := &Sender{Config: c, metrics: newMetrics(), running: make(map[uint64]bool)}
-	s.sending, s.stopSending = context.WithCancel(context.Background())
+	s.sendCtx, s.cancelSend = context.WithCancel(context.Background())
+	s.leadCtx, s.cancelLead = context.WithCancel(s.sendCtx)
 
-	s.leading, s.stopLeading = context.WithCancel(s.sending)
 	s.stopWatch = leaderjob.WhenUsed(c.Node, tickets.Settings.Name, func() {
-		s.work.Go(func() {
-			leaderjob.WhileLeading(s.leading, s.Node, leaderjob.Options{Interval: leadershipCheck}, s.lead)
+		s.wg.Go(func() {
+			leaderjob.WhileLeading(s.leadCtx, s.Node, leaderjob.Options{Interval: leadershipCheckInterval}, s.lead)
 		})
 	})
 	return s
 }
 
-// leaveTime is how long a node that shuts down waits for the outcomes of its attempts. The others become unknown.
-const leaveTime = 3 * time.Second
+// leaveTimeout is how long a node that shuts down waits for the outcomes of its attempts. Attempts that are still running after
+// that are recorded as unknown by the next leader.
+const leaveTimeout = 3 * time.Second
 
-// Leave stops starting new attempts, and waits up to leaveTime for those in flight.
+// Leave stops starting new attempts, and waits up to leaveTimeout for those in flight.
 func (s *Sender) Leave(ctx context.Context) {
-	s.stopLeading()
-	ctx, cancel := context.WithTimeout(ctx, leaveTime)
+	s.cancelLead()
+	ctx, cancel := context.WithTimeout(ctx, leaveTimeout)
 	defer cancel()
-	for s.attempts() > 0 && sleep.For(ctx, 10*time.Millisecond) == nil {
+	for s.runningCount() > 0 && sleep.For(ctx, 10*time.Millisecond) == nil {
 	}
 }
 
 // Close cancels all work and waits for it to stop.
 func (s *Sender) Close() {
 	s.stopWatch()
-	s.stopSending()
-	s.work.Wait()
+	s.cancelSend()
+	s.wg.Wait()
 }
 
-func (s *Sender) attempts() int {
+func (s *Sender) runningCount() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return len(s.running)
@@ -101,8 +102,8 @@ func (s *Sender) isRunning(attempt uint64) bool {
 	return s.running[attempt]
 }
 
-// newAttempt returns a random attempt id, which counts as running until end is called.
-func (s *Sender) newAttempt() (attempt uint64, end func()) {
+// newAttempt returns a random attempt id, which counts as running until release is called.
+func (s *Sender) newAttempt() (attempt uint64, release func()) {
 	attempt = rand.Uint64() | 1 // 0 means none
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -118,15 +119,15 @@ func (s *Sender) newAttempt() (attempt uint64, end func()) {
 // term holds the sender's state for one shard, for as long as the shard's leader and slots stay the same.
 type term struct {
 	*Sender
-	replica serve.Replica
-	queue   *leaderjob.Queue // of lanes
-	// knowsProviders is true once this node has applied all catalog changes from before the term.
-	knowsProviders atomic.Bool
-	// dropBefore is the result of serve.AwaitDeliveries.
+	replica   serve.Replica
+	workQueue *leaderjob.Queue // schedules the reads; its keys are queue names
+	// catalogCaughtUp is true once this node has applied all catalog changes from before the term.
+	catalogCaughtUp atomic.Bool
+	// dropBefore is the cutoff that the operator set after a restore, or 0; see shouldDrop.
 	dropBefore atomic.Int64
 
-	lanesMu sync.Mutex
-	lanes   map[string]*lane
+	cursorsMu sync.Mutex
+	cursors   map[string]*queueCursor
 }
 
 func (s *Sender) lead(ctx context.Context, _ uint32, r serve.Replica) {
@@ -135,20 +136,21 @@ func (s *Sender) lead(ctx context.Context, _ uint32, r serve.Replica) {
 	}
 }
 
-// The keys in a term's work queue that are not lane names.
-const findLanes, readCatalog = "\x00lanes", "\x00catalog"
+// The keys of the two tasks that run once at the start of a term. The NUL keeps them distinct from queue names.
+const listQueuesKey, awaitCatalogKey = "\x00lanes", "\x00catalog"
 
-// runTerm works until ctx ends or events are missed, as in a split.
+// runTerm processes a shard's queues until ctx is cancelled or state machine events are missed, as in a split.
 func (s *Sender) runTerm(ctx context.Context, r serve.Replica) {
-	ctx, missed := context.WithCancel(ctx)
-	defer missed()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
 
-	t := &term{Sender: s, replica: r, lanes: make(map[string]*lane)}
-	t.queue = leaderjob.NewQueue(ctx, t.workOn)
+	t := &term{Sender: s, replica: r, cursors: make(map[string]*queueCursor)}
+	t.workQueue = leaderjob.NewQueue(ctx, t.processKey)
 
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
+		// An empty batch means that events were missed, so the cursors must be rebuilt in a new term.
 		if len(events) == 0 {
-			missed()
+			cancel()
 		}
 
 		for _, e := range events {
@@ -157,34 +159,36 @@ func (s *Sender) runTerm(ctx context.Context, r serve.Replica) {
 			}
 		}
 	})
-
 	defer stop()
+
 	s.InboxChanged("")
-	t.queue.Add(findLanes)
-	t.queue.Add(readCatalog)
-	t.queue.Wait()
+	t.workQueue.Add(listQueuesKey)
+	t.workQueue.Add(awaitCatalogKey)
+	t.workQueue.Wait()
 }
 
+// observe handles a state machine event: a new queue entry or a new inbox item.
 func (t *term) observe(event []byte) {
-	if lane, due, ok := machine.LaneEvent(event); ok {
-		t.wake(lane, due)
+	if queue, due, ok := machine.LaneEvent(event); ok {
+		t.wake(queue, due)
 	} else if user, ok := machine.InboxEvent(event); ok {
 		t.InboxChanged(user)
 	}
 }
 
-func (t *term) workOn(ctx context.Context, key string) (time.Duration, error) {
+// processKey runs the task for one key of the work queue, and returns the delay until it should run again.
+func (t *term) processKey(ctx context.Context, key string) (time.Duration, error) {
 	switch key {
-	case findLanes:
+	case listQueuesKey:
 		found, err := query[state.Lanes](ctx, t, machine.OpLanes, &state.Empty{})
-		for _, lane := range found.GetLanes() {
-			t.wake(lane, 0)
+		for _, queue := range found.GetLanes() {
+			t.wake(queue, 0)
 		}
 		return leaderjob.Done, err
-	case readCatalog:
+	case awaitCatalogKey:
 		return leaderjob.Done, t.catchUpWithCatalog(ctx)
 	}
-	return t.serveLane(ctx, key)
+	return t.processQueue(ctx, key)
 }
 
 // catchUpWithCatalog waits for the catalog, so that a node that has just started does not skip deliveries because it has not yet
@@ -193,7 +197,7 @@ func (t *term) catchUpWithCatalog(ctx context.Context) error {
 	if err := serve.AwaitCatalog(ctx, t.Node); err != nil {
 		return err
 	}
-	t.knowsProviders.Store(true)
+	t.catalogCaughtUp.Store(true)
 	return nil
 }
 

@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
-// Call returns an operation of the state machine with its request.
+// Call encodes an operation and its request as an fsm.Call.
 func Call(op uint8, req proto.Message) fsm.Call { return calls.New(pb.TypeID, op, req) }
 
 func slotOf(req proto.Message) uint16 {
@@ -30,12 +30,12 @@ func Step[R any, P message.Of[R]](op uint8, req proto.Message, finish func(P) pr
 	return calls.Step(slotOf(req), Call(op, req), finish)
 }
 
-// Do executes a query or an idempotent command.
+// Do executes a query or an idempotent command on the shard that owns the request's slot.
 func Do[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, req proto.Message) (P, error) {
 	return calls.At[R, P](ctx, n, slotOf(req), Call(op, req))
 }
 
-// In is like Do, for a given shard.
+// In executes a query or an idempotent command on the given shard.
 func In[R any, P message.Of[R]](ctx context.Context, n serve.Node, shard uint32, op uint8, req proto.Message) (P, error) {
 	return calls.In[R, P](ctx, n, shard, Call(op, req))
 }
@@ -44,7 +44,7 @@ func In[R any, P message.Of[R]](ctx context.Context, n serve.Node, shard uint32,
 type Request struct {
 	Node   serve.Node
 	Caller serve.Caller
-	sent   uint64
+	sent   uint64 // the number of commands proposed so far
 }
 
 // Begin returns the Request for a client's request message.

@@ -12,8 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/render"
 )
 
-// maxCached limits the total source size of the templates that a node caches, in bytes.
-const maxCached = 8 << 20
+// maxCachedBytes limits the total source size of the templates that a node caches, in bytes.
+const maxCachedBytes = 8 << 20
 
 // Templates reads templates and caches their compiled versions. It is safe for concurrent use.
 type Templates struct {
@@ -29,10 +29,11 @@ type Templates struct {
 // readers is the singleflight state of the callers that are waiting for a template's current version.
 type readers struct {
 	lock  chan struct{} // held by the caller that queries the shard
-	count int
-	// begun counts the queries started. version is the result of the query whose number is completed.
-	begun, completed uint64
-	version          string
+	count int           // the number of waiting callers
+	// started counts the queries that have started. completed is the number of the last one that succeeded, and version is its
+	// result.
+	started, completed uint64
+	version            string
 }
 
 // NewTemplates returns an empty cache.
@@ -60,7 +61,7 @@ func (t *Templates) currentVersion(ctx context.Context, id string) (string, erro
 	}
 
 	r.count++
-	arrived := r.begun
+	startedBeforeArrival := r.started
 	t.mu.Unlock()
 	defer func() {
 		t.mu.Lock()
@@ -77,12 +78,12 @@ func (t *Templates) currentVersion(ctx context.Context, id string) (string, erro
 		return "", ctx.Err()
 	}
 
-	if r.completed > arrived {
+	if r.completed > startedBeforeArrival {
 		return r.version, nil
 	}
 
 	t.mu.Lock()
-	r.begun++
+	r.started++
 	t.mu.Unlock()
 
 	ref, err := Do[state.TemplateRef](ctx, t.node, machine.OpVersion, &state.TemplateRef{Id: id})
@@ -90,7 +91,7 @@ func (t *Templates) currentVersion(ctx context.Context, id string) (string, erro
 		return "", err
 	}
 
-	r.completed = r.begun
+	r.completed = r.started
 	r.version = ref.Version
 	return ref.Version, nil
 }
@@ -136,7 +137,7 @@ func RenderError(ctx context.Context, err error) error {
 }
 
 func (t *Templates) addToCache(key [2]string, compiled *render.Template) {
-	const overhead = 4 << 10 // even an empty template has its tables of functions
+	const overhead = 4 << 10 // the approximate size of a compiled template's function tables
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
@@ -146,7 +147,7 @@ func (t *Templates) addToCache(key [2]string, compiled *render.Template) {
 
 	t.size += compiled.Source.SizeVT() + overhead
 	for other, old := range t.versions { // evict in random order
-		if t.size <= maxCached {
+		if t.size <= maxCachedBytes {
 			break
 		}
 		t.size -= old.Source.SizeVT() + overhead

@@ -31,9 +31,9 @@ const (
 const inboxAction = "inbox"
 
 const (
-	inboxLifetime = time.Hour
-	// linkLifetime is long, because people keep mails.
-	linkLifetime = 10 * 365 * 24 * time.Hour
+	inboxTicketTTL = time.Hour
+	// linkTTL is long, because people keep mails.
+	linkTTL = 10 * 365 * 24 * time.Hour
 )
 
 // Settings stores the signing keys. They are created with the first template, so their presence also indicates that
@@ -47,7 +47,7 @@ var Settings = func() ticket.Kind {
 // Signer signs and verifies tickets. It is safe for concurrent use.
 type Signer struct {
 	*ticket.Keeper
-	base string
+	publicURL string
 }
 
 // Open returns a Signer that watches the signing keys until Close is called.
@@ -61,7 +61,7 @@ func (s *Signer) sign(action, user string, expires time.Time, details ...string)
 }
 
 func (s *Signer) link(path, user string, details ...string) string {
-	return s.base + path + "?ticket=" + s.sign(path, user, time.Now().Add(linkLifetime), details...)
+	return s.publicURL + path + "?ticket=" + s.sign(path, user, time.Now().Add(linkTTL), details...)
 }
 
 // verifyLink verifies and returns the ticket in a link's request. The ticket must have the given number of details.
@@ -77,9 +77,9 @@ func (s *Signer) verifyLink(r *http.Request, path string, details int) (ticket.T
 	return t, nil
 }
 
-// ForInbox returns a ticket for the inbox and the events of a user.
+// ForInbox returns a ticket that lets a user's browser access the inbox and record events.
 func (s *Signer) ForInbox(user string) (text string, expires time.Time) {
-	expires = time.Now().Add(inboxLifetime).Truncate(time.Second)
+	expires = time.Now().Add(inboxTicketTTL).Truncate(time.Second)
 	return s.sign(inboxAction, user, expires), expires
 }
 
@@ -100,7 +100,7 @@ func (s *Signer) Redeem(ctx context.Context, text string) (*access.Principal, er
 	mac.Write([]byte("principal\x00" + t.Name))
 
 	return &access.Principal{
-		Name:   holderPrefix + hex.EncodeToString(mac.Sum(nil)[:8]),
+		Name:   namePrefix + hex.EncodeToString(mac.Sum(nil)[:8]),
 		Grants: []access.Grant{{Role: access.Write, Area: Area, Pattern: t.Name}},
 		Public: true,
 		// A stream ends when its ticket expires, or when the key that signed it is revoked.
@@ -111,10 +111,11 @@ func (s *Signer) Redeem(ctx context.Context, text string) (*access.Principal, er
 	}, nil
 }
 
-const holderPrefix = "ticket:"
+// namePrefix starts the name of every principal that Redeem returns.
+const namePrefix = "ticket:"
 
-// IsHolder reports whether a principal comes from Redeem. p may be nil.
-func IsHolder(p *access.Principal) bool { return p != nil && strings.HasPrefix(p.Name, holderPrefix) }
+// IsHolder reports whether a principal was authenticated by an inbox ticket, through Redeem. p may be nil.
+func IsHolder(p *access.Principal) bool { return p != nil && strings.HasPrefix(p.Name, namePrefix) }
 
 // OptOut identifies what an unsubscribe link disables.
 type OptOut struct{ User, Category, Channel string }
@@ -124,7 +125,7 @@ func (s *Signer) UnsubscribeLink(o OptOut) string {
 	return s.link(UnsubscribePath, o.User, o.Category, o.Channel)
 }
 
-// OptOutOf is the inverse of UnsubscribeLink.
+// OptOutOf verifies the ticket of an UnsubscribeLink request, and returns its opt-out.
 func (s *Signer) OptOutOf(r *http.Request) (OptOut, error) {
 	t, err := s.verifyLink(r, UnsubscribePath, 2)
 	if err != nil {
@@ -145,7 +146,7 @@ func (s *Signer) ClickLink(d Delivery, target string) string {
 	return s.link(ClickPath, d.User, string(d.Notification), d.Channel, target)
 }
 
-// ClickOf is the inverse of ClickLink.
+// ClickOf verifies the ticket of a ClickLink request, and returns its delivery and redirect target.
 func (s *Signer) ClickOf(r *http.Request) (_ Delivery, target string, _ error) {
 	t, err := s.verifyLink(r, ClickPath, 3)
 	if err != nil {
@@ -163,11 +164,11 @@ type Callback struct {
 
 // CallbackLink returns the URL for the receipts of an attempt.
 func (s *Signer) CallbackLink(c Callback) string {
-	return s.link(CallbackPath, c.User, string(c.Notification), c.Channel, strconv.FormatUint(c.Attempt, 36), c.Provider, s.base)
+	return s.link(CallbackPath, c.User, string(c.Notification), c.Channel, strconv.FormatUint(c.Attempt, 36), c.Provider, s.publicURL)
 }
 
-// CallbackOf is the inverse of CallbackLink. It also reconstructs the original link, because a proxy may have rewritten the
-// request's URL.
+// CallbackOf verifies the ticket of a CallbackLink request, and returns its attempt. It also reconstructs the original link,
+// because a proxy may have rewritten the request's URL.
 func (s *Signer) CallbackOf(r *http.Request) (_ Callback, link string, _ error) {
 	t, err := s.verifyLink(r, CallbackPath, 5)
 	if err != nil {

@@ -44,31 +44,31 @@ func (z *Zones) Of(name string) *time.Location {
 	return time.UTC
 }
 
-// maxOffset is more than the offset of any zone.
+// maxOffset exceeds the UTC offset of every time zone.
 const maxOffset = 26 * time.Hour
 
-// Moments returns the first and last instants at which a wall-clock time occurs in zone. reading is the wall-clock time, encoded
+// Moments returns the first and last instants at which a wall-clock time occurs in zone. wallClock is the wall-clock time, encoded
 // as if it were in UTC.
-func Moments(reading time.Time, zone *time.Location) (first, last time.Time) {
+func Moments(wallClock time.Time, zone *time.Location) (first, last time.Time) {
 	// Each iteration examines one period with a constant UTC offset.
-	for start := reading.Add(-maxOffset).In(zone); ; {
+	for start := wallClock.Add(-maxOffset).In(zone); ; {
 		_, offset := start.Zone()
 		_, end := start.ZoneBounds()
 		if !end.IsZero() && !end.After(start) { // ZoneBounds can end a leap year a day early
 			end = start.Add(time.Hour)
 		}
 
-		moment := reading.Add(-time.Duration(offset) * time.Second)
+		instant := wallClock.Add(-time.Duration(offset) * time.Second)
 		switch {
-		case moment.Before(start) && first.IsZero(): // the transition at start skipped this wall-clock time
+		case instant.Before(start) && first.IsZero(): // the transition at start skipped this wall-clock time
 			return start.UTC(), start.UTC()
-		case moment.Before(start):
+		case instant.Before(start):
 			return first, last
-		case end.IsZero() || moment.Before(end):
+		case end.IsZero() || instant.Before(end):
 			if first.IsZero() {
-				first = moment
+				first = instant
 			}
-			last = moment
+			last = instant
 		}
 
 		if end.IsZero() {

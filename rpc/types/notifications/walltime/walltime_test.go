@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// The model looks at every quarter of an hour around the reading.
-func TestMomentsAgreeWithTheClocksOfZones(t *testing.T) {
+// The expected instants come from a brute-force search in steps of 15 minutes, on days near a transition or at the end of a year.
+func TestWallClockConversionMatchesBruteForceSearch(t *testing.T) {
 	var zones Zones
 	for _, name := range []string{"UTC", "Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "America/Santiago", "Pacific/Apia"} {
 		zone := zones.Of(name)
@@ -23,28 +23,29 @@ func TestMomentsAgreeWithTheClocksOfZones(t *testing.T) {
 
 func checkDay(t *testing.T, day time.Time, zone *time.Location) {
 	const step = 15 * time.Minute
-	for reading := day; reading.Before(day.AddDate(0, 0, 1)); reading = reading.Add(step) {
+	for wallClock := day; wallClock.Before(day.AddDate(0, 0, 1)); wallClock = wallClock.Add(step) {
 		var wantFirst, wantLast time.Time
-		for at := reading.Add(-maxOffset); at.Before(reading.Add(maxOffset)); at = at.Add(step) {
+		for at := wallClock.Add(-maxOffset); at.Before(wallClock.Add(maxOffset)); at = at.Add(step) {
 			_, offset := at.In(zone).Zone()
 			shown := at.Add(time.Duration(offset) * time.Second)
-			if wantFirst.IsZero() && !shown.Before(reading) {
+			if wantFirst.IsZero() && !shown.Before(wallClock) {
 				wantFirst = at
 				wantLast = at
 			}
 
-			if shown.Equal(reading) {
+			if shown.Equal(wallClock) {
 				wantLast = at
 			}
 		}
 
-		if first, last := Moments(reading, zone); !first.Equal(wantFirst) || !last.Equal(wantLast) {
-			t.Fatalf("%v in %v: got %v and %v, want %v and %v", reading, zone, first, last, wantFirst, wantLast)
+		if first, last := Moments(wallClock, zone); !first.Equal(wantFirst) || !last.Equal(wantLast) {
+			t.Fatalf("Moments(%v, %v) = %v, %v, want %v, %v", wallClock, zone, first, last, wantFirst, wantLast)
 		}
 	}
 }
 
-func TestQuietHoursIncludeTheirStartButNotTheirEnd(t *testing.T) {
+func TestQuietHoursIncludeStartAndExcludeEnd(t *testing.T) {
+	// Each case is: start, end, current time, and the expected day of the month and time.
 	for _, c := range [][4]string{
 		{"22:00", "07:00", "21:59", "01 21:59"}, {"22:00", "07:00", "22:00", "02 07:00"}, {"22:00", "07:00", "06:59", "01 07:00"},
 		{"22:00", "07:00", "07:00", "01 07:00"}, {"12:00", "14:00", "13:00", "01 14:00"}, {"09:00", "09:00", "09:30", "01 09:30"},

@@ -28,49 +28,49 @@ type sendFlags struct {
 }
 
 func newSend(c *cli.CLI) *cobra.Command {
-	var o sendFlags
+	var opts sendFlags
 	cmd := &cobra.Command{
 		Use: "send TEMPLATE", Short: "Send a notification to some users, or to a segment", Args: cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
 		Example: `  holdfast notify send shipped --user ann --var order=A-1042 --var parcels:=2
   holdfast notify send offer --where plan=free --where plan=trial --local-time 2027-03-28T09:00
   holdfast notify send report --all --cron '0 8 * * MON' --zone Europe/Berlin`,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			o.Template = args[0]
-			criteria, err := o.read()
+			opts.Template = args[0]
+			criteria, err := opts.parse()
 			if err != nil {
 				return err
 			}
 
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				return o.send(ctx, c, cl.Notifications(), criteria)
+				return opts.send(ctx, c, cl.Notifications(), criteria)
 			})
 		},
 	}
 
 	f := cmd.Flags()
-	f.StringArrayVar(&o.users, "user", nil, "id of a recipient; repeatable")
-	f.BoolVar(&o.all, "all", false, "send to all users who have a profile, a device or a preference other than an opt-out")
-	f.StringArrayVar(&o.where, "where", nil, "ATTRIBUTE=VALUE: send to the users who have one of the given values in each attribute; repeatable")
-	f.StringArrayVar(&o.variables, "var", nil, "NAME=TEXT, or NAME:=JSON for a number, a list or an object; repeatable")
-	f.Uint32Var(&o.Priority, "priority", 0, "1 to 5, instead of the template's")
-	f.StringSliceVar(&o.Channels, "channel", nil, "channels, instead of the template's")
-	f.StringVar(&o.at, "at", "", "when to send: a time in RFC 3339, or a duration from now")
-	f.StringVar(&o.LocalTime, "local-time", "", "when to send, in the zone of each recipient, such as 2027-03-28T09:00")
-	f.StringVar(&o.Cron, "cron", "", "send at these times until the job is cancelled")
-	f.StringVar(&o.Zone, "zone", "", "time zone of --cron, or of --local-time for recipients without one (default UTC)")
-	f.Var(&o.expiresIn, "expires-in", "time after which the notification is no longer sent (default a day)")
-	f.StringVar(&o.Key, "key", "", "idempotency key: the same command with the same key returns the same job")
+	f.StringArrayVar(&opts.users, "user", nil, "id of a recipient; repeatable")
+	f.BoolVar(&opts.all, "all", false, "send to all users who have a profile, a device or a preference other than an opt-out")
+	f.StringArrayVar(&opts.where, "where", nil, "ATTRIBUTE=VALUE: send to the users who have one of the given values in each attribute; repeatable")
+	f.StringArrayVar(&opts.variables, "var", nil, "NAME=TEXT, or NAME:=JSON for a number, a list or an object; repeatable")
+	f.Uint32Var(&opts.Priority, "priority", 0, "1 to 5, instead of the template's")
+	f.StringSliceVar(&opts.Channels, "channel", nil, "channels, instead of the template's")
+	f.StringVar(&opts.at, "at", "", "when to send: a time in RFC 3339, or a duration from now")
+	f.StringVar(&opts.LocalTime, "local-time", "", "when to send, in the zone of each recipient, such as 2027-03-28T09:00")
+	f.StringVar(&opts.Cron, "cron", "", "send at these times until the job is cancelled")
+	f.StringVar(&opts.Zone, "zone", "", "time zone of --cron, or of --local-time for recipients without one (default UTC)")
+	f.Var(&opts.expiresIn, "expires-in", "time after which the notification is no longer sent (default a day)")
+	f.StringVar(&opts.Key, "key", "", "idempotency key: the same command with the same key returns the same job")
 	return cmd
 }
 
-// read validates the flags, fills in the message, and returns the --where criteria.
-func (o *sendFlags) read() (criteria map[string][]string, _ error) {
-	if len(slices.DeleteFunc([]bool{len(o.users) > 0, len(o.where) > 0, o.all}, func(given bool) bool { return !given })) != 1 {
+// parse validates the flags, fills in the message, and returns the --where criteria.
+func (opts *sendFlags) parse() (criteria map[string][]string, _ error) {
+	if len(slices.DeleteFunc([]bool{len(opts.users) > 0, len(opts.where) > 0, opts.all}, func(given bool) bool { return !given })) != 1 {
 		return nil, cli.UsageErrorf("choose the recipients: use exactly one of --user, --where and --all")
 	}
 
 	criteria = make(map[string][]string)
-	for _, pair := range o.where {
+	for _, pair := range opts.where {
 		name, value, ok := strings.Cut(pair, "=")
 		if !ok {
 			return nil, cli.UsageErrorf("--where %q: write ATTRIBUTE=VALUE", pair)
@@ -79,7 +79,7 @@ func (o *sendFlags) read() (criteria map[string][]string, _ error) {
 	}
 
 	variables := make(map[string]any)
-	for _, pair := range o.variables {
+	for _, pair := range opts.variables {
 		name, value, ok := strings.Cut(pair, "=")
 		name, isJSON := strings.CutSuffix(name, ":")
 		switch {
@@ -92,44 +92,44 @@ func (o *sendFlags) read() (criteria map[string][]string, _ error) {
 		}
 	}
 
-	o.Variables = variables
-	o.ExpiresIn = time.Duration(o.expiresIn)
-	if o.at == "" {
+	opts.Variables = variables
+	opts.ExpiresIn = time.Duration(opts.expiresIn)
+	if opts.at == "" {
 		return criteria, nil
 	}
 
 	var err error
-	if delay, delayErr := cli.ParseDuration(o.at); delayErr == nil {
-		if o.Key != "" {
-			return nil, cli.UsageErrorf("--at %s means another time whenever the command is repeated: with --key, give a time in RFC 3339", o.at)
+	if delay, delayErr := cli.ParseDuration(opts.at); delayErr == nil {
+		if opts.Key != "" {
+			return nil, cli.UsageErrorf("--at %s means another time whenever the command is repeated: with --key, give a time in RFC 3339", opts.at)
 		}
-		o.At = time.Now().Add(delay)
-	} else if o.At, err = cli.ParseTime(o.at, false); err != nil {
-		return nil, cli.UsageErrorf("--at %q: %w", o.at, err)
+		opts.At = time.Now().Add(delay)
+	} else if opts.At, err = cli.ParseTime(opts.at, false); err != nil {
+		return nil, cli.UsageErrorf("--at %q: %w", opts.at, err)
 	}
 
 	return criteria, nil
 }
 
-func (o *sendFlags) send(ctx context.Context, c *cli.CLI, api *sdk.Notifications, criteria map[string][]string) (err error) {
-	if len(o.users) > 0 {
-		o.Key = cmp.Or(o.Key, cryptorand.Text()) // without a key, the SDK would use a frame, which cannot carry warnings
-		job, err := api.Send(ctx, o.Message, o.users...)
+func (opts *sendFlags) send(ctx context.Context, c *cli.CLI, api *sdk.Notifications, criteria map[string][]string) (err error) {
+	if len(opts.users) > 0 {
+		opts.Key = cmp.Or(opts.Key, cryptorand.Text()) // without a key, the SDK would use a frame, which cannot carry warnings
+		job, err := api.Send(ctx, opts.Message, opts.users...)
 		if err != nil {
 			return err
 		}
 
 		for _, rejected := range job.Rejected {
-			c.Warnf("--user %q was left out: %s", o.users[rejected.Index], rejected.Detail)
+			c.Warnf("--user %q was left out: %s", opts.users[rejected.Index], rejected.Detail)
 		}
 		return c.Print(job, &cli.Table{Header: []string{"job", "status", "begins"}, Rows: [][]string{{job.JobId, job.Status, cli.TimeText(job.EstimatedDelivery)}}})
 	}
 
 	var job *sdk.BulkJob
-	if o.all {
-		job, err = api.SendToAll(ctx, o.Message)
+	if opts.all {
+		job, err = api.SendToAll(ctx, opts.Message)
 	} else {
-		job, err = api.SendWhere(ctx, o.Message, criteria)
+		job, err = api.SendWhere(ctx, opts.Message, criteria)
 	}
 
 	if err != nil {

@@ -44,7 +44,7 @@ func newTemplate(c *cli.CLI) *cobra.Command {
 }
 
 func newPutTemplate(c *cli.CLI) *cobra.Command {
-	given := &pb.Template{}
+	template := &pb.Template{}
 	content := &pb.Content{}
 	var file string
 	cmd := &cobra.Command{
@@ -53,18 +53,18 @@ func newPutTemplate(c *cli.CLI) *cobra.Command {
   holdfast notify template put offer --file offer.json`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if proto.Size(content) > 0 {
-				given.Content = []*pb.Content{content}
+				template.Content = []*pb.Content{content}
 			}
 
 			if file != "" {
-				if err := readTemplate(file, given); err != nil {
+				if err := readTemplate(file, template); err != nil {
 					return err
 				}
 			}
 
-			given.TemplateId = args[0]
+			template.TemplateId = args[0]
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				t, err := cl.Notifications().PutTemplate(ctx, given)
+				t, err := cl.Notifications().PutTemplate(ctx, template)
 				if err != nil {
 					return err
 				}
@@ -74,7 +74,7 @@ func newPutTemplate(c *cli.CLI) *cobra.Command {
 	}
 
 	cmd.Flags().StringVarP(&file, "file", "f", "", "JSON file with the whole template, as for the REST API; - for standard input")
-	cli.AddFlags(cmd, given, help{
+	cli.AddFlags(cmd, template, help{
 		"category": "category that user preferences apply to (default general)", "channels as channel": "push, email, sms, voice, in_app or webhook; repeatable",
 		"priority": "1 to 5 (default 3)", "mandatory": "ignore preferences, quiet hours and caps", "route": "all (default), or first to stop at the first channel that succeeds",
 		"digest_seconds in seconds as digest": "combine a user's notifications within this window into one message", "escalate_seconds in seconds as escalate": "with priority 5: time until the next channel (default 1m)",
@@ -84,6 +84,7 @@ func newPutTemplate(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
+// readTemplate decodes a JSON file into t. It fails if other flags have already set fields of t.
 func readTemplate(file string, t *pb.Template) error {
 	if proto.Size(t) > 0 {
 		return cli.UsageErrorf("--file has the whole template: leave out the other flags")
