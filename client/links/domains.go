@@ -28,12 +28,12 @@ func (d *Domains) Add(ctx context.Context, req *DomainRequest) (*Domain, error) 
 	return conn.Call(ctx, d.c, conn.NotIdempotent, d.api.AddDomain, req)
 }
 
-// Claim adds a domain that can be used after Verify. The result has the TXT record to publish.
+// Claim adds a domain that is unusable until Verify succeeds. The result has the TXT record to publish.
 func (d *Domains) Claim(ctx context.Context, name string) (*Domain, error) {
 	return conn.Call(ctx, d.c, conn.NotIdempotent, d.api.ClaimDomain, &pb.DomainName{Name: name})
 }
 
-// Verify looks for the TXT record of a claimed domain.
+// Verify checks DNS for the TXT record of a claimed domain, and makes the domain usable if the record is there.
 func (d *Domains) Verify(ctx context.Context, name string) (*Domain, error) {
 	return conn.Call(ctx, d.c, conn.Idempotent, d.api.VerifyDomain, &pb.DomainName{Name: name})
 }

@@ -41,7 +41,7 @@ func (l *Links) CheckBatch(ctx context.Context, req *CreateBatchRequest) (*Creat
 func (l *Links) Summarize(ctx context.Context, req *SearchRequest) (*Summary, error) {
 	all := new(Summary)
 	for token := req.GetPageToken(); ; {
-		page, err := conn.Call(ctx, l.c, conn.ReadOnly, l.api().Summarize, atPage(req, token))
+		page, err := conn.Call(ctx, l.c, conn.ReadOnly, l.api().Summarize, withPageToken(req, token))
 		if err != nil {
 			return nil, err
 		}
@@ -61,15 +61,16 @@ func (l *Links) SearchPage(ctx context.Context, req *SearchRequest) (*SearchResp
 // Search iterates over all links that match req, newest first, and stops after the first error. req may be nil.
 func (l *Links) Search(ctx context.Context, req *SearchRequest) iter.Seq2[*Link, error] {
 	return conn.Pages(req.GetPageToken(), func(token string) ([]*Link, string, error) {
-		resp, err := l.SearchPage(ctx, atPage(req, token))
+		resp, err := l.SearchPage(ctx, withPageToken(req, token))
 		return resp.GetLinks(), resp.GetNextPageToken(), err
 	})
 }
 
-// Export is like Search, but yields requests that recreate the links. The requests contain password hashes.
+// Export iterates over the links that match req, newest first, and yields for each a request that recreates it. The requests
+// contain password hashes.
 func (l *Links) Export(ctx context.Context, req *SearchRequest) iter.Seq2[*CreateRequest, error] {
 	return conn.Pages(req.GetPageToken(), func(token string) ([]*CreateRequest, string, error) {
-		resp, err := conn.Call(ctx, l.c, conn.ReadOnly, l.api().Export, atPage(req, token))
+		resp, err := conn.Call(ctx, l.c, conn.ReadOnly, l.api().Export, withPageToken(req, token))
 		return resp.GetLinks(), resp.GetNextPageToken(), err
 	})
 }
@@ -86,7 +87,8 @@ func (l *Links) EraseUser(ctx context.Context, userID string) (deleted int, err 
 	}
 }
 
-func atPage(req *SearchRequest, token string) *SearchRequest {
+// withPageToken returns a copy of req, which may be nil, with the given page token.
+func withPageToken(req *SearchRequest, token string) *SearchRequest {
 	req = proto.CloneOf(cmp.Or(req, new(SearchRequest)))
 	req.PageToken = token
 	return req

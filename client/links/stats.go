@@ -22,7 +22,7 @@ func (l *Links) Stats(ctx context.Context, req *StatsRequest) (*StatsResponse, e
 	return conn.Call(ctx, l.c, conn.ReadOnly, pb.NewStatisticsClient(l.c).Stats, req)
 }
 
-// StatsCSV is like Stats, but returns a CSV file.
+// StatsCSV returns the click statistics of a link as a CSV file.
 func (l *Links) StatsCSV(ctx context.Context, req *StatsRequest) ([]byte, error) {
 	file, err := conn.Call(ctx, l.c, conn.ReadOnly, pb.NewStatisticsClient(l.c).StatsCSV, req)
 	return file.GetData(), err

@@ -13,6 +13,7 @@ const ChangesKept = 1024
 
 var changes = message.Table[pb.Address, *pb.Address]{Prefix: prefixChange}
 
+// changeKey returns the key of a revision's entry in the ring buffer.
 func changeKey(revision uint64) string { return strconv.FormatUint(revision%ChangesKept, 36) }
 
 // recordChange advances the shard's revision and records that cached copies of l are stale.

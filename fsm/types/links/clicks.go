@@ -15,9 +15,9 @@ import (
 // visits grow large or old, they are rolled up into periods: one row per hour, one per day, and one for all time. Most
 // clicks therefore read and write a single row.
 const (
-	maxRecentBytes = 512
-	hourlyDays     = 92 // maximum retention of hourly periods
-	maxPurge       = 64 // maximum number of a link's periods that one sweep deletes
+	maxRecentBytes         = 512 // size above which the recent visits are rolled up
+	maxHourlyRetentionDays = 92  // maximum retention of hourly periods
+	maxPurge               = 64  // maximum number of a link's periods that one sweep deletes
 
 	hourMillis = 60 * 60 * 1000
 )
@@ -37,6 +37,7 @@ func periodKey(statsID uint64, length, hour uint32) string {
 	return string(binary.BigEndian.AppendUint32(append(key, byte(length)), firstHour(length, hour)))
 }
 
+// firstHour returns the start of the period of the given length that contains hour. Hours count from the Unix epoch.
 func firstHour(length, hour uint32) uint32 {
 	if length == allTime {
 		return 0
@@ -50,7 +51,7 @@ func prefixed(prefix byte, key string) []byte { return append([]byte{prefix}, ke
 func keptHours(h *pb.Head, length uint32) int64 {
 	days := h.GetRetentionDays()
 	if length == oneHour {
-		days = min(days, hourlyDays)
+		days = min(days, maxHourlyRetentionDays)
 	}
 	return int64(days) * oneDay
 }
@@ -62,7 +63,7 @@ func expiryOf(h *pb.Head, length, hour uint32) fsm.Time {
 
 // keptFrom returns the first hour for which periods of the given length are still retained.
 func keptFrom(h *pb.Head, length uint32, now fsm.Time) uint32 {
-	if h.GetRetentionDays() == 0 { // unknown until the next click
+	if h.GetRetentionDays() == 0 { // the shard learns the retention from the next batch of clicks
 		h = &pb.Head{RetentionDays: math.MaxUint32}
 	}
 	return firstHour(oneDay, uint32(max(0, int64(now)/hourMillis-keptHours(h, length))))
@@ -84,9 +85,10 @@ func record(tx *fsm.Tx, req *pb.RecordClicks) (*pb.Outcome, error) {
 				return rollUp(tx, head, l)
 			}
 
+			// Schedule a rollup, so that the visits of a rarely clicked link do not outlive the retention.
 			if !p.FoldScheduled {
 				p.FoldScheduled = true
-				tx.ExpireAt(prefixed(prefixFold, refKey(c.Ref)), tx.Now()+fsm.Time(keptHours(head, oneHour)*hourMillis))
+				tx.ExpireAt(prefixed(prefixRollup, refKey(c.Ref)), tx.Now()+fsm.Time(keptHours(head, oneHour)*hourMillis))
 			}
 			return nil
 		})
@@ -98,8 +100,8 @@ func record(tx *fsm.Tx, req *pb.RecordClicks) (*pb.Outcome, error) {
 	return &pb.Outcome{}, nil
 }
 
-// changeByRef lets change update a link's clicks in place, and does nothing if the link does not exist. The link passed
-// to change always has a private part.
+// changeByRef calls change to update a link's click data in place, without advancing the revision. It does nothing if the
+// link does not exist. The link passed to change always has a private part.
 func changeByRef(tx *fsm.Tx, ref *pb.Ref, change func(*pb.Link) error) error {
 	key := codeKey(ref.Domain, ref.FirstCode)
 	l, err := rows.Borrow(tx, key)
@@ -123,6 +125,7 @@ func changeByRef(tx *fsm.Tx, ref *pb.Ref, change func(*pb.Link) error) error {
 	return change(l)
 }
 
+// recentVisits decodes the visits that have not been rolled up yet. p may be nil.
 func recentVisits(p *pb.Private) ([]*pb.Visit, error) {
 	var recent pb.Visits
 	if err := recent.UnmarshalVT(p.GetRecentVisits()); err != nil {
@@ -131,7 +134,7 @@ func recentVisits(p *pb.Private) ([]*pb.Visit, error) {
 	return recent.Visits, nil
 }
 
-// rollUp rolls up the recent visits of a link into its periods.
+// rollUp moves the recent visits of a link into its hourly, daily and all-time periods.
 func rollUp(tx *fsm.Tx, head *pb.Head, l *pb.Link) error {
 	p := l.Private
 	visits, err := recentVisits(p)
@@ -164,7 +167,7 @@ func rollUp(tx *fsm.Tx, head *pb.Head, l *pb.Link) error {
 	return nil
 }
 
-// newStatsID returns an unused stats id for a link.
+// newStatsID returns an unused stats id for a link. The stats id is the key prefix of the link's periods.
 func newStatsID(tx *fsm.Tx, l *pb.Link) (uint64, error) {
 	for {
 		head, err := changeHead(tx, func(h *pb.Head) { h.LastId++ })
@@ -172,7 +175,7 @@ func newStatsID(tx *fsm.Tx, l *pb.Link) (uint64, error) {
 			return 0, err
 		}
 
-		id := statsIDIn(homeOf(l), head.LastId) // drops the high bits, so it may be in use
+		id := statsIDIn(homeSlot(l), head.LastId) // drops the high bits, so it may be in use
 		if used, err := periods.Borrow(tx, periodKey(id, allTime, 0)); used == nil {
 			return id, err
 		}
@@ -198,6 +201,8 @@ func openPeriod(tx *fsm.Tx, head *pb.Head, statsID uint64, length, hour uint32) 
 	return p, nil
 }
 
+// deleteStats deletes the statistics of a link. It also resets the click counter, unless that would reopen a link with a
+// click limit.
 func deleteStats(tx *fsm.Tx, a *pb.Address) (*pb.Outcome, error) {
 	return withLink(tx, a, func(l *pb.Link) (*pb.Outcome, error) {
 		dropPeriods(tx, l)
@@ -257,7 +262,7 @@ func sweepPeriod(tx *fsm.Tx, key string) error {
 	}
 
 	at := expiryOf(head, p.Hours, p.FirstHour)
-	if head.GetRetentionDays() == 0 { // unknown until the next click
+	if head.GetRetentionDays() == 0 { // the shard learns the retention from the next batch of clicks
 		at = tx.Now() + oneDay*hourMillis
 	}
 

@@ -13,29 +13,31 @@ import (
 
 const dayMillis = oneDay * hourMillis
 
-// clickHours records a click in each of the last n hours, with a retention of 100 days.
-func clickHours(t *testing.T, s *messagetest.Shard, ref *pb.Ref, n int, marks ...uint32) {
+// recordHourlyClicks records a click in each of the last n hours, with a retention of 100 days.
+func recordHourlyClicks(t *testing.T, s *messagetest.Shard, ref *pb.Ref, n int, marks ...uint32) {
 	t.Helper()
-	q := &pb.RecordClicks{RetentionDays: 100}
+	req := &pb.RecordClicks{RetentionDays: 100}
 	for i := range uint32(n) {
 		visit := &pb.Visit{Hour: uint32(s.Now/hourMillis) - i, Clicks: 1, Values: []string{"CH"}, Marks: marks}
 		visits, _ := (&pb.Visits{Visits: []*pb.Visit{visit}}).MarshalVT()
-		q.Links = append(q.Links, &pb.LinkClicks{Ref: ref, Uncounted: 1, Visits: visits})
+		req.Links = append(req.Links, &pb.LinkClicks{Ref: ref, Uncounted: 1, Visits: visits})
 	}
 
-	must[pb.Outcome](t, s, OpRecord, q)
+	must[pb.Outcome](t, s, OpRecord, req)
 }
 
+// clickSums holds a link's click counter and the clicks in its all-time, daily and hourly periods.
 type clickSums struct{ Link, AllTime, InDays, InHours uint32 }
 
-func wantSums(t *testing.T, s *messagetest.Shard, ref *pb.Ref, want clickSums) (pages int) {
+// checkClickSums reads all periods of a link, compares their sums with want, and returns the number of pages read.
+func checkClickSums(t *testing.T, s *messagetest.Shard, ref *pb.Ref, want clickSums) (pages int) {
 	t.Helper()
 	var got clickSums
-	for q := (&pb.PeriodsQuery{Ref: ref, ToHour: math.MaxInt32, Hourly: true, AllTime: true}); pages == 0 || q.FromHour != 0; pages++ {
-		r := must[pb.Periods](t, s, OpPeriods, q)
-		got.Link, got.AllTime, q.FromHour = r.LinkClicks, r.AllTime.GetPeople().GetClicks(), r.NextHour
+	for req := (&pb.PeriodsQuery{Ref: ref, ToHour: math.MaxInt32, Hourly: true, AllTime: true}); pages == 0 || req.FromHour != 0; pages++ {
+		resp := must[pb.Periods](t, s, OpPeriods, req)
+		got.Link, got.AllTime, req.FromHour = resp.LinkClicks, resp.AllTime.GetPeople().GetClicks(), resp.NextHour
 
-		for _, p := range r.Periods {
+		for _, p := range resp.Periods {
 			if p.Hours == oneDay {
 				got.InDays += p.People.Clicks
 			} else {
@@ -50,53 +52,53 @@ func wantSums(t *testing.T, s *messagetest.Shard, ref *pb.Ref, want clickSums) (
 	return pages
 }
 
-func TestOnlyTotalsOutlastTheRetention(t *testing.T) {
+func TestOnlyAllTimeTotalsOutliveRetention(t *testing.T) {
 	for _, n := range []uint32{1, 100} { // only recent visits, and also periods
 		s := messagetest.New(t, Type())
 		ref := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "a"}))
 		before := s.Rows()
 
-		clickHours(t, s, ref, int(n))
+		recordHourlyClicks(t, s, ref, int(n))
 		if n == 1 && s.Rows() != before {
 			t.Errorf("a single click made %d rows, want none", s.Rows()-before)
 		}
 
-		wantSums(t, s, ref, clickSums{n, n, 0, n})
-		s.Now += (hourlyDays + 1) * dayMillis
+		checkClickSums(t, s, ref, clickSums{n, n, 0, n})
+		s.Now += (maxHourlyRetentionDays + 1) * dayMillis
 		s.Sweep()
-		wantSums(t, s, ref, clickSums{n, n, n, 0})
+		checkClickSums(t, s, ref, clickSums{n, n, n, 0})
 		s.Now += 8 * dayMillis
 		s.Sweep()
 
-		wantSums(t, s, ref, clickSums{n, n, 0, 0})
+		checkClickSums(t, s, ref, clickSums{n, n, 0, 0})
 		if s.Rows() != before+1 || s.Expiries() != 0 {
 			t.Errorf("%d clicks left %d rows and %d expiries, want 1 and 0", n, s.Rows()-before, s.Expiries())
 		}
 	}
 }
 
-func TestALongerRetentionKeepsStoredPeriods(t *testing.T) {
+func TestExtendingRetentionKeepsStoredPeriods(t *testing.T) {
 	s := messagetest.New(t, Type())
 	ref := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "a"}))
-	clickHours(t, s, ref, 100)
+	recordHourlyClicks(t, s, ref, 100)
 	must[pb.Outcome](t, s, OpRecord, &pb.RecordClicks{RetentionDays: 200})
 	s.Now += 150 * dayMillis
 	s.Sweep()
-	wantSums(t, s, ref, clickSums{100, 100, 100, 0})
+	checkClickSums(t, s, ref, clickSums{100, 100, 100, 0})
 }
 
-func TestClicksBelongToTheLinkAndNotToItsCode(t *testing.T) {
+func TestClicksFollowLinkAcrossRename(t *testing.T) {
 	s := messagetest.New(t, Type())
 	ref := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "old"}))
-	clickHours(t, s, ref, 50)
+	recordHourlyClicks(t, s, ref, 50)
 	must[pb.Outcome](t, s, OpEdit, &pb.Edit{Address: &pb.Address{Code: "old"}, Update: &pb.UpdateRequest{Alias: new("new")}})
 
 	other := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "old"}))
-	clickHours(t, s, ref, 1)
-	wantSums(t, s, ref, clickSums{51, 51, 0, 51})
+	recordHourlyClicks(t, s, ref, 1)
+	checkClickSums(t, s, ref, clickSums{51, 51, 0, 51})
 	must[pb.Outcome](t, s, OpRemove, &pb.Address{Code: "new", Ref: ref})
-	clickHours(t, s, ref, 1)
-	wantSums(t, s, other, clickSums{})
+	recordHourlyClicks(t, s, ref, 1)
+	checkClickSums(t, s, other, clickSums{})
 }
 
 func TestDeletionLeavesNoPeriods(t *testing.T) {
@@ -105,12 +107,12 @@ func TestDeletionLeavesNoPeriods(t *testing.T) {
 			s := messagetest.New(t, Type())
 			ref := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "a"}))
 			other := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "b"}))
-			clickHours(t, s, ref, clicks)
-			clickHours(t, s, other, 50)
+			recordHourlyClicks(t, s, ref, clicks)
+			recordHourlyClicks(t, s, other, 50)
 			must[pb.Outcome](t, s, op, &pb.Address{Code: "a"})
-			wantSums(t, s, ref, clickSums{})
+			checkClickSums(t, s, ref, clickSums{})
 			s.Sweep()
-			wantSums(t, s, other, clickSums{50, 50, 0, 50})
+			checkClickSums(t, s, other, clickSums{50, 50, 0, 50})
 			return s.Rows()
 		}
 		if got, want := rowsAfter(3*maxPurge), rowsAfter(0); got != want {
@@ -119,22 +121,22 @@ func TestDeletionLeavesNoPeriods(t *testing.T) {
 	}
 }
 
-func TestDeletingStatisticsDoesNotReopenALimitedLink(t *testing.T) {
+func TestDeleteStatsKeepsCounterOfLimitedLink(t *testing.T) {
 	s := messagetest.New(t, Type())
 	ref := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "a", MaxClicks: new(uint32(2))}))
-	clickHours(t, s, ref, 2)
+	recordHourlyClicks(t, s, ref, 2)
 	must[pb.Outcome](t, s, OpDeleteStats, &pb.Address{Code: "a"})
-	wantSums(t, s, ref, clickSums{Link: 2})
+	checkClickSums(t, s, ref, clickSums{Link: 2})
 }
 
-func TestInheritedLinksGetClicks(t *testing.T) {
+func TestRecordCountsClicksOfInheritedLinks(t *testing.T) {
 	s := messagetest.New(t, Type())
-	ref := RefOf(inherit(s, "a"))
-	clickHours(t, s, ref, 50)
-	wantSums(t, s, ref, clickSums{50, 50, 0, 50})
+	ref := RefOf(putInheritedLink(s, "a"))
+	recordHourlyClicks(t, s, ref, 50)
+	checkClickSums(t, s, ref, clickSums{50, 50, 0, 50})
 }
 
-func TestPagesOfPeriodsHaveEachClickOnce(t *testing.T) {
+func TestPeriodPaginationCountsEachClickOnce(t *testing.T) {
 	s := messagetest.New(t, Type())
 	ref := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "a"}))
 
@@ -145,16 +147,16 @@ func TestPagesOfPeriodsHaveEachClickOnce(t *testing.T) {
 
 	for range 4 {
 		s.Now += 10 * hourMillis
-		clickHours(t, s, ref, 10, marks...)
+		recordHourlyClicks(t, s, ref, 10, marks...)
 	}
 
-	clickHours(t, s, ref, 20)
-	if pages := wantSums(t, s, ref, clickSums{60, 60, 0, 60}); pages != 2 {
+	recordHourlyClicks(t, s, ref, 20)
+	if pages := checkClickSums(t, s, ref, clickSums{60, 60, 0, 60}); pages != 2 {
 		t.Errorf("got %d pages, want 2", pages)
 	}
 }
 
-func TestABreakdownIsBounded(t *testing.T) {
+func TestBreakdownCardinalityIsBounded(t *testing.T) {
 	b := new(pb.Breakdown)
 	for i := range 2 * (maxValues + 7) {
 		addValue(b, fmt.Sprint(i%(maxValues+7)), 1)
@@ -165,21 +167,21 @@ func TestABreakdownIsBounded(t *testing.T) {
 	}
 }
 
-func TestASketchDoesNotDependOnTheOrderOfVisitors(t *testing.T) {
+func TestSketchIsIndependentOfInsertionOrder(t *testing.T) {
 	for _, n := range []uint64{2000, 20_000} {
 		mark := func(i uint64) uint32 { return Mark(i*0x9e3779b97f4a7c15&^(registers-1) | i/2) }
 		var want, got Registers
 
-		up := new(pb.Sketch)
-		down := new(pb.Sketch)
+		ascending := new(pb.Sketch)
+		descending := new(pb.Sketch)
 		for i := range n {
 			want.add(mark(i))
-			addMark(up, mark(i))
-			addMark(down, mark(n-1-i))
+			addMark(ascending, mark(i))
+			addMark(descending, mark(n-1-i))
 		}
 
-		if got.Merge(up); got != want || !proto.Equal(up, down) {
-			t.Errorf("%d visitors: right registers %t and equal sketches %t, want both", n, got == want, proto.Equal(up, down))
+		if got.Merge(ascending); got != want || !proto.Equal(ascending, descending) {
+			t.Errorf("%d visitors: registers correct = %t, sketches equal = %t; want both true", n, got == want, proto.Equal(ascending, descending))
 		}
 	}
 }

@@ -9,27 +9,28 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 )
 
-// counts stores the number of links for each term. After a split, both halves have the parent's count, which is only an
-// upper bound. A term is recounted when a search needs its total: by the scan itself if it has few links, otherwise by
-// backfill commands.
+// counts stores the number of links for each index term. After a split, both halves have the parent's count, which is only
+// an upper bound. A term is recounted when a search needs its total: by the scan itself if the term has few links, otherwise
+// by backfill commands.
 var counts = message.Table[pb.Count, *pb.Count]{Prefix: prefixCount}
 
-// The number of index entries that one operation counts.
+// Limits on the index entries that one operation counts. They bound its duration.
 const (
 	maxCountedInScan     = 1000
 	maxCountedInBackfill = 20_000
 )
 
-// foreignSlots returns the number of slots outside of s. It is 0 for a shard that has never split.
+// foreignSlots returns the number of slots outside of s. It grows with every split, so a count stores the value to detect
+// that the shard has split since the count was taken.
 func foreignSlots(s fsm.Slots) uint32 { return math.MaxUint16 - uint32(s.Last-s.First) }
 
-// exact reports whether a count, which may be nil, is accurate for a shard with the given slots.
-func exact(c *pb.Count, s fsm.Slots) bool {
+// isExact reports whether a count, which may be nil, is accurate for a shard with the given slots.
+func isExact(c *pb.Count, s fsm.Slots) bool {
 	return c == nil || (c.ForeignSlots == foreignSlots(s) && len(c.CountedTo) == 0)
 }
 
-// count records that a term has gained or lost the link at a position.
-func count(tx *fsm.Tx, term string, position []byte, delta int32) error {
+// adjustCount adds delta to the count of a term that has gained or lost the link at position. Reuse terms are not counted.
+func adjustCount(tx *fsm.Tx, term string, position []byte, delta int32) error {
 	if term[:1] == reuseKind {
 		return nil
 	}
@@ -51,6 +52,7 @@ func count(tx *fsm.Tx, term string, position []byte, delta int32) error {
 	return nil
 }
 
+// storeCount writes the count of a term, or deletes the row if the count is 0.
 func storeCount(tx *fsm.Tx, term string, c *pb.Count) {
 	if c.Links == 0 {
 		counts.Delete(tx, term)
@@ -61,7 +63,7 @@ func storeCount(tx *fsm.Tx, term string, c *pb.Count) {
 
 // recount advances the recount of a term by up to limit links, and keeps its progress in c. It does nothing if c is exact.
 func recount(r message.Reader, s fsm.Slots, term string, c *pb.Count, limit int) error {
-	if exact(c, s) {
+	if isExact(c, s) {
 		return nil
 	}
 

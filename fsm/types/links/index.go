@@ -15,7 +15,7 @@ import (
 )
 
 // The index is an inverted index: for each term, it lists the shard's links, newest first. A term is an owner, a tag, a
-// domain, a hash for reuse, or allTerm. Its first byte gives its kind.
+// domain, a ReuseTerm, or allTerm, which matches every link. The first byte of a term gives its kind.
 const (
 	allTerm   = "a"
 	reuseKind = "r"
@@ -99,6 +99,7 @@ func timePosition(t fsm.Time) []byte {
 	return binary.BigEndian.AppendUint64(nil, ^uint64(t))[8-timeBytes:]
 }
 
+// indexKey returns the key of the index entry that lists the link at position under term.
 func indexKey(term string, position []byte) []byte {
 	return slices.Concat([]byte{prefixIndex}, []byte(term), []byte{0}, position)
 }
@@ -111,7 +112,7 @@ func reindex(tx *fsm.Tx, old, l *pb.Link) error {
 	for _, term := range before {
 		if !slices.Contains(after, term) {
 			tx.Delete(indexKey(term, position))
-			if err := count(tx, term, position, -1); err != nil {
+			if err := adjustCount(tx, term, position, -1); err != nil {
 				return err
 			}
 		}
@@ -120,7 +121,7 @@ func reindex(tx *fsm.Tx, old, l *pb.Link) error {
 	for _, term := range after {
 		if !slices.Contains(before, term) {
 			tx.Set(indexKey(term, position), nil)
-			if err := count(tx, term, position, 1); err != nil {
+			if err := adjustCount(tx, term, position, 1); err != nil {
 				return err
 			}
 		}
@@ -135,7 +136,7 @@ func entriesAfter(r message.Reader, term string, after []byte) (kv.Iterator, err
 	return r.Iter(append(indexKey(term, after), 0), end)
 }
 
-// positionIn returns the position in an indexKey of a term.
+// positionIn extracts the position from an indexKey of term.
 func positionIn(key []byte, term string) []byte { return key[1+len(term)+1:] }
 
 // eachLink calls f for the links of a term after a position, until f returns false. It includes links that are waiting to
@@ -168,9 +169,10 @@ func eachLink(r message.Reader, term string, after []byte, f func(*pb.Link) bool
 	return it.Err()
 }
 
-// findReusables is findReusable for many terms. It omits terms that have no link.
+// findReusables returns the newest link for each of the sorted reuse terms in req, and omits terms that have no link. The
+// returned links have only the fields that identify them.
 func findReusables(v *fsm.View, req *pb.Terms) (*pb.Terms, error) {
-	terms, err := indexed(v, req.Terms)
+	terms, err := termsInIndex(v, req.Terms)
 	if err != nil {
 		return nil, err
 	}
@@ -178,7 +180,7 @@ func findReusables(v *fsm.View, req *pb.Terms) (*pb.Terms, error) {
 	found := new(pb.Terms)
 	for _, term := range terms {
 		err := eachLink(v, string(term), nil, func(l *pb.Link) bool {
-			if !gone(l, v.Now()) {
+			if !pastRetention(l, v.Now()) {
 				found.Terms = append(found.Terms, term)
 				found.Links = append(found.Links, &pb.Link{ShortCode: l.ShortCode, Domain: l.Domain, CreatedAt: l.CreatedAt, Private: l.Private})
 			}
@@ -192,11 +194,11 @@ func findReusables(v *fsm.View, req *pb.Terms) (*pb.Terms, error) {
 	return found, nil
 }
 
-// maxSkipped is the number of index keys after which a new iterator is cheaper than further steps.
+// maxSkipped is the number of consecutive non-matching index keys after which a seek is cheaper than stepping further.
 const maxSkipped = 32
 
-// indexed returns those of the sorted reuse terms that occur in the index. It is a merge join that seeks over large gaps.
-func indexed(v *fsm.View, sorted [][]byte) (found [][]byte, err error) {
+// termsInIndex returns the reuse terms in sorted that occur in the index. It is a merge join that seeks over large gaps.
+func termsInIndex(v *fsm.View, sorted [][]byte) (found [][]byte, err error) {
 	for rest := sorted; len(rest) > 0; {
 		it, err := v.Iter(indexKey(string(rest[0]), nil), []byte{prefixIndex, reuseKind[0] + 1})
 		if err != nil {
@@ -227,12 +229,12 @@ func indexed(v *fsm.View, sorted [][]byte) (found [][]byte, err error) {
 func check(r kv.Reader, now fsm.Time) error {
 	v := fsm.ViewOf(r, TypeID, now)
 	var want, got []string
-	sizes := make(map[string]uint32)
+	wantCounts := make(map[string]uint32)
 	err := rows.Each(v, "", func(_ string, l *pb.Link) bool {
 		for _, term := range terms(l) {
 			want = append(want, string(indexKey(term, Position(l))))
 			if term[:1] != reuseKind {
-				sizes[term]++
+				wantCounts[term]++
 			}
 		}
 		return true
@@ -260,16 +262,16 @@ func check(r kv.Reader, now fsm.Time) error {
 		return err
 	}
 
-	wrong := 0
+	numWrong := 0
 	err = counts.Each(v, "", func(term string, c *pb.Count) bool {
-		if c.Links < sizes[term] || (c.Links > sizes[term] && exact(c, applied.Half.Slots())) {
-			wrong++
+		if c.Links < wantCounts[term] || (c.Links > wantCounts[term] && isExact(c, applied.Half.Slots())) {
+			numWrong++
 		}
-		delete(sizes, term)
+		delete(wantCounts, term)
 		return true
 	})
-	if err == nil && wrong+len(sizes) > 0 {
-		err = fmt.Errorf("links: %d counts are wrong and %d are missing", wrong, len(sizes))
+	if err == nil && numWrong+len(wantCounts) > 0 {
+		err = fmt.Errorf("links: %d counts are wrong and %d are missing", numWrong, len(wantCounts))
 	}
 
 	return err

@@ -19,8 +19,8 @@ func lookUp(s *messagetest.Shard, code string) (*pb.Link, error) {
 	return out.GetLink(), err
 }
 
-func updateLink(s *messagetest.Shard, q *pb.UpdateRequest) (*pb.Link, error) {
-	out, err := messagetest.Do[pb.Outcome](s, OpEdit, &pb.Edit{Address: &pb.Address{Code: q.ShortCode}, Update: q})
+func updateLink(s *messagetest.Shard, req *pb.UpdateRequest) (*pb.Link, error) {
+	out, err := messagetest.Do[pb.Outcome](s, OpEdit, &pb.Edit{Address: &pb.Address{Code: req.ShortCode}, Update: req})
 	return out.GetLink(), err
 }
 
@@ -34,8 +34,8 @@ func linkRows(s *messagetest.Shard) (n int) {
 	return n
 }
 
-// inherit stores a link without a private part and without entries in the index.
-func inherit(s *messagetest.Shard, code string) *pb.Link {
+// putInheritedLink stores a link as an old release did: without a private part and without index entries.
+func putInheritedLink(s *messagetest.Shard, code string) *pb.Link {
 	l := &pb.Link{ShortCode: code, LongUrl: target, CreatedAt: timestamp(s.Now), UpdatedAt: timestamp(s.Now)}
 	value, _ := l.MarshalVT()
 	s.Put(string(prefixLink)+code, value)
@@ -52,10 +52,10 @@ func codeOf(err error) fsm.Code {
 
 func TestLinkIsResolvedUntilDeleted(t *testing.T) {
 	s := messagetest.New(t, Type())
-	made := mustInsert(t, s, &pb.Link{ShortCode: "docs", LongUrl: target})
+	created := mustInsert(t, s, &pb.Link{ShortCode: "docs", LongUrl: target})
 	found, err := lookUp(s, "docs")
-	if err != nil || !proto.Equal(found, made) || found.LongUrl != target || found.Expired {
-		t.Errorf("got %v, %v; want %v", found, err, made)
+	if err != nil || !proto.Equal(found, created) || found.LongUrl != target || found.Expired {
+		t.Errorf("lookup = %v, %v; want %v", found, err, created)
 	}
 
 	if _, err := messagetest.Do[pb.Outcome](s, OpRemove, &pb.Address{Code: "docs"}); err != nil {
@@ -109,8 +109,8 @@ func TestExpiredLinkIsMarkedAndLaterDeleted(t *testing.T) {
 	}
 }
 
-// An expiry in the distant past ends a link now. It does not remove the link.
-func TestALinkWithAnOldExpiryIsKeptFor30Days(t *testing.T) {
+// An expiry in the distant past expires the link immediately, but the retention counts from the last change.
+func TestLinkWithPastExpiryIsRetainedFor30Days(t *testing.T) {
 	s := messagetest.New(t, Type())
 	mustInsert(t, s, &pb.Link{ShortCode: "made", LongUrl: target, ExpiresAt: &timestamppb.Timestamp{Seconds: -1}})
 	mustInsert(t, s, &pb.Link{ShortCode: "changed", LongUrl: target})
@@ -166,13 +166,13 @@ func TestMovingExpiryLeavesNoIndexEntries(t *testing.T) {
 	}
 }
 
-func TestUpdateChangesOnlyTheGivenFields(t *testing.T) {
+func TestUpdateChangesOnlyGivenFields(t *testing.T) {
 	s := messagetest.New(t, Type())
 	end := timestamp(s.Now + 60_000)
-	made := mustInsert(t, s, &pb.Link{ShortCode: "docs", LongUrl: target})
+	created := mustInsert(t, s, &pb.Link{ShortCode: "docs", LongUrl: target})
 	for _, tt := range []struct {
 		name string
-		q    *pb.UpdateRequest
+		req  *pb.UpdateRequest
 		url  string
 		end  *timestamppb.Timestamp
 	}{
@@ -181,10 +181,10 @@ func TestUpdateChangesOnlyTheGivenFields(t *testing.T) {
 		{"no expiry", &pb.UpdateRequest{Permanent: true}, "https://example.org", nil},
 	} {
 		s.Now++
-		tt.q.ShortCode = "docs"
-		l, err := updateLink(s, tt.q)
-		if err != nil || l.LongUrl != tt.url || !proto.Equal(l.ExpiresAt, tt.end) || !proto.Equal(l.CreatedAt, made.CreatedAt) || !proto.Equal(l.UpdatedAt, timestamp(s.Now)) {
-			t.Errorf("%s: %v, %v", tt.name, l, err)
+		tt.req.ShortCode = "docs"
+		l, err := updateLink(s, tt.req)
+		if err != nil || l.LongUrl != tt.url || !proto.Equal(l.ExpiresAt, tt.end) || !proto.Equal(l.CreatedAt, created.CreatedAt) || !proto.Equal(l.UpdatedAt, timestamp(s.Now)) {
+			t.Errorf("update of %s = %v, %v; want only that field and updated_at changed", tt.name, l, err)
 		}
 	}
 

@@ -1,8 +1,15 @@
 // Package links is the replicated state machine for short links. A link maps a short code to a target URL.
 //
-// A link stays for its whole life in the shard of the code with which it was created, together with its index entries and
-// its statistics, so one command updates all of them atomically. A rename stores only a pointer under the new code;
-// rename.go describes the protocol.
+// A link is stored in the shard that owns its first code, together with its index entries and statistics, so one command
+// updates all of them atomically. A rename does not move the link; it stores a pointer under the new code (see rename.go).
+//
+// # Terms
+//
+//   - An alias is a code that the client chose. A drawn code is one that the node generated at random.
+//   - The private part (Link.Private) holds internal fields, such as the id and the password hash.
+//   - An inherited link was stored by an old release (docs/operations/upgrade.md) and may lack the private part.
+//   - The head is the shard's single metadata row: last id, revision, retention and backfill progress.
+//   - A period holds a link's click statistics for one hour, one day, or all time.
 //
 // # Invariants
 //
@@ -104,8 +111,8 @@ func errTakenDown(l *pb.Link) error {
 	return fsm.Errorf(fsm.Conflict, "the link %+q is taken down: only an admin of all links can delete it or set its expiry", l.ShortCode)
 }
 
-// insert creates a link under its alias, or under the first free one of the drawn codes. The outcome has a pointer if one
-// occupies the alias, and is empty if all drawn codes are taken.
+// insert creates a link under its alias, or else under the first drawn code that is free. If a pointer occupies the alias,
+// insert returns that pointer. If all drawn codes are taken, it returns an empty outcome.
 func insert(tx *fsm.Tx, req *pb.Insert) (*pb.Outcome, error) {
 	// The node has found a link to reuse. The command only records that result for retries.
 	if req.Found != nil {
@@ -140,7 +147,7 @@ func insert(tx *fsm.Tx, req *pb.Insert) (*pb.Outcome, error) {
 			return nil, err
 		}
 
-		if old == nil || gone(old, tx.Now()) {
+		if old == nil || pastRetention(old, tx.Now()) {
 			l.ShortCode = code
 			return add(tx, l)
 		}
@@ -175,8 +182,8 @@ func edit(tx *fsm.Tx, req *pb.Edit) (*pb.Outcome, error) {
 			update(l, req.Update)
 		}
 
-		set(&l.Private.PasswordHash, req.PasswordHash)
-		set(&l.TakedownReason, req.TakedownReason)
+		setIfPresent(&l.Private.PasswordHash, req.PasswordHash)
+		setIfPresent(&l.TakedownReason, req.TakedownReason)
 		return replace(tx, old, l)
 	})
 }
@@ -219,17 +226,18 @@ func update(l *pb.Link, req *pb.UpdateRequest) {
 		l.Active = req.Active
 	}
 
-	set(&l.RedirectStatus, req.RedirectStatus)
-	set(&l.ForwardQuery, req.ForwardQuery)
+	setIfPresent(&l.RedirectStatus, req.RedirectStatus)
+	setIfPresent(&l.ForwardQuery, req.ForwardQuery)
 }
 
-// set changes a field if value is not nil.
-func set[T any](field, value *T) {
+// setIfPresent copies *value to *field unless value is nil.
+func setIfPresent[T any](field, value *T) {
 	if value != nil {
 		*field = *value
 	}
 }
 
+// remove deletes a link and returns its last state.
 func remove(tx *fsm.Tx, a *pb.Address) (*pb.Outcome, error) {
 	return withLink(tx, a, func(l *pb.Link) (*pb.Outcome, error) {
 		if a.KeepTakenDown && l.TakedownReason != "" {
@@ -255,7 +263,7 @@ func admit(tx *fsm.Tx, req *pb.Admit) (*pb.Outcome, error) {
 	})
 }
 
-// maxErase is the number of links that one command erases. It bounds the delay for other commands.
+// maxErase is the number of links that one erase command deletes. It bounds the apply time of the command.
 const maxErase = 200
 
 // erase deletes up to maxErase links of a user. It returns the renamed ones, so that the node can delete their pointers.
@@ -286,7 +294,8 @@ func erase(tx *fsm.Tx, req *pb.Erase) (*pb.Erased, error) {
 		}
 	}
 
-	// A count from before a split may never reach 0, and its key would retain the user's id.
+	// After a split, the count may be too high and never reach 0. Delete it explicitly, because its key contains the user's
+	// id.
 	if !resp.More && foreignSlots(tx.Slots()) > 0 {
 		counts.Delete(tx, userTerm(req.UserId))
 	}

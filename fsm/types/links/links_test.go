@@ -11,13 +11,13 @@ import (
 )
 
 // must executes an operation that must succeed.
-func must[R any, PR message.Of[R], Q any, PQ message.Of[Q]](t *testing.T, s *messagetest.Shard, op uint8, q PQ) PR {
+func must[R any, PR message.Of[R], Q any, PQ message.Of[Q]](t *testing.T, s *messagetest.Shard, op uint8, req PQ) PR {
 	t.Helper()
-	r, err := messagetest.Do[R, PR](s, op, q)
+	resp, err := messagetest.Do[R, PR](s, op, req)
 	if err != nil {
-		t.Fatalf("operation %d with %v: %v", op, q, err)
+		t.Fatalf("operation %d with %v: %v", op, req, err)
 	}
-	return r
+	return resp
 }
 
 func mustInsert(t *testing.T, s *messagetest.Shard, l *pb.Link) *pb.Link {
@@ -26,7 +26,7 @@ func mustInsert(t *testing.T, s *messagetest.Shard, l *pb.Link) *pb.Link {
 	return must[pb.Outcome](t, s, OpInsert, &pb.Insert{Link: l}).Link
 }
 
-func TestAdmitCountsOnlyClicksThatPass(t *testing.T) {
+func TestAdmitCountsOnlyAllowedClicks(t *testing.T) {
 	s := messagetest.New(t, Type())
 	for code, tt := range map[string]struct {
 		link *pb.Link
@@ -50,14 +50,14 @@ func TestAdmitCountsOnlyClicksThatPass(t *testing.T) {
 	}
 }
 
-func TestAFencedRenameCannotCommit(t *testing.T) {
+func TestFencedRenameCannotCommit(t *testing.T) {
 	s := messagetest.New(t, Type())
 	ref := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "old"}))
 	c := &pb.Claim{Code: "new", Pointer: &pb.Pointer{Ref: ref}}
 
 	must[pb.Outcome](t, s, OpClaim, c)
 	if out := must[pb.Outcome](t, s, OpFence, c); out.Link != nil {
-		t.Errorf("fence before the commit: got holder %v, want none", out.Link)
+		t.Errorf("fence before the commit: got link %v, want none", out.Link)
 	}
 
 	commit := &pb.Edit{Address: &pb.Address{Code: "old", Ref: ref}, Update: &pb.UpdateRequest{Alias: new("new")}}
@@ -66,7 +66,7 @@ func TestAFencedRenameCannotCommit(t *testing.T) {
 	}
 }
 
-func TestALateReleaseKeepsANewerPointer(t *testing.T) {
+func TestStaleReleaseKeepsNewerPointer(t *testing.T) {
 	s := messagetest.New(t, Type())
 	ref := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "old"}))
 	must[pb.Outcome](t, s, OpClaim, &pb.Claim{Code: "new", Pointer: &pb.Pointer{Ref: ref, Epoch: 1}})
@@ -77,7 +77,7 @@ func TestALateReleaseKeepsANewerPointer(t *testing.T) {
 	}
 }
 
-func TestLinksThatAreGoneLeaveTheIndex(t *testing.T) {
+func TestLinksPastRetentionAreRemovedFromIndex(t *testing.T) {
 	s := messagetest.New(t, Type())
 	for _, code := range []string{"swept", "replaced"} {
 		mustInsert(t, s, &pb.Link{ShortCode: code, UserId: "ann", ExpiresAt: timestamp(s.Now)})
@@ -97,13 +97,13 @@ func TestLinksThatAreGoneLeaveTheIndex(t *testing.T) {
 func TestInheritedLinksAreIndexedOnce(t *testing.T) {
 	s := messagetest.New(t, Type())
 	for _, code := range []string{"kept", "edited", "removed"} {
-		inherit(s, code)
+		putInheritedLink(s, code)
 	}
 
 	must[pb.Outcome](t, s, OpEdit, &pb.Edit{Address: &pb.Address{Code: "edited"}, Update: &pb.UpdateRequest{Tags: []string{"a"}}})
 	must[pb.Outcome](t, s, OpRemove, &pb.Address{Code: "removed"})
 	if page := must[pb.Scanned](t, s, OpScan, &pb.Scan{Limit: 9}); !page.Backfill {
-		t.Errorf("before the backfill: got %v, want a request for it", page)
+		t.Errorf("before the backfill: got %v, want Backfill set", page)
 	}
 
 	must[pb.Head](t, s, OpBackfill, &pb.Backfill{})
@@ -113,7 +113,7 @@ func TestInheritedLinksAreIndexedOnce(t *testing.T) {
 	}
 }
 
-func TestChangesAreListedUntilTheyAreOverwritten(t *testing.T) {
+func TestChangesReportsLostAfterRingWraps(t *testing.T) {
 	s := messagetest.New(t, Type())
 	for i := range 3 {
 		mustInsert(t, s, &pb.Link{ShortCode: fmt.Sprint(i)})
@@ -123,16 +123,16 @@ func TestChangesAreListedUntilTheyAreOverwritten(t *testing.T) {
 		must[pb.Outcome](t, s, OpEdit, &pb.Edit{Address: &pb.Address{Code: fmt.Sprint(i % 3)}})
 	}
 
-	if r := must[pb.Changes](t, s, OpChanges, &pb.ChangesQuery{}); !r.Lost {
-		t.Errorf("since 0: got %d changes, want them reported as lost", len(r.Changed))
+	if resp := must[pb.Changes](t, s, OpChanges, &pb.ChangesQuery{}); !resp.Lost {
+		t.Errorf("since 0: got %d changes, want them reported as lost", len(resp.Changed))
 	}
 
-	r := must[pb.Changes](t, s, OpChanges, &pb.ChangesQuery{Since: 1})
-	if r.Lost || len(r.Changed) != ChangesKept {
-		t.Fatalf("since 1: got %d changes, want %d", len(r.Changed), ChangesKept)
+	resp := must[pb.Changes](t, s, OpChanges, &pb.ChangesQuery{Since: 1})
+	if resp.Lost || len(resp.Changed) != ChangesKept {
+		t.Fatalf("since 1: got %d changes, want %d", len(resp.Changed), ChangesKept)
 	}
 
-	for i, a := range r.Changed {
+	for i, a := range resp.Changed {
 		if want := fmt.Sprint((i + 1) % 3); a.Code != want {
 			t.Fatalf("change %d: got %q, want %q", i+2, a.Code, want)
 		}

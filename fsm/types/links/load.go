@@ -20,15 +20,16 @@ import (
 const (
 	statsHasSlot    = 1 << 63
 	statsNumberBits = 47
-	periodKeyBytes  = 1 + 8 + 1 + 4
+	periodKeyBytes  = 1 + 8 + 1 + 4 // prefix, stats id, period length, first hour
 )
 
+// statsIDIn builds a stats id from a slot and the low bits of a sequence number.
 func statsIDIn(slot uint16, number uint64) uint64 {
 	return statsHasSlot | uint64(slot)<<statsNumberBits | number&(1<<statsNumberBits-1)
 }
 
-// homeOf returns the slot in which a link is stored.
-func homeOf(l *pb.Link) uint16 { return routing.Slot(RefOf(l).FirstCode) }
+// homeSlot returns the slot in which a link is stored.
+func homeSlot(l *pb.Link) uint16 { return routing.Slot(RefOf(l).FirstCode) }
 
 // movedKey returns the key of a temporary row that maps an inherited stats id to its new one. Links are loaded before
 // periods, so a period without such a row belongs to another shard or to a deleted link.
@@ -36,7 +37,7 @@ func movedKey(from fsm.Origin, old uint64) []byte {
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint16([]byte{prefixMoved}, from.First), old)
 }
 
-// indexedRef returns the refKey in a key of the index.
+// indexedRef extracts the refKey from an indexKey. ok is false if the key is malformed.
 func indexedRef(key []byte) (ref []byte, ok bool) {
 	end := bytes.IndexByte(key, 0)
 	if len(key) > 1 && key[1] == reuseKind[0] {
@@ -61,7 +62,7 @@ func rowSlot(key, _ []byte) (uint16, bool) {
 	}
 
 	switch key[0] {
-	case prefixLink, prefixFold:
+	case prefixLink, prefixRollup:
 		return codeSlot(key[1:]), true
 	case prefixIndex:
 		ref, ok := indexedRef(key)
@@ -105,6 +106,7 @@ func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	return message.ErrKey
 }
 
+// loadLink stores a link or pointer from another shard. It indexes a link and converts an inherited stats id.
 func loadLink(tx *fsm.Tx, from fsm.Origin, key string, value []byte) error {
 	l, err := rows.Decode(value)
 	if err != nil {
@@ -124,7 +126,7 @@ func loadLink(tx *fsm.Tx, from fsm.Origin, key string, value []byte) error {
 	}
 
 	if old := l.Private.StatsId; old != 0 && old&statsHasSlot == 0 {
-		l.Private.StatsId = statsIDIn(homeOf(l), old)
+		l.Private.StatsId = statsIDIn(homeSlot(l), old)
 		tx.Set(movedKey(from, old), binary.BigEndian.AppendUint64(nil, l.Private.StatsId))
 		tx.ExpireAt(movedKey(from, old), tx.Now()+expiredRetention)
 	}
@@ -133,6 +135,8 @@ func loadLink(tx *fsm.Tx, from fsm.Origin, key string, value []byte) error {
 	return reindex(tx, nil, l)
 }
 
+// loadPeriod stores a period from another shard. A period with an inherited stats id is stored under the id that loadLink
+// assigned, or skipped if its link was not loaded.
 func loadPeriod(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	if len(key) != periodKeyBytes {
 		return message.ErrKey

@@ -16,9 +16,9 @@ func scanAll(t *testing.T, c messagetest.Cluster, user string) (found int, total
 	t.Helper()
 	for _, s := range c {
 		must[pb.Head](t, s, OpBackfill, &pb.Backfill{})
-		r := must[pb.Scanned](t, s, OpScan, &pb.Scan{UserId: user, Limit: 100})
-		found += len(r.Links)
-		total += r.Total
+		resp := must[pb.Scanned](t, s, OpScan, &pb.Scan{UserId: user, Limit: 100})
+		found += len(resp.Links)
+		total += resp.Total
 	}
 	return found, total
 }
@@ -29,9 +29,9 @@ func TestMovedLinksKeepTheirClicksAndIndex(t *testing.T) {
 		live := make(map[string]*pb.Link)
 		used := make(map[string]bool)
 		return func(c messagetest.Cluster) {
-			c[0].Dated = true // statistics
+			c[0].Dated = true // statistics are tied to the hours of their clicks
 			for _, l := range live {
-				wantSums(t, c.At(homeOf(l)), RefOf(l), clickSums{Link: l.Clicks, AllTime: l.Clicks, InHours: l.Clicks})
+				checkClickSums(t, c.At(homeSlot(l)), RefOf(l), clickSums{Link: l.Clicks, AllTime: l.Clicks, InHours: l.Clicks})
 			}
 
 			for range 50 {
@@ -40,7 +40,7 @@ func TestMovedLinksKeepTheirClicksAndIndex(t *testing.T) {
 				case l == nil:
 					l = mustInsert(t, s, &pb.Link{ShortCode: code, UserId: fmt.Sprint(action % 2), Domain: strings.Repeat("d", action)})
 					if used[refKey(RefOf(l))] {
-						t.Fatalf("%v is used again", RefOf(l))
+						t.Fatalf("new link has ref %v, want one that was never used", RefOf(l))
 					}
 					live[code], used[refKey(RefOf(l))] = l, true
 				case action == 0:
@@ -51,7 +51,7 @@ func TestMovedLinksKeepTheirClicksAndIndex(t *testing.T) {
 						Address: &pb.Address{Code: l.ShortCode, Ref: RefOf(l)}, Epoch: l.Private.Epoch, Update: &pb.UpdateRequest{Alias: new(l.ShortCode + "x")},
 					}).Link
 				default:
-					clickHours(t, s, RefOf(l), 3, make([]uint32, maxRecentBytes/2)...) // large enough to be rolled up
+					recordHourlyClicks(t, s, RefOf(l), 3, make([]uint32, maxRecentBytes/2)...) // large enough to be rolled up
 					l.Clicks += 3
 				}
 			}
@@ -89,7 +89,7 @@ func TestMovedLinksKeepTheirClicksAndIndex(t *testing.T) {
 func TestLoadedInheritedLinksAreIndexed(t *testing.T) {
 	s := messagetest.New(t, Type())
 	for i := range 10 {
-		inherit(s, fmt.Sprint(i))
+		putInheritedLink(s, fmt.Sprint(i))
 	}
 
 	if found, total := scanAll(t, messagetest.Cluster{s}.Restore(3), ""); found != 10 || total != 10 {

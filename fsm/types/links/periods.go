@@ -15,9 +15,9 @@ func listPeriods(v *fsm.View, req *pb.PeriodsQuery) (*pb.Periods, error) {
 	l, err := byRef(v, req.Ref)
 	id := l.GetPrivate().GetStatsId()
 
-	clicked := head.GetRetentionDays() != 0 || id != 0 || len(l.GetPrivate().GetRecentVisits()) > 0
-	if err := cmp.Or(headErr, err); err != nil || !clicked {
-		return &pb.Periods{LinkClicks: l.GetClicks()}, err // without an error, the shard has not had a click yet
+	hasStats := head.GetRetentionDays() != 0 || id != 0 || len(l.GetPrivate().GetRecentVisits()) > 0
+	if err := cmp.Or(headErr, err); err != nil || !hasStats {
+		return &pb.Periods{LinkClicks: l.GetClicks()}, err // if err is nil, the shard has recorded no clicks yet
 	}
 
 	visits, err := recentVisits(l.GetPrivate())
@@ -36,17 +36,17 @@ func listPeriods(v *fsm.View, req *pb.PeriodsQuery) (*pb.Periods, error) {
 		}
 	}
 
-	// Return days before split, and hours from split on.
+	// Return daily periods before hourlyFrom, and hourly periods from there on.
 	from := max(req.FromHour, resp.KeptFrom)
-	split := req.ToHour
+	hourlyFrom := req.ToHour
 	if req.Hourly {
-		split = min(split, keptFrom(head, oneHour, v.Now()))
+		hourlyFrom = min(hourlyFrom, keptFrom(head, oneHour, v.Now()))
 	}
 
-	if err := appendPeriods(v, resp, id, visits, oneDay, from, split); err != nil || resp.NextHour != 0 {
+	if err := appendPeriods(v, resp, id, visits, oneDay, from, hourlyFrom); err != nil || resp.NextHour != 0 {
 		return resp, err
 	}
-	return resp, appendPeriods(v, resp, id, visits, oneHour, max(from, split), req.ToHour)
+	return resp, appendPeriods(v, resp, id, visits, oneHour, max(from, hourlyFrom), req.ToHour)
 }
 
 // appendPeriods appends the periods of one length that overlap the hours [from, to), until the page is full.

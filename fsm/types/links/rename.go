@@ -14,12 +14,13 @@ import (
 //  3. edit gives the link the new code if its epoch is unchanged. This is the commit point.
 //
 // A pointer has an effect only while its link has that code, so a crash between the steps changes nothing that users can
-// see. The epoch is a fencing token. A request that finds a pointer in its way sends fence to the link, which aborts an
+// see. The epoch is a fencing token. A request that finds a pointer under the code it needs sends fence to the link, which aborts an
 // uncommitted rename by advancing the epoch. The request can then delete the pointer with release.
 
 // Renamed reports whether a stored link is reached through a pointer.
 func Renamed(l *pb.Link) bool { return l.Private.GetFirstCode() != "" }
 
+// pointerOf returns the pointer that a row holds, or nil if the row is a link.
 func pointerOf(row *pb.Link) *pb.Pointer { return row.GetPrivate().GetPointer() }
 
 // locate returns a link. It changes nothing, but is a command so that its result is recorded: a retry of a committed
@@ -51,12 +52,12 @@ func claim(tx *fsm.Tx, req *pb.Claim) (*pb.Outcome, error) {
 	return &pb.Outcome{}, nil
 }
 
-// rename gives l the alias of an edit, if there is one. It fails if the link's epoch has changed since locate.
+// rename sets the code of l to the edit's alias, if it has one. It fails if the link's epoch has changed since locate.
 func rename(l *pb.Link, req *pb.Edit) error {
 	if req.Update.Alias == nil {
 		return nil
 	}
-	if l.TakedownReason != "" { // its code would be free for a new link to the same target
+	if l.TakedownReason != "" { // a rename would free the code for a new link to the same target
 		return fsm.Errorf(fsm.Conflict, "cannot rename %+q: it is taken down", l.ShortCode)
 	}
 	if l.Private.Epoch != req.Epoch {
@@ -75,7 +76,7 @@ func fence(tx *fsm.Tx, req *pb.Claim) (*pb.Outcome, error) {
 	switch old, err := byRef(tx, req.Pointer.Ref); {
 	case err != nil:
 		return &pb.Outcome{}, err
-	case old == nil || gone(old, tx.Now()): // the link was deleted
+	case old == nil || pastRetention(old, tx.Now()): // the link was deleted
 		return &pb.Outcome{}, nil
 	case old.ShortCode == req.Code: // the rename has committed
 		return outcome(old, tx.Now()), nil
@@ -92,7 +93,7 @@ func fence(tx *fsm.Tx, req *pb.Claim) (*pb.Outcome, error) {
 	}
 }
 
-// release deletes a pointer that was fenced, if it is still there.
+// release deletes a fenced pointer. It does nothing if the code no longer holds that pointer.
 func release(tx *fsm.Tx, req *pb.Claim) (*pb.Outcome, error) {
 	key := codeKey(req.Pointer.Ref.Domain, req.Code)
 	row, err := links.Get(tx, key)

@@ -23,21 +23,23 @@ const (
 	prefixCount  = 'n' // term
 	prefixPeriod = 's' // see periodKey
 	prefixMoved  = 'm' // see movedKey
-	prefixFold   = 'f' // refKey; only in the expiry index
+	prefixRollup = 'f' // refKey; only in the expiry index
 	prefixPurge  = 'p' // periodKey; only in the expiry index
 )
 
 var (
 	links = message.Table[pb.Link, *pb.Link]{Prefix: prefixLink, Until: keptUntil}
-	// rows is the same table, but includes links that are waiting to be swept. Those are still in the index.
+	// rows is the same table as links, but also returns links that are past their retention and not yet swept. Such links
+	// are still in the index.
 	rows  = message.Table[pb.Link, *pb.Link]{Prefix: prefixLink}
 	heads = message.Table[pb.Head, *pb.Head]{Prefix: prefixHead}
 )
 
-// expiredRetention is how long an expired link is retained, in milliseconds, counted from its expiry or its last change, whichever is
-// later. Its code stays taken during that time.
+// expiredRetention is how long an expired link is retained, in milliseconds, counted from its expiry or its last change,
+// whichever is later. Its code stays taken during that time.
 const expiredRetention = 30 * 24 * 60 * 60 * 1000
 
+// keptUntil returns the time at which a link may be swept, or 0 if it has no expiry.
 func keptUntil(l *pb.Link) fsm.Time {
 	if l.ExpiresAt == nil {
 		return 0
@@ -45,8 +47,8 @@ func keptUntil(l *pb.Link) fsm.Time {
 	return max(timeOf(l.ExpiresAt), timeOf(l.UpdatedAt)) + expiredRetention
 }
 
-// gone reports whether an expired link is past its retention and only waiting to be swept.
-func gone(l *pb.Link, now fsm.Time) bool { return l.ExpiresAt != nil && keptUntil(l) <= now }
+// pastRetention reports whether an expired link is past its retention and only waiting to be swept.
+func pastRetention(l *pb.Link, now fsm.Time) bool { return l.ExpiresAt != nil && keptUntil(l) <= now }
 
 func timeOf(t *timestamppb.Timestamp) fsm.Time {
 	return fsm.Time(t.Seconds*1000 + int64(t.Nanos)/1e6)
@@ -69,6 +71,7 @@ func RefOf(l *pb.Link) *pb.Ref {
 	return &pb.Ref{Domain: l.Domain, FirstCode: cmp.Or(l.Private.GetFirstCode(), l.ShortCode), Id: l.Private.GetId()}
 }
 
+// refKey encodes the identity of a link. Unlike a codeKey, it is unaffected by renames and is never reused.
 func refKey(r *pb.Ref) string {
 	return r.FirstCode + "\x00" + r.Domain + "\x00" + strconv.FormatUint(r.Id, 36)
 }
@@ -113,7 +116,7 @@ func find(r message.Reader, a *pb.Address) (*pb.Link, error) {
 	if err != nil {
 		return nil, err
 	}
-	if l == nil || l.ShortCode != a.Code || gone(l, r.Now()) {
+	if l == nil || l.ShortCode != a.Code || pastRetention(l, r.Now()) {
 		return nil, nil
 	}
 	return l, nil
@@ -168,14 +171,14 @@ func readHead(r message.Reader) (*pb.Head, error) {
 	err = rows.Each(r, "", func(_ string, l *pb.Link) bool {
 		head.Backfill = true
 		if tx, ok := r.(*fsm.Tx); ok && pointerOf(l) == nil {
-			head.LastId = tx.Index() * fsm.MaxOps // above the ids of a shard that had these links before
+			head.LastId = tx.Index() * fsm.MaxOps // exceeds any id that the links' previous shard assigned
 		}
 		return pointerOf(l) != nil
 	})
 	return head, err
 }
 
-// vacate drops the link under a key, if there is one.
+// vacate deletes the link that is stored under key, if any, even if it is only waiting to be swept.
 func vacate(tx *fsm.Tx, key string) error {
 	old, err := rows.Get(tx, key)
 	if err != nil || old == nil {
@@ -258,7 +261,7 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	switch key[0] {
 	case prefixPeriod:
 		return sweepPeriod(tx, string(key[1:]))
-	case prefixFold:
+	case prefixRollup:
 		return sweepRecent(tx, string(key[1:]))
 	case prefixMoved:
 		tx.Delete(key)
@@ -271,15 +274,15 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	if err != nil || l == nil {
 		return err
 	}
-	if gone(l, tx.Now()) {
+	if pastRetention(l, tx.Now()) {
 		return drop(tx, l)
 	}
 	return links.Sweep(tx, key)
 }
 
-// sweeps reports whether sweep knows the form of a key.
+// sweeps implements fsm.Type.Sweeps. It reports whether key is well-formed enough to be passed to sweep.
 func sweeps(key []byte) bool {
-	if key[0] == prefixFold {
+	if key[0] == prefixRollup {
 		_, err := parseRefKey(string(key[1:]))
 		return err == nil
 	}

@@ -23,14 +23,15 @@ func scan(v *fsm.View, req *pb.Scan) (*pb.Scanned, error) {
 		return &pb.Scanned{Backfill: true}, err
 	}
 
-	terms := conditions(req)
+	terms := scanTerms(req)
 	term, c, err := rarestTerm(v, terms)
 	if err != nil {
 		return nil, err
 	}
 
+	// The total is reported only for a single term, so only then must the count be exact.
 	if len(terms) == 1 {
-		if err := recount(v, v.Slots(), term, c, maxCountedInScan); err != nil || !exact(c, v.Slots()) {
+		if err := recount(v, v.Slots(), term, c, maxCountedInScan); err != nil || !isExact(c, v.Slots()) {
 			return &pb.Scanned{Backfill: true, Term: []byte(term)}, err
 		}
 	}
@@ -61,7 +62,7 @@ func scan(v *fsm.View, req *pb.Scan) (*pb.Scanned, error) {
 
 		size += l.SizeVT()
 		last = l
-		if !gone(l, v.Now()) && matches(l, req) {
+		if !pastRetention(l, v.Now()) && matches(l, req) {
 			resp.Links = append(resp.Links, outcome(l, v.Now()).Link)
 		}
 		return true
@@ -70,8 +71,8 @@ func scan(v *fsm.View, req *pb.Scan) (*pb.Scanned, error) {
 	return resp, err
 }
 
-// conditions returns the terms that a scan asks for. There is at least one.
-func conditions(req *pb.Scan) (list []string) {
+// scanTerms returns the index terms that a link must have to match a scan. There is at least one.
+func scanTerms(req *pb.Scan) (list []string) {
 	if req.UserId != "" {
 		list = append(list, userTerm(req.UserId))
 	}
@@ -105,6 +106,7 @@ func rarestTerm(v *fsm.View, terms []string) (rarest string, lowest *pb.Count, e
 	return rarest, lowest, nil
 }
 
+// matches reports whether a link passes the owner, domain, tag and text filters of a scan.
 func matches(l *pb.Link, req *pb.Scan) bool {
 	if (req.UserId != "" && l.UserId != req.UserId) || (req.Domain != nil && l.Domain != *req.Domain) || !pattern.Allows(req.Owners, l.UserId) {
 		return false
@@ -118,17 +120,18 @@ func matches(l *pb.Link, req *pb.Scan) bool {
 	return (len(req.Text) == 0 && req.Target == "" && req.ShortUrl == nil) || matchesText(l, req)
 }
 
+// matchesText reports whether the search text names the link's short URL, or occurs in its code, title, tags or targets.
 func matchesText(l *pb.Link, req *pb.Scan) bool {
 	if a := req.ShortUrl; a != nil && a.Domain == l.Domain && (a.Code == "" || a.Code == l.ShortCode) {
 		return true
 	}
 
-	has := func(text string) bool { return len(req.Text) > 0 && contains(text, req.Text) }
+	hasText := func(text string) bool { return len(req.Text) > 0 && containsFold(text, req.Text) }
 	inTarget := func(url string) bool {
-		return (req.Target != "" && strings.Contains(url, req.Target)) || has(url) || (strings.Contains(url, "%") && has(unescape(url)))
+		return (req.Target != "" && strings.Contains(url, req.Target)) || hasText(url) || (strings.Contains(url, "%") && hasText(unescape(url)))
 	}
 
-	return has(l.ShortCode) || has(l.Title) || slices.ContainsFunc(l.Tags, has) || inTarget(l.LongUrl) ||
+	return hasText(l.ShortCode) || hasText(l.Title) || slices.ContainsFunc(l.Tags, hasText) || inTarget(l.LongUrl) ||
 		slices.ContainsFunc(l.Rules, func(r *pb.Rule) bool { return inTarget(r.LongUrl) })
 }
 
@@ -146,8 +149,8 @@ func unescape(url string) string {
 	return string(text)
 }
 
-// contains is a case-insensitive substring search. Each element of pattern lists the accepted spellings of one character.
-func contains(text string, pattern []string) bool {
+// containsFold is a case-insensitive substring search. Each element of pattern lists the case variants of one character.
+func containsFold(text string, pattern []string) bool {
 	for start := range text {
 		matched := 0
 		for _, r := range text[start:] {
@@ -174,7 +177,7 @@ func reusable(r message.Reader, l *pb.Link) (*pb.Outcome, error) {
 	}
 
 	err := eachLink(r, term, nil, func(found *pb.Link) bool {
-		if !gone(found, r.Now()) {
+		if !pastRetention(found, r.Now()) {
 			out = outcome(found, r.Now())
 		}
 		return false

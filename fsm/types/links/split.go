@@ -43,7 +43,7 @@ func touches(op uint8, request any) (fsm.Slots, bool) {
 	return fsm.Slots{}, false
 }
 
-// slotsOf returns the smallest range with the slots of all codes, or false if there are none.
+// slotsOf returns the smallest range that covers the slots of all codes. It returns false if codes is empty.
 func slotsOf(codes ...string) (fsm.Slots, bool) {
 	if len(codes) == 0 {
 		return fsm.Slots{}, false

@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-func TestEveryOperationNamesItsSlots(t *testing.T) {
+func TestTouchesReturnsSlotsOfEveryOperation(t *testing.T) {
 	ref := &pb.Ref{FirstCode: "a"}
 	renamed := &pb.Address{Code: "b", Ref: ref}
 	claim := &pb.Claim{Code: "a", Pointer: &pb.Pointer{Ref: &pb.Ref{FirstCode: "b"}}}
@@ -30,8 +30,8 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 	}
 
 	for _, op := range Type().Ops {
-		if q := inShard[op.Number]; q != nil {
-			if got, ok := touches(op.Number, q); ok {
+		if req := inShard[op.Number]; req != nil {
+			if got, ok := touches(op.Number, req); ok {
 				t.Errorf("%s touches %v, want the whole shard", op.Name, got)
 			}
 		} else if got, ok := touches(op.Number, inSlot[op.Number]); !ok || got != fsm.OneSlot(routing.Slot("a")) {
@@ -40,11 +40,11 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 	}
 }
 
-func TestTotalsStayExactWhileTheyAreCountedAgain(t *testing.T) {
+func TestTotalsStayExactDuringRecount(t *testing.T) {
 	const opSmallStep = 63
 	typ := Type()
-	typ.Ops = append(typ.Ops, message.Command(opSmallStep, "small_step", func(tx *fsm.Tx, q *pb.Backfill) (*pb.Backfill, error) {
-		return q, repairCount(tx, allTerm, 2)
+	typ.Ops = append(typ.Ops, message.Command(opSmallStep, "small_step", func(tx *fsm.Tx, req *pb.Backfill) (*pb.Backfill, error) {
+		return req, repairCount(tx, allTerm, 2)
 	}))
 
 	c := messagetest.NewCluster(t, typ, 1)
@@ -66,8 +66,8 @@ func TestTotalsStayExactWhileTheyAreCountedAgain(t *testing.T) {
 		}
 
 		must[pb.Backfill](t, s, opSmallStep, &pb.Backfill{})
-		if r := must[pb.Scanned](t, s, OpScan, &pb.Scan{Limit: 100}); int(r.Total) != len(r.Links) || r.Backfill {
-			t.Fatalf("step %d: got a total of %d, want %d", step, r.Total, len(r.Links))
+		if resp := must[pb.Scanned](t, s, OpScan, &pb.Scan{Limit: 100}); int(resp.Total) != len(resp.Links) || resp.Backfill {
+			t.Fatalf("step %d: got a total of %d, want %d", step, resp.Total, len(resp.Links))
 		}
 	}
 
@@ -84,17 +84,17 @@ func TestPeriodsWithoutSlotSurviveSplits(t *testing.T) {
 	var all []*pb.Link
 	for i := range 8 {
 		all = append(all, mustInsert(t, c[0], &pb.Link{ShortCode: fmt.Sprint(i), Private: &pb.Private{StatsId: uint64(i + 1)}}))
-		clickHours(t, c[0], RefOf(all[i]), 2, rolledUp...)
+		recordHourlyClicks(t, c[0], RefOf(all[i]), 2, rolledUp...)
 	}
 
 	c = c.Split().Split()
 	for _, l := range all {
-		clickHours(t, c.At(homeOf(l)), RefOf(l), 1, rolledUp...)
+		recordHourlyClicks(t, c.At(homeSlot(l)), RefOf(l), 1, rolledUp...)
 	}
 
 	for _, cluster := range []messagetest.Cluster{c, c.Restore(1)} {
 		for _, l := range all {
-			wantSums(t, cluster.At(homeOf(l)), RefOf(l), clickSums{Link: 3, AllTime: 3, InHours: 3})
+			checkClickSums(t, cluster.At(homeSlot(l)), RefOf(l), clickSums{Link: 3, AllTime: 3, InHours: 3})
 		}
 	}
 }

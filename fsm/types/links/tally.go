@@ -25,6 +25,7 @@ const maxValues = 500
 // Sum returns a + b, saturating at math.MaxUint32.
 func Sum(a, b uint32) uint32 { return a + min(b, math.MaxUint32-a) }
 
+// addVisit adds a visit to the period's tally for either people or bots.
 func addVisit(p *pb.Period, v *pb.Visit) {
 	field := &p.People
 	if v.Bot {
@@ -48,6 +49,7 @@ func addVisit(p *pb.Period, v *pb.Visit) {
 	}
 }
 
+// addValue adds clicks to one value of a breakdown, or to Other if the value is new and the breakdown is full.
 func addValue(b *pb.Breakdown, value string, clicks uint32) {
 	switch i, found := slices.BinarySearch(b.Values, value); {
 	case found:
@@ -76,7 +78,7 @@ func Mark(hash uint64) uint32 {
 	return uint32(hash%registers)<<rankBits | uint32(min(bits.LeadingZeros64(hash)+1, MaxRank))
 }
 
-// Registers is the union of sketches. The zero value is empty.
+// Registers is a dense HyperLogLog sketch, into which stored sketches are merged. The zero value is empty.
 type Registers [registers]byte
 
 // Merge adds the visitors of a sketch.
@@ -94,6 +96,7 @@ func (r *Registers) add(mark uint32) {
 	r[i] = max(r[i], byte(mark&MaxRank))
 }
 
+// addMark adds a visitor's Mark to a sketch. A sparse sketch is a sorted list with the highest mark of each register.
 func addMark(s *pb.Sketch, mark uint32) {
 	if len(s.Registers) > 0 {
 		(*Registers)(s.Registers).add(mark)

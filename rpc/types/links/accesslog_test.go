@@ -33,8 +33,8 @@ type loggedClick struct {
 	values map[string]string
 }
 
-// readAccessLog shares only the parser of agents with the service. The log has no languages, and hardly any address
-// that the test database knows, so some lines get these from a list.
+// readAccessLog computes the expected values of each line independently of the service, except for the user agent parser.
+// The log has no languages and few addresses that the test GeoIP database knows, so it substitutes some from fixed lists.
 func readAccessLog(t *testing.T, path, geoip string) (list []loggedClick) {
 	t.Helper()
 	text, readErr := os.ReadFile(path)
@@ -137,13 +137,13 @@ func TestTheClicksOfAnAccessLogGiveTheBreakdownsOfADirectCount(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { replay(t, true, "one", "two", "three") })
 }
 
-func compareStats(t *testing.T, c *servetest.Cluster, q *pb.StatsRequest, interval time.Duration, clicks []loggedClick) {
+func compareStats(t *testing.T, c *servetest.Cluster, req *pb.StatsRequest, interval time.Duration, clicks []loggedClick) {
 	t.Helper()
 	want := map[string]uint32{"link": uint32(len(clicks)), "bots": 0}
 	visitors := make(map[string]bool)
 	for _, click := range clicks {
 		if click.bot {
-			if q.ExcludeBots {
+			if req.ExcludeBots {
 				continue
 			}
 			want["bots"]++
@@ -158,26 +158,26 @@ func compareStats(t *testing.T, c *servetest.Cluster, q *pb.StatsRequest, interv
 		visitors[click.addr.String()+" "+click.header.Get("User-Agent")] = true
 	}
 
-	r, err := pb.NewStatisticsClient(c.Conn).Stats(t.Context(), q)
+	resp, err := pb.NewStatisticsClient(c.Conn).Stats(t.Context(), req)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	got := map[string]uint32{"link": r.LinkClicks, "clicks": r.Clicks, "bots": r.BotClicks}
-	for _, p := range r.Series {
+	got := map[string]uint32{"link": resp.LinkClicks, "clicks": resp.Clicks, "bots": resp.BotClicks}
+	for _, p := range resp.Series {
 		got[p.Start] = p.Clicks
 	}
 
-	for name, values := range r.Breakdowns {
+	for name, values := range resp.Breakdowns {
 		for _, v := range values {
 			got[name+" "+v.Value] = v.Clicks
 		}
 	}
 
 	if !maps.Equal(got, want) || got["country SE"] == 0 {
-		t.Errorf("%v:\n got %v\nwant %v, with clicks from Sweden", q, got, want)
+		t.Errorf("%v:\n got %v\nwant %v, with clicks from Sweden", req, got, want)
 	}
-	if math.Abs(float64(r.UniqueVisitors)/float64(len(visitors))-1) > 0.05 { // the key is random, so the margin is wide
-		t.Errorf("%v: got %d visitors, want about %d", q, r.UniqueVisitors, len(visitors))
+	if math.Abs(float64(resp.UniqueVisitors)/float64(len(visitors))-1) > 0.05 { // the key is random, so the margin is wide
+		t.Errorf("%v: got %d visitors, want about %d", req, resp.UniqueVisitors, len(visitors))
 	}
 }

@@ -36,22 +36,22 @@ func (s *service) createBatch(ctx context.Context, req *pb.CreateBatchRequest) (
 	}
 
 	// The results must reach the client before its deadline, so no link is started in the last quarter of the time.
-	left := serve.RequestTimeout
+	timeout := serve.RequestTimeout
 	if end, ok := ctx.Deadline(); ok {
-		left = time.Until(end) * 9 / 10
+		timeout = time.Until(end) * 9 / 10
 	}
-	ctx, cancel := context.WithTimeout(ctx, left)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	lastStart := time.Now().Add(left * 3 / 4)
+	lastStart := time.Now().Add(timeout * 3 / 4)
 	o := originOf(ctx)
 
 	resp := &pb.CreateBatchResponse{Results: make([]*pb.CreateResult, len(req.Links))}
-	valid := s.checkEach(ctx, req, resp, lastStart)
+	linkDomains := s.checkEach(ctx, req, resp, lastStart)
 
 	// Look up all candidates for reuse in advance, with a few queries per shard instead of one per link.
 	var terms [][]byte
 	for i, item := range req.Links {
-		if d := valid[i]; d != nil && item.Reuse && item.Alias == "" {
+		if d := linkDomains[i]; d != nil && item.Reuse && item.Alias == "" {
 			if term := links.ReuseTerm(linkOf(item, d)); term != "" {
 				terms = append(terms, []byte(term))
 			}
@@ -62,22 +62,22 @@ func (s *service) createBatch(ctx context.Context, req *pb.CreateBatchRequest) (
 		return nil, err
 	}
 
-	// Each link gets its own part of the request's identity, so that a retried batch is deduplicated link by link.
-	var work errgroup.Group
-	work.SetLimit(parallelLinks)
-	for i, d := range valid {
+	// Each link gets its own identity, derived from the request's, so that a retried batch is deduplicated link by link.
+	var group errgroup.Group
+	group.SetLimit(parallelLinks)
+	for i, d := range linkDomains {
 		if d == nil || time.Now().After(lastStart) {
-			resp.Results[i] = cmp.Or(resp.Results[i], s.result(nil, errNoTime, o))
+			resp.Results[i] = cmp.Or(resp.Results[i], s.result(nil, errBatchTimeout, o))
 			continue
 		}
 
-		work.Go(func() error {
+		group.Go(func() error {
 			l, err := s.insert(ctx, shards.Begin(s.node, caller.Part(s.node, i)), req.Links[i], d, find)
 			resp.Results[i] = s.result(l, err, o)
 			return nil
 		})
 	}
-	_ = work.Wait() // errors are in the results
+	_ = group.Wait() // errors are in the results
 
 	// An earlier attempt may have created a link that failed here, so only a retry of the whole batch is safe.
 	for _, item := range resp.Results {
@@ -95,16 +95,16 @@ func checkBatchSize(n int) error {
 	return nil
 }
 
-// checkEach validates the links of a batch and records the errors in resp. It returns the domain of each link, or nil for
-// a link that is invalid or that it did not reach before the time until.
-func (s *service) checkEach(ctx context.Context, req *pb.CreateBatchRequest, resp *pb.CreateBatchResponse, until time.Time) []*pb.Domain {
+// checkEach validates the links of a batch and records the errors in resp. It returns the domain of each link. The domain is
+// nil if the link is invalid or was not checked before the deadline.
+func (s *service) checkEach(ctx context.Context, req *pb.CreateBatchRequest, resp *pb.CreateBatchResponse, deadline time.Time) []*pb.Domain {
 	o := originOf(ctx)
-	valid := make([]*pb.Domain, len(req.Links))
+	linkDomains := make([]*pb.Domain, len(req.Links))
 	aliases := make(map[[2]string]bool) // by domain and alias
 	for i, item := range req.Links {
 		var d *pb.Domain
-		err := errNoTime
-		if time.Now().Before(until) {
+		err := errBatchTimeout
+		if time.Now().Before(deadline) {
 			d, err = s.checkCreate(item, o)
 			err = cmp.Or(allowImported(access.From(ctx), item), err)
 		}
@@ -119,12 +119,13 @@ func (s *service) checkEach(ctx context.Context, req *pb.CreateBatchRequest, res
 			continue
 		}
 		aliases[key] = true
-		valid[i] = d
+		linkDomains[i] = d
 	}
 
-	return valid
+	return linkDomains
 }
 
+// withCounts fills in resp.Succeeded and resp.Failed, and returns resp.
 func withCounts(resp *pb.CreateBatchResponse) *pb.CreateBatchResponse {
 	for _, item := range resp.Results {
 		if item.Error == nil {
@@ -143,46 +144,46 @@ func (s *service) checkBatch(ctx context.Context, req *pb.CreateBatchRequest) (*
 	}
 
 	resp := &pb.CreateBatchResponse{Results: make([]*pb.CreateResult, len(req.Links))}
-	work, ctx := errgroup.WithContext(ctx)
-	work.SetLimit(parallelLinks)
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(parallelLinks)
 
 	for i, d := range s.checkEach(ctx, req, resp, time.Now().Add(serve.RequestTimeout)) {
 		if d != nil {
-			work.Go(func() (err error) {
-				resp.Results[i], err = s.checkFree(ctx, req.Links[i], d)
+			group.Go(func() (err error) {
+				resp.Results[i], err = s.checkAliasFree(ctx, req.Links[i], d)
 				return err
 			})
 		}
 	}
 
-	if err := work.Wait(); err != nil {
+	if err := group.Wait(); err != nil {
 		return nil, err
 	}
 	return withCounts(resp), nil
 }
 
-// checkFree checks whether the alias of a valid request is available. It returns the result that creating the link would
-// have, without a short URL.
-func (s *service) checkFree(ctx context.Context, req *pb.CreateRequest, d *pb.Domain) (*pb.CreateResult, error) {
-	free := &pb.CreateResult{ShortCode: req.Alias}
+// checkAliasFree checks whether the alias of a valid request is available. It returns the result that creating the link
+// would have, without a short URL.
+func (s *service) checkAliasFree(ctx context.Context, req *pb.CreateRequest, d *pb.Domain) (*pb.CreateResult, error) {
+	success := &pb.CreateResult{ShortCode: req.Alias}
 	if req.Alias == "" {
-		return free, nil
+		return success, nil
 	}
 
-	holder, err := shards.Lookup(ctx, s.node, &pb.Address{Domain: domains.Stored(d), Code: req.Alias})
+	existing, err := shards.Lookup(ctx, s.node, &pb.Address{Domain: domains.Stored(d), Code: req.Alias})
 	switch {
 	case serve.KindOf(err) == serve.NotFound:
-		return free, nil
+		return success, nil
 	case err != nil:
 		return nil, err
-	case req.Reuse && req.Password == "" && links.Interchangeable(holder.Link, linkOf(req, d)):
-		return free, nil
+	case req.Reuse && req.Password == "" && links.Interchangeable(existing.Link, linkOf(req, d)):
+		return success, nil
 	}
 
 	return s.result(nil, links.ErrTaken(req.Alias), origin{}), nil
 }
 
-var errNoTime = serve.Errorf(serve.Unavailable, "the batch ran out of time before this link")
+var errBatchTimeout = serve.Errorf(serve.Unavailable, "the batch ran out of time before this link")
 
 // result converts a stored link, or the error that prevented its creation, into one result of a batch.
 func (s *service) result(l *pb.Link, err error, o origin) *pb.CreateResult {
@@ -198,8 +199,8 @@ type batchJSON struct{}
 
 // Decoder implements serve.JSON.
 func (batchJSON) Decoder(request proto.Message) func(body []byte) error {
-	req, is := request.(*pb.CreateBatchRequest)
-	if !is {
+	req, ok := request.(*pb.CreateBatchRequest)
+	if !ok {
 		return nil
 	}
 
@@ -216,11 +217,11 @@ func (batchJSON) Decoder(request proto.Message) func(body []byte) error {
 
 		req.Links = nil
 		for _, text := range batch["links"] {
-			one := new(pb.CreateRequest)
-			if err := protojson.Unmarshal(text, one); err != nil {
-				one = &pb.CreateRequest{Unreadable: jsonerror.Explain(err, text, one).Error()}
+			item := new(pb.CreateRequest)
+			if err := protojson.Unmarshal(text, item); err != nil {
+				item = &pb.CreateRequest{Unreadable: jsonerror.Explain(err, text, item).Error()}
 			}
-			req.Links = append(req.Links, one)
+			req.Links = append(req.Links, item)
 		}
 		return nil
 	}

@@ -21,7 +21,7 @@ func (s *service) callerOf(ctx context.Context, req proto.Message) (serve.Caller
 		return serve.CallerOf(ctx, s.node, req)
 	}
 
-	hide := func(password *string) {
+	replaceWithHMAC := func(password *string) {
 		if password != nil && *password != "" {
 			mac := hmac.New(sha256.New, []byte(key))
 			mac.Write([]byte(*password))
@@ -32,12 +32,12 @@ func (s *service) callerOf(ctx context.Context, req proto.Message) (serve.Caller
 	req = proto.Clone(req)
 	switch req := req.(type) {
 	case *pb.CreateRequest:
-		hide(&req.Password)
+		replaceWithHMAC(&req.Password)
 	case *pb.UpdateRequest:
-		hide(req.Password)
+		replaceWithHMAC(req.Password)
 	case *pb.CreateBatchRequest:
-		for _, one := range req.Links {
-			hide(&one.Password)
+		for _, item := range req.Links {
+			replaceWithHMAC(&item.Password)
 		}
 	}
 

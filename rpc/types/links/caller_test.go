@@ -12,41 +12,41 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// fingerprints is a node that only collects the fingerprints of frames.
-type fingerprints struct {
+// fingerprintRecorder is a node that only collects the fingerprints of frames.
+type fingerprintRecorder struct {
 	serve.Node
 	seen map[uint64]bool
 }
 
-func (fingerprints) ShardOf(string) (uint32, bool)         { return 1, true }
-func (fingerprints) Now(uint32) fsm.Time                   { return 0 }
-func (fingerprints) Replica(uint32) (serve.Replica, bool)  { return nil, false }
-func (fingerprints) CatchUp(context.Context, uint32) error { return nil }
+func (fingerprintRecorder) ShardOf(string) (uint32, bool)         { return 1, true }
+func (fingerprintRecorder) Now(uint32) fsm.Time                   { return 0 }
+func (fingerprintRecorder) Replica(uint32) (serve.Replica, bool)  { return nil, false }
+func (fingerprintRecorder) CatchUp(context.Context, uint32) error { return nil }
 
-func (fingerprints) Topology() *catalog.Topology {
+func (fingerprintRecorder) Topology() *catalog.Topology {
 	return &catalog.Topology{Shards: []catalog.Shard{{ID: 1, Last: catalog.Slots - 1}}}
 }
 
-func (n fingerprints) Propose(_ context.Context, _ uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
+func (n fingerprintRecorder) Propose(_ context.Context, _ uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
 	n.seen[f.Fingerprint] = true
 	return fsm.FrameOutcome{}, nil
 }
 
-func TestTheFingerprintOfAPasswordDependsOnTheIdempotencyKey(t *testing.T) {
-	n := fingerprints{seen: make(map[uint64]bool)}
+func TestPasswordFingerprintDependsOnIdempotencyKey(t *testing.T) {
+	n := fingerprintRecorder{seen: make(map[uint64]bool)}
 	s := &service{node: n}
 	for _, password := range []string{"x", "y"} {
 		create := &pb.CreateRequest{Password: password}
-		for _, q := range []proto.Message{create, &pb.UpdateRequest{Password: &password}, &pb.CreateBatchRequest{Links: []*pb.CreateRequest{create}}} {
+		for _, req := range []proto.Message{create, &pb.UpdateRequest{Password: &password}, &pb.CreateBatchRequest{Links: []*pb.CreateRequest{create}}} {
 			before := len(n.seen)
 			for _, key := range []string{"a", "b", "a"} {
-				if _, err := s.callerOf(withKey(t.Context(), key), q); err != nil {
+				if _, err := s.callerOf(withIdempotencyKey(t.Context(), key), req); err != nil {
 					t.Fatal(err)
 				}
 			}
 
 			if got := len(n.seen) - before; got != 2 {
-				t.Errorf("%T with password %s: got %d new fingerprints for two keys, want 2", q, password, got)
+				t.Errorf("%T with password %s: got %d new fingerprints for two keys, want 2", req, password, got)
 			}
 		}
 	}

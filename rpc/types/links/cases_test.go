@@ -58,6 +58,7 @@ func newShortener(t *testing.T, blocked ...string) shortener {
 	return s
 }
 
+// api sends a REST request, checks that its status is want, and returns the response body.
 func (s shortener) api(want int, method, path, body string) map[string]any {
 	s.Helper()
 	status, respBody := s.c.REST(method, "/api/v1/"+path, body)
@@ -67,7 +68,8 @@ func (s shortener) api(want int, method, path, body string) map[string]any {
 	return respBody
 }
 
-// create returns the code of the link. fields are further members of the JSON request.
+// create creates a link, checks that the status is want, and returns the code. fields are further members of the JSON
+// request.
 func (s shortener) create(want int, target string, fields ...string) string {
 	s.Helper()
 	body := "{" + strings.Join(append(fields, fmt.Sprintf(`"long_url": %q`, target)), ",") + "}"
@@ -84,7 +86,7 @@ func visit(method, path, form string) *http.Request {
 
 func get(path string) *http.Request { return visit("GET", path, "") }
 
-func with(r *http.Request, header, value string) *http.Request {
+func withHeader(r *http.Request, header, value string) *http.Request {
 	r.Header.Set(header, value)
 	return r
 }
@@ -95,15 +97,16 @@ func (s shortener) send(r *http.Request) *httptest.ResponseRecorder {
 	return w
 }
 
-func (s shortener) leads(r *http.Request, want string) {
+// expectRedirect checks that r is redirected to want.
+func (s shortener) expectRedirect(r *http.Request, want string) {
 	s.Helper()
 	if w := s.send(r); w.Code/100 != 3 || w.Header().Get("Location") != want {
 		s.Errorf("%s %s %v: got %d %q, want a redirect to %q", r.Method, r.URL, r.Header, w.Code, w.Header().Get("Location"), want)
 	}
 }
 
-// hasClicks needs virtual time.
-func (s shortener) hasClicks(code string, want float64) {
+// expectClicks waits for pending clicks and checks the link's total. It must run in a synctest bubble.
+func (s shortener) expectClicks(code string, want float64) {
 	s.Helper()
 	time.Sleep(2 * time.Second)
 	if got, _ := s.api(200, "GET", "links/"+code+"/stats", "")["clicks"].(float64); got != want {
@@ -111,14 +114,14 @@ func (s shortener) hasClicks(code string, want float64) {
 	}
 }
 
-func TestTheQueryOfATargetKeepsItsBytes(t *testing.T) {
+func TestTargetQueryIsNotReencoded(t *testing.T) {
 	s := newShortener(t)
 	for _, rest := range []string{"?sale#7", "?k=&v&=w&v", "?sum=2+2&name=x%20y&bad=%qq", "x%2Fy/z?next=https://bank.example/pay?id=4"} {
-		s.leads(get(s.create(200, store+rest)), store+rest)
+		s.expectRedirect(get(s.create(200, store+rest)), store+rest)
 	}
 }
 
-func TestATargetIsReadAsABrowserReadsIt(t *testing.T) {
+func TestTargetIsNormalizedAsInBrowsers(t *testing.T) {
 	s := newShortener(t, "bad.example")
 	for target, want := range map[string]string{
 		"HTTP://Store.EXAMPLE:80/CaRt?Id=aB3": "http://store.example/CaRt?Id=aB3",
@@ -131,11 +134,11 @@ func TestATargetIsReadAsABrowserReadsIt(t *testing.T) {
 		"https:///store.example/cart":         store + "cart",
 		"https:store.example/cart":            store + "cart",
 	} {
-		s.leads(get(s.create(200, target)), want)
+		s.expectRedirect(get(s.create(200, target)), want)
 	}
 }
 
-func TestATargetWithAHiddenOrMissingHostIsRejected(t *testing.T) {
+func TestCreateRejectsDisguisedOrMissingHost(t *testing.T) {
 	s := newShortener(t, "bad.example")
 	for _, target := range []string{
 		"http://store.example@bad.example/", "http://me@bad.example:80@store.example/", "http://me:secret@store.example/",
@@ -146,27 +149,27 @@ func TestATargetWithAHiddenOrMissingHostIsRejected(t *testing.T) {
 	}
 }
 
-func TestABlockedAddressIsRejectedInEverySpelling(t *testing.T) {
-	open := newShortener(t)
-	guarded := newShortener(t, "127.0.0.1", "169.254.169.254")
+func TestCreateRejectsBlockedIPInAnyNotation(t *testing.T) {
+	withoutBlockList := newShortener(t)
+	withBlockList := newShortener(t, "127.0.0.1", "169.254.169.254")
 	for _, host := range []string{
 		"2130706433", "0x7f.1", "0177.0.0.1", "127.1", "１２７.0.0.1", "%30x7f.1", "[::ffff:169.254.169.254]", "[::ffff:a9fe:a9fe]",
 	} {
-		open.create(200, "http://"+host+"/admin")
-		guarded.create(400, "http://"+host+"/admin")
+		withoutBlockList.create(200, "http://"+host+"/admin")
+		withBlockList.create(400, "http://"+host+"/admin")
 	}
 }
 
-func TestForwardedParametersKeepTheirBytes(t *testing.T) {
+func TestForwardedQueryIsNotReencoded(t *testing.T) {
 	s := newShortener(t)
 	code := s.create(200, store+"?id=4", `"forward_query": true`)
 	for _, query := range []string{"First%20Name=x&user.id=2", "debug", "s=x%26y%3Dz"} {
-		s.leads(get(code+"?"+query), store+"?id=4&"+query)
+		s.expectRedirect(get(code+"?"+query), store+"?id=4&"+query)
 	}
-	s.leads(get(code), store+"?id=4")
+	s.expectRedirect(get(code), store+"?id=4")
 }
 
-func TestAnUnreachableAliasIsRejectedWithTheReason(t *testing.T) {
+func TestCreateRejectsUnreachableAliasWithReason(t *testing.T) {
 	s := newShortener(t)
 	for alias, reason := range map[string]string{
 		"sale?id=4": "'?'", "x#y": "'#'", "x%20y": "'%'", "..": "'.'", "xy+": "'+'", "api": "api", "healthz": "healthz",
@@ -178,10 +181,10 @@ func TestAnUnreachableAliasIsRejectedWithTheReason(t *testing.T) {
 	}
 
 	s.create(200, store, `"alias": "big-sale_2"`)
-	s.leads(get("big-sale_2"), store)
+	s.expectRedirect(get("big-sale_2"), store)
 }
 
-func TestTheServerNeverConnectsToATarget(t *testing.T) {
+func TestServerNeverConnectsToTarget(t *testing.T) {
 	var connections atomic.Int64
 	target := httptest.NewUnstartedServer(http.NotFoundHandler())
 	target.Config.ConnState = func(_ net.Conn, state http.ConnState) {
@@ -195,7 +198,7 @@ func TestTheServerNeverConnectsToATarget(t *testing.T) {
 
 	s := newShortener(t)
 	code := s.create(200, target.URL+"/inside")
-	s.leads(get(code), target.URL+"/inside")
+	s.expectRedirect(get(code), target.URL+"/inside")
 	if w := s.send(get(code + "+")); w.Code != 200 || !strings.Contains(w.Body.String(), target.URL+"/inside") {
 		t.Errorf("preview: got %d %s, want a page with the target", w.Code, w.Body)
 	}
@@ -211,20 +214,20 @@ func TestTheServerNeverConnectsToATarget(t *testing.T) {
 	}
 }
 
-func TestRulesApplyAfterThePasswordAndGuessingLocksOutOnlyTheGuesser(t *testing.T) {
+func TestPasswordIsCheckedBeforeRulesAndThrottledPerClient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newShortener(t)
 		hash, _ := bcrypt.GenerateFromPassword([]byte("open"), bcrypt.MinCost) // the usual cost would make the test slow
 
 		code := s.create(200, store, fmt.Sprintf(`"imported": {"password_hash": %q}`, hash),
 			`"rules": [{"device": "ios", "long_url": "https://apps.example/"}]`)
-		if w := s.send(with(get(code), "User-Agent", iPhone)); w.Header().Get("Location") != "" || !strings.Contains(w.Body.String(), "<form") {
+		if w := s.send(withHeader(get(code), "User-Agent", iPhone)); w.Header().Get("Location") != "" || !strings.Contains(w.Body.String(), "<form") {
 			t.Errorf("got %v %s, want a form and no redirect", w.Header(), w.Body)
 		}
 
-		s.hasClicks(code, 0)
-		s.leads(with(visit("POST", code, "password=open"), "User-Agent", iPhone), "https://apps.example/")
-		s.leads(visit("POST", code, "password=open"), store)
+		s.expectClicks(code, 0)
+		s.expectRedirect(withHeader(visit("POST", code, "password=open"), "User-Agent", iPhone), "https://apps.example/")
+		s.expectRedirect(visit("POST", code, "password=open"), store)
 
 		for i := range 20 {
 			if w := s.send(visit("POST", code, "password=guess")); w.Header().Get("Location") != "" || (w.Code == 429) != (i >= 10) {
@@ -234,12 +237,12 @@ func TestRulesApplyAfterThePasswordAndGuessingLocksOutOnlyTheGuesser(t *testing.
 
 		other := visit("POST", code, "password=open")
 		other.RemoteAddr = "198.51.100.9:4000"
-		s.leads(other, store)
-		s.hasClicks(code, 3)
+		s.expectRedirect(other, store)
+		s.expectClicks(code, 3)
 	})
 }
 
-func TestHEADHasTheHeadersOfGETAndIsNotCounted(t *testing.T) {
+func TestHEADMatchesGETHeadersAndIsNotCounted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newShortener(t)
 		code := s.create(200, store)
@@ -250,26 +253,26 @@ func TestHEADHasTheHeadersOfGETAndIsNotCounted(t *testing.T) {
 			}
 		}
 
-		s.hasClicks(code, 0)
+		s.expectClicks(code, 0)
 		head.Header().Del("Content-Length") // for GET, net/http adds it
 		if w := s.send(get(code)); w.Code != 302 || !reflect.DeepEqual(w.Header(), head.Header()) {
 			t.Errorf("GET: got %d %v, want 302 %v", w.Code, w.Header(), head.Header())
 		}
 
-		s.hasClicks(code, 1)
+		s.expectClicks(code, 1)
 	})
 }
 
-func TestARenameDoesNotTakeTheCodeOfAnotherLink(t *testing.T) {
+func TestRenameToTakenCodeConflicts(t *testing.T) {
 	s := newShortener(t)
 	ann := s.create(200, store+"ann", `"user_id": "ann"`)
 	bob := s.create(200, store+"bob", `"user_id": "bob"`)
 	s.api(409, "PATCH", "links/"+ann, fmt.Sprintf(`{"alias": %q, "long_url": %q}`, bob, store))
-	s.leads(get(ann), store+"ann")
-	s.leads(get(bob), store+"bob")
+	s.expectRedirect(get(ann), store+"ann")
+	s.expectRedirect(get(bob), store+"bob")
 }
 
-func TestReuseIgnoresTheCaseOfTheHostButNotOfThePath(t *testing.T) {
+func TestReuseIgnoresHostCaseButNotPathCase(t *testing.T) {
 	s := newShortener(t)
 	first := s.create(200, store+"cart", `"reuse": true`)
 	for target, want := range map[string]bool{store + "cart": true, store + "CaRt": false, "HTTPS://STORE.example:443/cart": true} {
@@ -279,18 +282,18 @@ func TestReuseIgnoresTheCaseOfTheHostButNotOfThePath(t *testing.T) {
 	}
 }
 
-func TestTheRuleForThePreferredLanguageApplies(t *testing.T) {
+func TestRulesMatchPreferredLanguage(t *testing.T) {
 	s := newShortener(t)
 	code := s.create(200, store, `"rules": [{"language": "fr", "long_url": "`+store+`fr"}, {"language": "pt-BR", "long_url": "`+store+`br"}]`)
 	for accepted, want := range map[string]string{
 		"fr-CA, pt;q=0.5": "fr", "pt-BR;q=0.4, fr;q=0.3": "br", "fr;q=0.3, pt-BR": "br", "pt-BR, fr": "br", "it, fr;q=0.1": "fr",
 		"pt-BR": "br", "pt-PT": "", "pt": "", "*": "", "fr;q=0, it": "", "": "",
 	} {
-		s.leads(with(get(code), "Accept-Language", accepted), store+want)
+		s.expectRedirect(withHeader(get(code), "Accept-Language", accepted), store+want)
 	}
 }
 
-func TestNamingTheDefaultDomainIsTheSameAsLeavingItOut(t *testing.T) {
+func TestExplicitDefaultDomainEqualsOmittedDomain(t *testing.T) {
 	s := newShortener(t)
 	s.create(200, store, `"alias": "sale"`, `"domain": "sho.example"`)
 	s.api(200, "GET", "links/sale", "")
@@ -298,12 +301,12 @@ func TestNamingTheDefaultDomainIsTheSameAsLeavingItOut(t *testing.T) {
 	s.create(200, store, `"alias": "sale"`, `"domain": "to.example"`)
 }
 
-func TestNoLinkLeadsBackToTheService(t *testing.T) {
+func TestTargetOnOwnDomainIsRejected(t *testing.T) {
 	s := newShortener(t)
 	s.create(400, "https://SHO.example./loop", `"alias": "loop"`)
 	s.create(200, store, `"alias": "loop"`)
 	s.api(400, "PATCH", "links/loop", `{"long_url": "https://to.example/other"}`)
-	s.leads(get("loop"), store)
+	s.expectRedirect(get("loop"), store)
 
 	respBody := s.api(200, "POST", "links:batch", `{"links": [
 		{"alias": "ring", "long_url": "https://to.example/ring", "imported": {}},
@@ -313,5 +316,5 @@ func TestNoLinkLeadsBackToTheService(t *testing.T) {
 	}
 
 	s.api(404, "GET", "links/ring", "")
-	s.leads(get("fine"), store)
+	s.expectRedirect(get("fine"), store)
 }

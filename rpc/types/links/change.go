@@ -16,8 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
 )
 
-// beginAt starts a request that changes one link. The returned address carries the client's permissions, which the shard
-// checks against the link's owner.
+// beginAt returns the shards.Request and the address for a change to one link. The address carries the client's permissions,
+// which the shard checks against the link's owner.
 func (s *service) beginAt(ctx context.Context, req proto.Message, domain, code string) (*shards.Request, *pb.Address, error) {
 	a, err := s.domains.AddressFor(access.From(ctx), access.Write, domain, code)
 	if err != nil {
@@ -25,13 +25,13 @@ func (s *service) beginAt(ctx context.Context, req proto.Message, domain, code s
 	}
 
 	a.KeepTakenDown = shards.KeepTakenDown(access.From(ctx))
-	r, err := s.begin(ctx, req)
-	return r, a, err
+	seq, err := s.begin(ctx, req)
+	return seq, a, err
 }
 
 // change executes a command on the link at an address. It returns once no live node serves a stale copy of the link.
-func (s *service) change(ctx context.Context, r *shards.Request, a *pb.Address, op uint8, cmd shards.Message) (*pb.Link, error) {
-	out, err := r.At(ctx, a, op, cmd)
+func (s *service) change(ctx context.Context, seq *shards.Request, a *pb.Address, op uint8, cmd shards.Message) (*pb.Link, error) {
+	out, err := seq.At(ctx, a, op, cmd)
 	if err != nil {
 		return nil, err
 	}
@@ -41,7 +41,7 @@ func (s *service) change(ctx context.Context, r *shards.Request, a *pb.Address, 
 }
 
 func (s *service) planUpdate(req *pb.UpdateRequest, w serve.Who) (serve.Step, error) {
-	return handled(w, req, s.update), nil
+	return handlerStep(w, req, s.update), nil
 }
 
 // update applies the fields that the request sets or clears. A new alias makes it a rename.
@@ -50,12 +50,12 @@ func (s *service) update(ctx context.Context, req *pb.UpdateRequest) (*pb.Link, 
 		return nil, err
 	}
 
-	r, a, err := s.beginAt(ctx, req, req.Domain, req.ShortCode)
+	seq, a, err := s.beginAt(ctx, req, req.Domain, req.ShortCode)
 	if err != nil {
 		return nil, err
 	}
 
-	warnOfExpiry(ctx, req.ExpiresAt)
+	warnIfExpired(ctx, req.ExpiresAt)
 
 	// The command goes into the Raft log, so it carries a hash in place of the password.
 	edit := &pb.Edit{Address: a, Update: proto.CloneOf(req)}
@@ -71,18 +71,18 @@ func (s *service) update(ctx context.Context, req *pb.UpdateRequest) (*pb.Link, 
 	}
 
 	if req.Alias != nil && *req.Alias != req.ShortCode {
-		return s.rename(ctx, r, edit)
+		return s.rename(ctx, seq, edit)
 	}
 
 	edit.Update.Alias = nil
-	return s.change(ctx, r, a, links.OpEdit, edit)
+	return s.change(ctx, seq, a, links.OpEdit, edit)
 }
 
 // rename executes an edit that changes the link's code. fsm/types/links/rename.go describes the protocol.
-func (s *service) rename(ctx context.Context, r *shards.Request, edit *pb.Edit) (*pb.Link, error) {
+func (s *service) rename(ctx context.Context, seq *shards.Request, edit *pb.Edit) (*pb.Link, error) {
 	// Read the link's identity and epoch.
 	a := edit.Address
-	before, err := r.At(ctx, a, links.OpLocate, a)
+	before, err := seq.At(ctx, a, links.OpLocate, a)
 	if err != nil {
 		return nil, err
 	}
@@ -92,12 +92,12 @@ func (s *service) rename(ctx context.Context, r *shards.Request, edit *pb.Edit) 
 
 	// Reserve the new code with a pointer, which has no effect yet.
 	claim := &pb.Claim{Code: *edit.Update.Alias, Pointer: &pb.Pointer{Ref: a.Ref, Epoch: edit.Epoch}}
-	if _, _, err := r.Take(ctx, claim.Code, links.OpClaim, claim); err != nil {
+	if _, _, err := seq.Take(ctx, claim.Code, links.OpClaim, claim); err != nil {
 		return nil, err
 	}
 
 	// Commit. If the link had been renamed before, the pointer under its previous code is now stale.
-	l, err := s.change(ctx, r, a, links.OpEdit, edit)
+	l, err := s.change(ctx, seq, a, links.OpEdit, edit)
 	if err == nil && links.Renamed(before.Link) {
 		s.deleteStalePointer(ctx, a)
 	}
@@ -107,8 +107,8 @@ func (s *service) rename(ctx context.Context, r *shards.Request, edit *pb.Edit) 
 // pointerCleanupTimeout limits how long a request that has already succeeded spends on deleting a stale pointer.
 const pointerCleanupTimeout = time.Second
 
-// deleteStalePointer deletes the pointer under a code that a link no longer has. It is best effort: a stale pointer has no effect, and
-// the next request that needs the code deletes it.
+// deleteStalePointer deletes the pointer under a code that a link no longer has. It is best effort: a stale pointer has no
+// effect, and the next request that needs the code deletes it.
 func (s *service) deleteStalePointer(ctx context.Context, former *pb.Address) {
 	ctx, cancel := context.WithTimeout(ctx, pointerCleanupTimeout)
 	defer cancel()
@@ -125,7 +125,7 @@ func (s *service) takeDown(ctx context.Context, req *pb.TakeDownRequest) (*pb.Li
 		return nil, err
 	}
 
-	r, a, err := s.beginAt(ctx, req, req.Domain, req.ShortCode)
+	seq, a, err := s.beginAt(ctx, req, req.Domain, req.ShortCode)
 	if err != nil {
 		return nil, err
 	}
@@ -134,20 +134,20 @@ func (s *service) takeDown(ctx context.Context, req *pb.TakeDownRequest) (*pb.Li
 	if req.Lift {
 		reason = ""
 	}
-	return s.change(ctx, r, a, links.OpEdit, &pb.Edit{Address: a, TakedownReason: &reason})
+	return s.change(ctx, seq, a, links.OpEdit, &pb.Edit{Address: a, TakedownReason: &reason})
 }
 
 func (s *service) planDelete(req *pb.DeleteRequest, w serve.Who) (serve.Step, error) {
-	return handled(w, req, s.remove), nil
+	return handlerStep(w, req, s.remove), nil
 }
 
 func (s *service) remove(ctx context.Context, req *pb.DeleteRequest) (*pb.DeleteResponse, error) {
-	r, a, err := s.beginAt(ctx, req, req.Domain, req.ShortCode)
+	seq, a, err := s.beginAt(ctx, req, req.Domain, req.ShortCode)
 	if err != nil {
 		return nil, err
 	}
 
-	if _, err := s.change(ctx, r, a, links.OpRemove, a); err != nil {
+	if _, err := s.change(ctx, seq, a, links.OpRemove, a); err != nil {
 		return nil, err
 	}
 	if a.Ref != nil { // the link was reached through a pointer
@@ -156,8 +156,8 @@ func (s *service) remove(ctx context.Context, req *pb.DeleteRequest) (*pb.Delete
 	return &pb.DeleteResponse{}, nil
 }
 
-// eraseTime is the time after which one EraseUser call starts no further commands.
-const eraseTime = 3 * time.Second
+// eraseTimeLimit is the time after which one EraseUser call starts no further commands.
+const eraseTimeLimit = 3 * time.Second
 
 // eraseUser deletes a user's links in all shards. If time runs out, the response sets More and the client calls again.
 func (s *service) eraseUser(ctx context.Context, req *pb.EraseUserRequest) (*pb.EraseUserResponse, error) {
@@ -170,9 +170,9 @@ func (s *service) eraseUser(ctx context.Context, req *pb.EraseUserRequest) (*pb.
 		resp pb.EraseUserResponse
 	)
 
-	begun := time.Now()
+	start := time.Now()
 	err := serve.AllShards(ctx, s.node, func(ctx context.Context, shard uint32) error {
-		deleted, more, err := s.eraseIn(ctx, shard, req.UserId, begun)
+		deleted, more, err := s.eraseInShard(ctx, shard, req.UserId, start)
 
 		mu.Lock()
 		defer mu.Unlock()
@@ -184,27 +184,28 @@ func (s *service) eraseUser(ctx context.Context, req *pb.EraseUserRequest) (*pb.
 	return &resp, err
 }
 
-// eraseIn deletes a user's links in one shard, a batch at a time, until none is left or eraseTime has passed since begun.
-func (s *service) eraseIn(ctx context.Context, shard uint32, user string, begun time.Time) (deleted uint32, more bool, err error) {
+// eraseInShard deletes a user's links in one shard, a batch at a time, until none is left or eraseTimeLimit has passed since
+// start.
+func (s *service) eraseInShard(ctx context.Context, shard uint32, user string, start time.Time) (deleted uint32, more bool, err error) {
 	// Read the slots before the commands run, because a concurrent split would narrow them.
 	slots, _ := serve.SlotsOf(s.node, shard)
 	defer s.site.Invalidate(ctx, slots)
 
-	c := &pb.Erase{UserId: user, KeepTakenDown: shards.KeepTakenDown(access.From(ctx))}
-	for again := true; again; again = more && time.Since(begun) < eraseTime {
-		var step pb.Erased
-		if err := shards.Once(s.node).Do(ctx, shard, links.OpErase, c, &step); err != nil {
+	cmd := &pb.Erase{UserId: user, KeepTakenDown: shards.KeepTakenDown(access.From(ctx))}
+	for again := true; again; again = more && time.Since(start) < eraseTimeLimit {
+		var erased pb.Erased
+		if err := shards.Once(s.node).Do(ctx, shard, links.OpErase, cmd, &erased); err != nil {
 			return 0, false, err
 		}
 
-		var tidied sync.WaitGroup
-		for _, a := range step.Renamed {
-			tidied.Go(func() { s.deleteStalePointer(ctx, a) })
+		var cleanups sync.WaitGroup
+		for _, a := range erased.Renamed {
+			cleanups.Go(func() { s.deleteStalePointer(ctx, a) })
 		}
-		tidied.Wait()
+		cleanups.Wait()
 
-		deleted += step.Deleted
-		more = step.More
+		deleted += erased.Deleted
+		more = erased.More
 	}
 
 	return deleted, more, nil

@@ -25,13 +25,13 @@ func titleAt(t *testing.T, client pb.LinksClient, code string) string {
 	return l.Title
 }
 
-func TestARenamedLinkHasOnlyItsNewCode(t *testing.T) {
+func TestRenamedLinkResolvesOnlyByNewCode(t *testing.T) {
 	inCluster(t, func(t *testing.T, _ *servetest.Cluster, client pb.LinksClient) {
 		mustCreate(t, client, &pb.CreateRequest{Alias: "one", Title: "mine"})
 		from := "one"
 		for i, to := range []string{"two", "three", "one", "two"} {
-			for range 2 { // the repetition finds no link under the old code
-				if l, err := client.Update(withKey(t.Context(), fmt.Sprint(i)), &pb.UpdateRequest{ShortCode: from, Alias: &to}); l.GetShortCode() != to {
+			for range 2 { // the retry must succeed although the old code is gone
+				if l, err := client.Update(withIdempotencyKey(t.Context(), fmt.Sprint(i)), &pb.UpdateRequest{ShortCode: from, Alias: &to}); l.GetShortCode() != to {
 					t.Fatalf("rename %s to %s: got %v and error %v", from, to, l, err)
 				}
 			}
@@ -56,7 +56,7 @@ func TestARenamedLinkHasOnlyItsNewCode(t *testing.T) {
 	})
 }
 
-func TestAnInterruptedRenameLeavesTheNewCodeFree(t *testing.T) {
+func TestInterruptedRenameLeavesNewCodeFree(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 		mustCreate(t, client, &pb.CreateRequest{Alias: "old", Title: "mine"})
 		code := "new"
@@ -64,7 +64,7 @@ func TestAnInterruptedRenameLeavesTheNewCodeFree(t *testing.T) {
 			code += "x"
 		}
 
-		c.Of(code).Fault = servetest.ResponseLost // the pointer is stored, and the node does not go on
+		c.Of(code).Fault = servetest.ResponseLost // the pointer is stored, but the node aborts the rename
 		if _, err := client.Update(t.Context(), &pb.UpdateRequest{ShortCode: "old", Alias: &code}); err == nil {
 			t.Fatal("the rename was not interrupted")
 		}
@@ -97,7 +97,7 @@ func TestNullAndEmptyListsClearFields(t *testing.T) {
 	})
 }
 
-func TestAnUpdateDoesNotUndoATakedown(t *testing.T) {
+func TestUpdateDoesNotLiftTakedown(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 		mustCreate(t, client, &pb.CreateRequest{Alias: "docs"})
 		for _, tt := range []struct {
@@ -117,17 +117,17 @@ func TestAnUpdateDoesNotUndoATakedown(t *testing.T) {
 	})
 }
 
-func TestErasingAUserDeletesAllTheirLinksAndNoOthers(t *testing.T) {
+func TestEraseUserDeletesExactlyThatUsersLinks(t *testing.T) {
 	inCluster(t, func(t *testing.T, _ *servetest.Cluster, client pb.LinksClient) {
-		const n = 700 // more than one command erases in a shard
+		const n = 700 // enough that a shard needs several erase commands
 		for range n {
 			mustCreate(t, client, &pb.CreateRequest{UserId: "ann"})
 		}
 
 		mustCreate(t, client, &pb.CreateRequest{UserId: "anna"})
-		r, err := client.EraseUser(t.Context(), &pb.EraseUserRequest{UserId: "ann"})
-		if left := totalLinks(t, client); r.GetDeleted() != n || r.GetMore() || left != 1 {
-			t.Errorf("got %v, error %v and %d links left; want %d deleted and 1 left", r, err, left, n)
+		resp, err := client.EraseUser(t.Context(), &pb.EraseUserRequest{UserId: "ann"})
+		if left := totalLinks(t, client); resp.GetDeleted() != n || resp.GetMore() || left != 1 {
+			t.Errorf("got %v, error %v and %d links left; want %d deleted and 1 left", resp, err, left, n)
 		}
 	})
 }

@@ -42,6 +42,7 @@ type settings interface {
 	GetUtm() *pb.UTM
 }
 
+// checkSettings validates the fields that create and update requests share. tags and maxClicks point into req.
 func (s *service) checkSettings(req settings, tags *[]string, maxClicks *uint32, o origin) error {
 	switch {
 	case message.HasUnknown(req.ProtoReflect()): // an unknown field would halt the replicas
@@ -91,6 +92,7 @@ func (s *service) checkCreate(req *pb.CreateRequest, o origin) (*pb.Domain, erro
 	return d, cmp.Or(err, s.checkTarget("long_url", &req.LongUrl, o), s.checkSettings(req, &req.Tags, req.MaxClicks, o), checkImported(req))
 }
 
+// checkImported validates the fields that only an imported link has.
 func checkImported(req *pb.CreateRequest) error {
 	imported := req.Imported
 	if imported.GetPasswordHash() != "" {

@@ -13,15 +13,15 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/domains"
 )
 
-// letters is the alphabet of random codes. It omits characters that look alike.
-const letters = "23456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
+// codeAlphabet is the alphabet of random codes. It omits characters that look alike.
+const codeAlphabet = "23456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 
 // maxDraws bounds the search for codes that hash to a given shard. If codes are very short, a small shard may have none.
 const maxDraws = 1 << 16
 
-// drawFor gives a command up to n random codes that hash to the given slots, and ties the command to that whole range. If
-// the shard has split, it rejects the command. Otherwise the command would follow its codes to one half, while a retry
-// with other codes could go to the other half and create a second link.
+// drawFor sets up to n random codes in cmd that hash to the given slots, and pins cmd to that whole slot range, so that the
+// shard rejects cmd if it has split. Without the pin, the command would follow its codes to one half, while a retry with
+// other codes could go to the other half and create a second link.
 func (s *service) drawFor(cmd *pb.Insert, slots fsm.Slots, length uint32, n int) {
 	cmd.Drawn = s.draw(slots, length, n)
 	cmd.Slots = &pb.SlotRange{First: uint32(slots.First), Last: uint32(slots.Last)}
@@ -37,7 +37,7 @@ func (s *service) draw(slots fsm.Slots, length uint32, n int) []string {
 	b := make([]byte, length)
 	for range maxDraws {
 		for i := range b {
-			b[i] = letters[random.IntN(len(letters))]
+			b[i] = codeAlphabet[random.IntN(len(codeAlphabet))]
 		}
 
 		if slots.Has(routing.Slot(string(b))) && !s.reserved(string(b)) {

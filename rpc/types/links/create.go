@@ -36,9 +36,9 @@ func linkOf(req *pb.CreateRequest, d *pb.Domain) *pb.Link {
 
 // planCreate plans a create request that arrived in an SDK frame. The common case is a single command inside that frame,
 // so a random code must hash to the frame's shard. Passwords and reuse take the slow path, create.
-func (s *service) planCreate(req *pb.CreateRequest, w serve.Who) (serve.Step, error) {
-	slow := handled(w, req, s.create)
-	if req.Password != "" || req.Reuse || allowImported(w.Principal, req) != nil {
+func (s *service) planCreate(req *pb.CreateRequest, who serve.Who) (serve.Step, error) {
+	slow := handlerStep(who, req, s.create)
+	if req.Password != "" || req.Reuse || allowImported(who.Principal, req) != nil {
 		return slow, nil //nolint:nilerr // the slow path checks again and returns the error
 	}
 
@@ -50,7 +50,7 @@ func (s *service) planCreate(req *pb.CreateRequest, w serve.Who) (serve.Step, er
 	cmd := &pb.Insert{Link: linkOf(req, d)}
 	slot := routing.Slot(req.Alias)
 	if req.Alias == "" {
-		slots, ok := serve.SlotsOf(s.node, w.Frame.Shard)
+		slots, ok := serve.SlotsOf(s.node, who.Frame.Shard)
 		if !ok {
 			return serve.Step{}, serve.ErrNoTopology
 		}
@@ -69,29 +69,29 @@ func (s *service) create(ctx context.Context, req *pb.CreateRequest) (*pb.Link, 
 		return nil, err
 	}
 
-	r, err := s.begin(ctx, req)
+	seq, err := s.begin(ctx, req)
 	if err != nil {
 		return nil, err
 	}
 
-	l, err := s.insert(ctx, r, req, d, s.singleFinder())
+	l, err := s.insert(ctx, seq, req, d, s.singleFinder())
 	if err != nil {
 		return nil, err
 	}
 
-	warnOfExpiry(ctx, req.ExpiresAt)
+	warnIfExpired(ctx, req.ExpiresAt)
 	return s.toResponse(l, originOf(ctx)), nil
 }
 
-// warnOfExpiry adds a warning to the response if the expiry time is in the past.
-func warnOfExpiry(ctx context.Context, at *timestamppb.Timestamp) {
+// warnIfExpired adds a warning to the response if the expiry time is in the past.
+func warnIfExpired(ctx context.Context, at *timestamppb.Timestamp) {
 	if at != nil && at.AsTime().Before(time.Now()) {
 		serve.Warnf(ctx, "expires_at has passed, so the link rejects its visitors")
 	}
 }
 
 // insert executes a validated create request and returns the stored link.
-func (s *service) insert(ctx context.Context, r *shards.Request, req *pb.CreateRequest, d *pb.Domain, f finder) (*pb.Link, error) {
+func (s *service) insert(ctx context.Context, seq *shards.Request, req *pb.CreateRequest, d *pb.Domain, f finder) (*pb.Link, error) {
 	l := linkOf(req, d)
 	hash, err := s.passwords.Hash(ctx, req.Password)
 	if err != nil {
@@ -102,15 +102,15 @@ func (s *service) insert(ctx context.Context, r *shards.Request, req *pb.CreateR
 	cmd := &pb.Insert{Link: l, Reuse: req.Reuse && links.ReuseTerm(l) != ""}
 
 	if req.Alias != "" {
-		out, holder, err := r.Take(ctx, req.Alias, links.OpInsert, cmd)
+		out, renamed, err := seq.Take(ctx, req.Alias, links.OpInsert, cmd)
 		// The shard of the alias cannot check a renamed link for reuse, because it stores only a pointer.
-		if holder != nil && cmd.Reuse && links.Interchangeable(holder, l) {
-			return holder, nil
+		if renamed != nil && cmd.Reuse && links.Interchangeable(renamed, l) {
+			return renamed, nil
 		}
 		return out.GetLink(), err
 	}
 
-	return s.insertDrawn(ctx, r, cmd, cmp.Or(req.CodeLength, d.CodeLength), f)
+	return s.insertDrawn(ctx, seq, cmd, cmp.Or(req.CodeLength, d.CodeLength), f)
 }
 
 // finder searches all shards for links to reuse.
@@ -134,8 +134,8 @@ func (s *service) batchFinder(ctx context.Context, terms [][]byte) (finder, erro
 	before := s.node.Topology()
 
 	newest := make(map[string]*pb.Link)
-	for some := range slices.Chunk(slices.CompactFunc(terms, bytes.Equal), termsPerQuery) {
-		err := serve.EachShard(ctx, s.node, shards.Call(links.OpReusables, &pb.Terms{Terms: some}), func(_ uint32, body []byte) error {
+	for chunk := range slices.Chunk(slices.CompactFunc(terms, bytes.Equal), termsPerQuery) {
+		err := serve.EachShard(ctx, s.node, shards.Call(links.OpReusables, &pb.Terms{Terms: chunk}), func(_ uint32, body []byte) error {
 			var found pb.Terms
 			err := found.UnmarshalVT(body)
 
@@ -174,19 +174,19 @@ const (
 	// maxAttempts is the number of commands that a request may spend on finding a free code. All their results must fit into
 	// the client's deduplication window.
 	maxAttempts = fsm.MaxWindow - 1
-	// manyCodes is the number of codes in each attempt after the first.
-	manyCodes = 128
+	// codesPerRetry is the number of random codes in each attempt after the first.
+	codesPerRetry = 128
 )
 
 // insertDrawn creates a link with a random code. It tries the shard of one slot twice, and then moves on to other shards.
 // A retried request draws different codes but visits the same slots, whose shards return the original results.
 //
-// With reuse, the first slot is a hash of the reuse term. Concurrent requests for the same link therefore meet in one
+// With reuse, the first slot is a hash of the reuse term. Concurrent requests for the same link therefore reach the same
 // shard, which checks again before it creates the link. If that shard has split since the search began, the link may be
 // in the other half, so the search is repeated.
-func (s *service) insertDrawn(ctx context.Context, r *shards.Request, cmd *pb.Insert, length uint32, f finder) (*pb.Link, error) {
-	slot := uint16(r.ID)
-	search := cmd.Reuse
+func (s *service) insertDrawn(ctx context.Context, seq *shards.Request, cmd *pb.Insert, length uint32, f finder) (*pb.Link, error) {
+	slot := uint16(seq.ID)
+	needSearch := cmd.Reuse
 	if cmd.Reuse {
 		slot = uint16(xxh3.HashString(links.ReuseTerm(cmd.Link)))
 	}
@@ -197,26 +197,26 @@ func (s *service) insertDrawn(ctx context.Context, r *shards.Request, cmd *pb.In
 			return nil, err
 		}
 
-		if search {
+		if needSearch {
 			if cmd.Found, err = f.find(ctx, cmd.Link); err != nil {
 				return nil, err
 			}
 
 			// A request that may be retried needs a command even if a link was found, to record the result. Otherwise a retry could
 			// find a different link, or the command of an earlier attempt could still create one.
-			if cmd.Found != nil && !r.Idempotent {
+			if cmd.Found != nil && !seq.Idempotent {
 				return cmd.Found, nil
 			}
 		}
 
 		s.drawFor(cmd, shard.Slots(), length, numCodes)
 		var out pb.Outcome
-		err = r.Do(ctx, shard.ID, links.OpInsert, cmd, &out)
+		err = seq.Do(ctx, shard.ID, links.OpInsert, cmd, &out)
 		switch {
 		case serve.CodeOf(err) == fsm.Moved && len(s.node.Topology().Shards) > len(f.topology.Shards):
 			// The shard has split. Repeat this attempt with the new topology.
 			f = s.singleFinder()
-			search = cmd.Reuse
+			needSearch = cmd.Reuse
 			continue
 		case err != nil:
 			return out.Link, err
@@ -230,15 +230,15 @@ func (s *service) insertDrawn(ctx context.Context, r *shards.Request, cmd *pb.In
 		}
 
 		attempt++
-		numCodes = manyCodes
-		search = false
+		numCodes = codesPerRetry
+		needSearch = false
 	}
 
 	return nil, fsm.Errorf(fsm.Conflict, "almost all codes of %d characters are taken: use a greater code_length", length)
 }
 
-// nextSlot returns a slot in the range of the next of the cluster's initial shards. Splits do not affect the result, so a
-// retried request visits the same slots.
+// nextSlot returns the slot to try when the codes near slot are exhausted. It lies in the next of the slot ranges with which
+// the cluster was created. Splits do not affect the result, so a retried request visits the same slots.
 func nextSlot(t *catalog.Topology, slot uint16) uint16 {
 	next := shards.Original(t, shards.Original(t, slot).Last+1)
 	return next.First + uint16(xxh3.HashSeed(nil, uint64(slot))%(uint64(next.Last-next.First)+1))

@@ -30,33 +30,34 @@ func inCluster(t *testing.T, test func(*testing.T, *servetest.Cluster, pb.LinksC
 }
 
 // mustCreate creates a link, by default to longURL.
-func mustCreate(t *testing.T, client pb.LinksClient, q *pb.CreateRequest) *pb.Link {
+func mustCreate(t *testing.T, client pb.LinksClient, req *pb.CreateRequest) *pb.Link {
 	t.Helper()
-	if q.LongUrl == "" {
-		q.LongUrl = longURL
+	if req.LongUrl == "" {
+		req.LongUrl = longURL
 	}
 
-	l, err := client.Create(t.Context(), q)
+	l, err := client.Create(t.Context(), req)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return l
 }
 
-func withKey(ctx context.Context, key string) context.Context {
+// withIdempotencyKey returns a context whose requests carry the given idempotency key.
+func withIdempotencyKey(ctx context.Context, key string) context.Context {
 	return metadata.NewIncomingContext(ctx, metadata.Pairs(serve.HeaderIdempotency, key))
 }
 
 func totalLinks(t *testing.T, client pb.LinksClient) int {
 	t.Helper()
-	r, err := client.Search(t.Context(), &pb.SearchRequest{PageSize: 1})
+	resp, err := client.Search(t.Context(), &pb.SearchRequest{PageSize: 1})
 	if err != nil {
 		t.Fatal(err)
 	}
-	return int(r.GetTotal())
+	return int(resp.GetTotal())
 }
 
-func TestTakenCodesAreDrawnAgainAlsoInRepeatedFrames(t *testing.T) {
+func TestCodeCollisionsAreRedrawnIdempotently(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 		const n = 200 // of about 1,100 codes in the shard, so that many draws collide
 		body, _ := proto.Marshal(&pb.CreateRequest{LongUrl: longURL, CodeLength: 2})
@@ -81,11 +82,11 @@ func TestTakenCodesAreDrawnAgainAlsoInRepeatedFrames(t *testing.T) {
 	})
 }
 
-func TestReuseReturnsOnlyALinkThatBehavesTheSame(t *testing.T) {
+func TestReuseReturnsOnlyInterchangeableLink(t *testing.T) {
 	inCluster(t, func(t *testing.T, _ *servetest.Cluster, client pb.LinksClient) {
 		mustCreate(t, client, &pb.CreateRequest{Alias: "first", UserId: "ann"})
 		for name, tt := range map[string]struct {
-			q    *pb.CreateRequest
+			req  *pb.CreateRequest
 			same bool
 		}{
 			"another title":  {&pb.CreateRequest{UserId: "ann", Title: "x", RedirectStatus: 302}, true},
@@ -95,8 +96,8 @@ func TestReuseReturnsOnlyALinkThatBehavesTheSame(t *testing.T) {
 			"a click limit":  {&pb.CreateRequest{UserId: "ann", MaxClicks: new(uint32(1))}, false},
 			"a campaign":     {&pb.CreateRequest{UserId: "ann", Utm: &pb.UTM{Source: "x"}}, false},
 		} {
-			tt.q.Reuse = true
-			if l := mustCreate(t, client, tt.q); (l.ShortCode == "first") != tt.same {
+			tt.req.Reuse = true
+			if l := mustCreate(t, client, tt.req); (l.ShortCode == "first") != tt.same {
 				t.Errorf("%s: got code %s, want the first link: %v", name, l.ShortCode, tt.same)
 			}
 		}
@@ -130,14 +131,14 @@ func TestConcurrentRequestsWithReuseCreateOneLink(t *testing.T) {
 	})
 }
 
-func TestABatchReportsEachResultAndCanBeRepeated(t *testing.T) {
+func TestCreateBatchReportsPerLinkResultsAndIsIdempotent(t *testing.T) {
 	inCluster(t, func(t *testing.T, _ *servetest.Cluster, client pb.LinksClient) {
-		q := &pb.CreateBatchRequest{Links: []*pb.CreateRequest{
+		req := &pb.CreateBatchRequest{Links: []*pb.CreateRequest{
 			{LongUrl: longURL}, {LongUrl: "ftp://x"}, {LongUrl: longURL, Alias: "twice"}, {LongUrl: longURL, Alias: "twice"},
 			{LongUrl: longURL, Alias: "é/1", Imported: &pb.Imported{}}, {LongUrl: longURL, Alias: "api/1", Imported: &pb.Imported{}},
 		}}
 
-		first, err := client.CreateBatch(withKey(t.Context(), "k"), proto.CloneOf(q))
+		first, err := client.CreateBatch(withIdempotencyKey(t.Context(), "k"), proto.CloneOf(req))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -148,14 +149,14 @@ func TestABatchReportsEachResultAndCanBeRepeated(t *testing.T) {
 			}
 		}
 
-		second, err := client.CreateBatch(withKey(t.Context(), "k"), q)
+		second, err := client.CreateBatch(withIdempotencyKey(t.Context(), "k"), req)
 		if n := totalLinks(t, client); !proto.Equal(first, second) || n != 3 {
 			t.Errorf("repeated: got %v, error %v and %d links; want %v and 3 links", second, err, n, first)
 		}
 	})
 }
 
-func TestABatchReusesTheLinksOfAllShards(t *testing.T) {
+func TestCreateBatchReusesLinksFromAllShards(t *testing.T) {
 	inCluster(t, func(t *testing.T, _ *servetest.Cluster, client pb.LinksClient) {
 		var old []*pb.Link
 		for i := range 600 {
@@ -163,18 +164,18 @@ func TestABatchReusesTheLinksOfAllShards(t *testing.T) {
 		}
 
 		for _, step := range []int{1, 150} { // terms are close together in the index, or far apart
-			q := new(pb.CreateBatchRequest)
+			req := new(pb.CreateBatchRequest)
 			for i := 0; i <= len(old); i += step { // the last link is new
-				q.Links = append(q.Links, &pb.CreateRequest{LongUrl: old[0].LongUrl, UserId: fmt.Sprint(i), Reuse: true})
+				req.Links = append(req.Links, &pb.CreateRequest{LongUrl: old[0].LongUrl, UserId: fmt.Sprint(i), Reuse: true})
 			}
 
-			r, err := client.CreateBatch(t.Context(), q)
-			if n := totalLinks(t, client); err != nil || r.Failed > 0 || n != 601 {
-				t.Fatalf("got error %v, %d failures and %d links, want 601 links", err, r.GetFailed(), n)
+			resp, err := client.CreateBatch(t.Context(), req)
+			if n := totalLinks(t, client); err != nil || resp.Failed > 0 || n != 601 {
+				t.Fatalf("got error %v, %d failures and %d links, want 601 links", err, resp.GetFailed(), n)
 			}
 
 			for i := 0; i < len(old); i += step {
-				if got := r.Results[i/step].ShortCode; got != old[i].ShortCode {
+				if got := resp.Results[i/step].ShortCode; got != old[i].ShortCode {
 					t.Errorf("link %d: got %s, want %s", i, got, old[i].ShortCode)
 				}
 			}
@@ -182,7 +183,7 @@ func TestABatchReusesTheLinksOfAllShards(t *testing.T) {
 	})
 }
 
-func TestOnlyAnExportHasTheHashOfAPassword(t *testing.T) {
+func TestOnlyExportReturnsPasswordHash(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 		l := mustCreate(t, client, &pb.CreateRequest{Alias: "docs", Password: "secret", UserId: "ann"})
 		if !l.HasPassword || l.Private != nil {
@@ -198,10 +199,10 @@ func TestOnlyAnExportHasTheHashOfAPassword(t *testing.T) {
 	})
 }
 
-func TestARepeatedRequestReusesTheSameLink(t *testing.T) {
+func TestRetriedCreateReusesSameLink(t *testing.T) {
 	inCluster(t, func(t *testing.T, _ *servetest.Cluster, client pb.LinksClient) {
 		for _, key := range []string{"creates", "finds"} {
-			first, err := client.Create(withKey(t.Context(), key), &pb.CreateRequest{LongUrl: longURL, Reuse: true})
+			first, err := client.Create(withIdempotencyKey(t.Context(), key), &pb.CreateRequest{LongUrl: longURL, Reuse: true})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -209,7 +210,7 @@ func TestARepeatedRequestReusesTheSameLink(t *testing.T) {
 			time.Sleep(time.Second)
 			mustCreate(t, client, &pb.CreateRequest{}) // a newer link to the same target
 
-			again, err := client.Create(withKey(t.Context(), key), &pb.CreateRequest{LongUrl: longURL, Reuse: true})
+			again, err := client.Create(withIdempotencyKey(t.Context(), key), &pb.CreateRequest{LongUrl: longURL, Reuse: true})
 			if again.GetShortCode() != first.ShortCode {
 				t.Errorf("key %s: got %q and error %v, want %q", key, again.GetShortCode(), err, first.ShortCode)
 			}

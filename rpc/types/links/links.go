@@ -96,6 +96,7 @@ type service struct {
 	reserved  func(segment string) bool // reports whether the server uses a first path segment itself
 }
 
+// openParts opens the domains, the click recorder and the site. After an error, the caller must call close.
 func (s *service) openParts(env serve.Env) (err error) {
 	if s.domains, err = domains.Open(env); err != nil {
 		return err
@@ -132,7 +133,7 @@ func open(env serve.Env) (*serve.Service, error) {
 
 	return &serve.Service{
 		Caps: []serve.Cap{s.domains.Cap()},
-		Ops: append(append(s.domains.Ops(s.warnOfBlocked), stats.Ops(s.node, s.domains, s.clicks)...),
+		Ops: append(append(s.domains.Ops(s.warnAboutBlockedLinks), stats.Ops(s.node, s.domains, s.clicks)...),
 			serve.OnAll(serve.InFrames(serve.Handled("Create", 0, serve.Write, serve.Traffic, s.create), frameCreate, s.planCreate), s.createNames),
 			serve.InFrames(serve.Handled("Resolve", 0, serve.Read, serve.Traffic, s.resolve), frameResolve, s.planResolve).Filtered(),
 			serve.OnAll(serve.Planned("Update", frameUpdate, serve.Write, serve.DataChange, s.planUpdate), s.updateNames).Filtered(),
@@ -159,8 +160,8 @@ func (s *service) begin(ctx context.Context, req proto.Message) (*shards.Request
 	return shards.Begin(s.node, c), err
 }
 
-// handled returns a step that adds no call to the frame and leaves all the work to f.
-func handled[Q any, R proto.Message](w serve.Who, req Q, f func(context.Context, Q) (R, error)) serve.Step {
+// handlerStep returns a step that adds no call to the SDK frame and leaves all the work to f.
+func handlerStep[Q any, R proto.Message](w serve.Who, req Q, f func(context.Context, Q) (R, error)) serve.Step {
 	return serve.Step{Complete: func(ctx context.Context, _ serve.Done) (proto.Message, error) {
 		if w.Frame != nil {
 			ctx = serve.WithWho(ctx, w)
@@ -169,8 +170,9 @@ func handled[Q any, R proto.Message](w serve.Who, req Q, f func(context.Context,
 	}}
 }
 
-// withFastPath returns a step whose fast path is a single call inside the frame. It falls back to slow if the call succeeds
-// without returning a link (it met a pointer, or the drawn code was taken), or if a split has divided the call's slots.
+// withFastPath returns a step whose fast path is a single call inside the frame. The step falls back to slow if the call
+// succeeds without returning a link (the code holds a pointer, or the drawn code was taken), or if a split has divided the
+// call's slots.
 func (s *service) withFastPath(slot uint16, call fsm.Call, slow serve.Step) serve.Step {
 	out := new(pb.Outcome)
 	var callErr error
@@ -200,7 +202,7 @@ func (s *service) planResolve(req *pb.ResolveRequest, w serve.Who) (serve.Step, 
 	if err != nil {
 		return serve.Step{}, err
 	}
-	return s.withFastPath(routing.Slot(a.Code), shards.Call(links.OpLookup, a), handled(w, req, s.resolve)), nil
+	return s.withFastPath(routing.Slot(a.Code), shards.Call(links.OpLookup, a), handlerStep(w, req, s.resolve)), nil
 }
 
 func (s *service) resolve(ctx context.Context, req *pb.ResolveRequest) (*pb.Link, error) {
@@ -256,8 +258,8 @@ func (s *service) isClusterNode(host string) bool {
 	t := s.node.Topology()
 	_, port := target.SplitHost(host)
 	return t != nil && len(t.Nodes) > 1 && slices.ContainsFunc(t.Nodes, func(n catalog.Node) bool {
-		_, own := target.SplitHost(n.HTTP)
-		return own == port
+		_, nodePort := target.SplitHost(n.HTTP)
+		return nodePort == port
 	})
 }
 
@@ -281,6 +283,7 @@ func (s *service) memberOrigin() origin {
 	return origin{}
 }
 
+// originOf returns the origin of the request in ctx, taken from its X-Forwarded headers.
 func originOf(ctx context.Context) origin {
 	o := origin{"http", forwarded(ctx, "x-forwarded-host")}
 	if strings.EqualFold(forwarded(ctx, "x-forwarded-proto"), "https") {

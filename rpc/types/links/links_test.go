@@ -48,7 +48,7 @@ func TestCodeRedirectsUntilLinkExpires(t *testing.T) {
 			t.Errorf("before the link expires: got %d to %q, want 302 to %q", code, to, longURL)
 		}
 		if code, to := follow(c, "/docs/"); code != http.StatusFound || to != longURL {
-			t.Errorf("with a slash at the end: %d to %q", code, to)
+			t.Errorf("with a trailing slash: got %d to %q, want 302 to the target", code, to)
 		}
 
 		time.Sleep(time.Minute)
@@ -65,7 +65,7 @@ func TestCodeRedirectsUntilLinkExpires(t *testing.T) {
 	})
 }
 
-func TestRESTHasTheSameOperations(t *testing.T) {
+func TestRESTCreateUpdateGetDelete(t *testing.T) {
 	c, _ := start(t)
 	defer c.Close()
 
@@ -120,7 +120,7 @@ func TestLinksWithoutAliasGetRandomCode(t *testing.T) {
 	for range 100 {
 		l, err := client.Create(t.Context(), &pb.CreateRequest{LongUrl: longURL})
 		if err != nil || len(l.ShortCode) != 7 || seen[l.ShortCode] {
-			t.Fatalf("got %v, %v", l, err)
+			t.Fatalf("Create = %v, %v; want a new code of 7 characters", l, err)
 		}
 		seen[l.ShortCode] = true
 	}
@@ -142,7 +142,7 @@ func TestLinksWithoutAliasGetRandomCode(t *testing.T) {
 }
 
 // An idempotency key is remembered for a day. After that it may name another request.
-func TestAnIdempotencyKeyIsFreeAgainAfterADay(t *testing.T) {
+func TestIdempotencyKeyExpiresAfterOneDay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, client := start(t)
 		defer c.Close()
@@ -159,7 +159,7 @@ func TestAnIdempotencyKeyIsFreeAgainAfterADay(t *testing.T) {
 
 		time.Sleep(25 * time.Hour)
 		if l, err := client.Create(ctx, other); err != nil || l.LongUrl != other.LongUrl {
-			t.Errorf("another request with the key a day later: %v, %v", l, err)
+			t.Errorf("another request with the key a day later: got %v, %v; want a new link", l, err)
 		}
 	})
 }
@@ -168,8 +168,8 @@ func TestInvalidRequestsAreRejected(t *testing.T) {
 	c, client := start(t)
 	defer c.Close()
 
-	late := &timestamppb.Timestamp{Seconds: 1 << 60}
-	for name, q := range map[string]*pb.CreateRequest{
+	outOfRange := &timestamppb.Timestamp{Seconds: 1 << 60}
+	for name, req := range map[string]*pb.CreateRequest{
 		"no URL":              {},
 		"a script":            {LongUrl: "javascript:alert(1)"},
 		"no host":             {LongUrl: "https://?path"},
@@ -177,21 +177,21 @@ func TestInvalidRequestsAreRejected(t *testing.T) {
 		"a short alias":       {LongUrl: longURL, Alias: "ab"},
 		"a path as alias":     {LongUrl: longURL, Alias: "a/b/c"},
 		"a path of the node":  {LongUrl: longURL, Alias: "metrics"},
-		"no time":             {LongUrl: longURL, ExpiresAt: late},
+		"no time":             {LongUrl: longURL, ExpiresAt: outOfRange},
 	} {
-		if l, err := client.Create(t.Context(), q); status.Code(err) != codes.InvalidArgument {
+		if l, err := client.Create(t.Context(), req); status.Code(err) != codes.InvalidArgument {
 			t.Errorf("%s: got %v, error %v; want INVALID", name, l, err)
 		}
 	}
 
-	for name, q := range map[string]*pb.UpdateRequest{
+	for name, req := range map[string]*pb.UpdateRequest{
 		"nothing to change":        {},
 		"a script":                 {LongUrl: proto.String("javascript:alert(1)")},
 		"expires_at and permanent": {ExpiresAt: timestamppb.Now(), Permanent: true},
-		"invalid expires_at":       {ExpiresAt: late},
+		"invalid expires_at":       {ExpiresAt: outOfRange},
 	} {
-		q.ShortCode = "docs"
-		if l, err := client.Update(t.Context(), q); status.Code(err) != codes.InvalidArgument {
+		req.ShortCode = "docs"
+		if l, err := client.Update(t.Context(), req); status.Code(err) != codes.InvalidArgument {
 			t.Errorf("%s: got %v, error %v; want INVALID", name, l, err)
 		}
 	}
@@ -201,10 +201,10 @@ func TestInvalidRequestsAreRejected(t *testing.T) {
 	}
 
 	for name, code := range map[string]string{"a long code": strings.Repeat("x", 513), "a code with a NUL": "a\x00b", "not UTF-8": "\xff"} {
-		_, updated := client.Update(t.Context(), &pb.UpdateRequest{ShortCode: code, Permanent: true})
-		_, deleted := client.Delete(t.Context(), &pb.DeleteRequest{ShortCode: code})
-		_, resolved := client.Resolve(t.Context(), &pb.ResolveRequest{ShortCode: code})
-		for _, err := range []error{updated, deleted, resolved} {
+		_, updateErr := client.Update(t.Context(), &pb.UpdateRequest{ShortCode: code, Permanent: true})
+		_, deleteErr := client.Delete(t.Context(), &pb.DeleteRequest{ShortCode: code})
+		_, resolveErr := client.Resolve(t.Context(), &pb.ResolveRequest{ShortCode: code})
+		for _, err := range []error{updateErr, deleteErr, resolveErr} {
 			if status.Code(err) != codes.InvalidArgument {
 				t.Errorf("%s: got error %v, want INVALID", name, err)
 			}
@@ -212,7 +212,7 @@ func TestInvalidRequestsAreRejected(t *testing.T) {
 	}
 }
 
-// Otherwise, every replica would store them. An error message must not repeat a long code either, because gRPC could
+// Every replica would store an invalid code that reached a shard. An error message must not repeat a long code either, because gRPC could
 // not send it.
 func TestInvalidCodesReachNoShard(t *testing.T) {
 	c, client := start(t)
@@ -220,9 +220,9 @@ func TestInvalidCodesReachNoShard(t *testing.T) {
 
 	for name, code := range map[string]string{"a long code": strings.Repeat("c", 1000), "a huge code": strings.Repeat("\x00", 1<<20), "a code that is not UTF-8": "\xff"} {
 		entries := c.Of(code).Entries
-		_, deleted := client.Delete(t.Context(), &pb.DeleteRequest{ShortCode: code})
-		_, resolved := client.Resolve(t.Context(), &pb.ResolveRequest{ShortCode: code})
-		for _, err := range []error{deleted, resolved} {
+		_, deleteErr := client.Delete(t.Context(), &pb.DeleteRequest{ShortCode: code})
+		_, resolveErr := client.Resolve(t.Context(), &pb.ResolveRequest{ShortCode: code})
+		for _, err := range []error{deleteErr, resolveErr} {
 			if status.Code(err) != codes.InvalidArgument || len(err.Error()) > 200 {
 				t.Errorf("%s: got error %.200v, want a short INVALID", name, err)
 			}
@@ -234,13 +234,14 @@ func TestInvalidCodesReachNoShard(t *testing.T) {
 	}
 }
 
-// A cache may keep a 404 or 410 that says nothing about it, and would give it out after the link was made or prolonged.
-func TestCachesKeepNoResponse(t *testing.T) {
+// An HTTP cache may store a 404 or 410 that has no Cache-Control header, and would serve it after the link was created or
+// extended.
+func TestResponsesHaveCacheControlNoStore(t *testing.T) {
 	c, client := start(t)
 	defer c.Close()
 
-	for _, q := range []*pb.CreateRequest{{Alias: "docs", LongUrl: longURL}, {Alias: "old", LongUrl: longURL, ExpiresAt: timestamppb.Now()}} {
-		if _, err := client.Create(t.Context(), q); err != nil {
+	for _, req := range []*pb.CreateRequest{{Alias: "docs", LongUrl: longURL}, {Alias: "old", LongUrl: longURL, ExpiresAt: timestamppb.Now()}} {
+		if _, err := client.Create(t.Context(), req); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -256,7 +257,7 @@ func TestCachesKeepNoResponse(t *testing.T) {
 	}
 }
 
-func TestABodyThatIsNotUnderstoodIsExplained(t *testing.T) {
+func TestMalformedBodyReturnsDescriptiveError(t *testing.T) {
 	c, _ := start(t)
 	defer c.Close()
 
@@ -276,7 +277,7 @@ func TestABodyThatIsNotUnderstoodIsExplained(t *testing.T) {
 	}
 }
 
-func TestAWrongMethodIsToldTheRightOnes(t *testing.T) {
+func TestWrongMethodReturnsAllowHeader(t *testing.T) {
 	c, _ := start(t)
 	defer c.Close()
 

@@ -18,13 +18,15 @@ import (
 // ownerName returns the name that a grant must cover to make user the owner. A link without an owner requires "*".
 func ownerName(user string) string { return cmp.Or(user, "*") }
 
+// createNames returns the names that the client's grants must cover for req. The other ...Names functions do the same for
+// their requests.
 func (s *service) createNames(req *pb.CreateRequest) []string {
 	return tenant.Given(ownerName(req.GetUserId()), s.domains.GrantName(req.GetDomain()))
 }
 
-// allowImported checks the two kinds of import that only an admin of all links may make: a link that is taken down, and a
-// code with trailing punctuation. Such a code is how a shorter one may appear in pasted text, so it could capture that
-// link's visitors.
+// allowImported returns a permission error if req is an import that only an admin of all links may make: a link that is
+// taken down, or a code with trailing punctuation. For example, "docs." would capture visitors of "docs" who copied the link
+// from the end of a sentence.
 func allowImported(p *access.Principal, req *pb.CreateRequest) error {
 	adminOnly := req.Imported.GetTakedownReason() != "" || (req.Imported != nil && target.HasTrailingPunct(req.Alias))
 	if adminOnly && shards.KeepTakenDown(p) {
@@ -34,9 +36,9 @@ func allowImported(p *access.Principal, req *pb.CreateRequest) error {
 }
 
 func (s *service) batchNames(req *pb.CreateBatchRequest) (names []string) {
-	for _, one := range req.Links {
-		if one.Unreadable == "" { // an unreadable link is rejected anyway
-			names = append(names, s.createNames(one)...)
+	for _, item := range req.Links {
+		if item.Unreadable == "" { // an unreadable link is rejected anyway
+			names = append(names, s.createNames(item)...)
 		}
 	}
 

@@ -16,7 +16,7 @@ import (
 // Bounds of --link-staleness. A change may have to wait that long, so the maximum is well below the request timeout.
 const minStaleness, maxStaleness = 10 * time.Millisecond, 5 * time.Second
 
-const minCache = 1 << 20
+const minCacheBytes = 1 << 20
 
 // Options are a node's settings for short links.
 type Options struct {
@@ -54,7 +54,7 @@ func (o *Options) Check() error {
 	switch {
 	case o.Staleness < minStaleness || o.Staleness > maxStaleness:
 		return fmt.Errorf("--link-staleness must be %v to %v", minStaleness, maxStaleness)
-	case o.CacheBytes != 0 && o.CacheBytes < minCache:
+	case o.CacheBytes != 0 && o.CacheBytes < minCacheBytes:
 		return errors.New("--link-cache must be at least 1MiB")
 	case o.Misses < 0:
 		return errors.New("--link-misses must be 0 or more")

@@ -32,8 +32,8 @@ func (s *service) qrCode(ctx context.Context, req *pb.QRCodeRequest) (*pb.Image,
 
 	switch strings.ToLower(req.Format) {
 	case "", "png":
-		const compressor = 1 << 20
-		if err := budget.From(ctx).Reserve(ctx, int64(size*size)+compressor); err != nil {
+		const compressorBytes = 1 << 20 // estimated memory of the PNG encoder
+		if err := budget.From(ctx).Reserve(ctx, int64(size*size)+compressorBytes); err != nil {
 			return nil, err
 		}
 

@@ -57,7 +57,7 @@ func renderText(r io.Reader) (image.Image, error) {
 	return m, err
 }
 
-func TestAnotherLibraryReadsTheShortURLFromQRCodes(t *testing.T) {
+func TestQRCodeDecodesToShortURL(t *testing.T) {
 	c, client := start(t)
 	defer c.Close()
 

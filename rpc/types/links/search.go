@@ -24,8 +24,8 @@ const (
 	// maxTextBytes bounds the cost of the case-insensitive comparison, which grows with the length of the text.
 	maxTextBytes  = 128
 	maxTokenBytes = 1024
-	// searchTime is how long a call looks for more matches before it returns a short page.
-	searchTime = 2 * time.Second
+	// searchTimeLimit is how long a call looks for more matches before it returns a partial page.
+	searchTimeLimit = 2 * time.Second
 )
 
 func (s *service) listUser(ctx context.Context, req *pb.SearchRequest) (*pb.SearchResponse, error) {
@@ -78,7 +78,7 @@ func (s *service) find(ctx context.Context, role access.Role, req *pb.SearchRequ
 	}
 
 	scan.Owners = shards.Owners(access.From(ctx), role)
-	start := scan.After
+	startCursor := scan.After
 
 	// Links are spread evenly, so twice a shard's share of the page almost always fills the page in one round.
 	scan.Limit = uint32(min(pageSize, 2*pageSize/len(s.node.Topology().Shards)+8))
@@ -86,7 +86,7 @@ func (s *service) find(ctx context.Context, role access.Role, req *pb.SearchRequ
 
 	size := 0
 	full := func() bool { return len(resp.Links) == pageSize || size >= serve.MaxPageBytes }
-	for begun := time.Now(); ; {
+	for startTime := time.Now(); ; {
 		pages, total, err := shards.ScanAll(ctx, s.node, scan)
 		if err != nil {
 			return nil, err
@@ -107,17 +107,17 @@ func (s *service) find(ctx context.Context, role access.Role, req *pb.SearchRequ
 		}
 
 		// Return a short page when time is up, but only if the cursor has advanced.
-		next := resumeAt(scan, resp.Links)
-		if next == nil || full() || (time.Since(begun) > searchTime && bytes.Compare(next, start) > 0) {
+		next := nextCursor(scan, resp.Links)
+		if next == nil || full() || (time.Since(startTime) > searchTimeLimit && bytes.Compare(next, startCursor) > 0) {
 			resp.NextPageToken = base64.RawURLEncoding.EncodeToString(next)
 			return resp, nil
 		}
 	}
 }
 
-// resumeAt returns the cursor for the next page. A position contains a link's code, which must not leak to other tenants.
+// nextCursor returns the cursor for the next page. A position contains a link's code, which must not leak to other tenants.
 // A tenant therefore gets the position of its own last link, or a position with only a time.
-func resumeAt(scan *pb.Scan, page []*pb.Link) []byte {
+func nextCursor(scan *pb.Scan, page []*pb.Link) []byte {
 	if scan.Owners == nil || scan.After == nil {
 		return scan.After
 	}
@@ -191,19 +191,19 @@ func (s *service) scanOf(req *pb.SearchRequest) (*pb.Scan, error) {
 		return scan, nil
 	}
 
-	for _, r := range req.Text { // state machines have no Unicode tables
-		spellings := []rune{r}
+	for _, r := range req.Text { // fold case here: state machines must not depend on the Unicode version
+		caseVariants := []rune{r}
 		for other := unicode.SimpleFold(r); other != r; other = unicode.SimpleFold(other) {
-			spellings = append(spellings, other)
+			caseVariants = append(caseVariants, other)
 		}
-		scan.Text = append(scan.Text, string(spellings))
+		scan.Text = append(scan.Text, string(caseVariants))
 	}
 	return scan, nil
 }
 
 // readAsURL interprets search text as a URL with an optional scheme. It returns the text in the canonical form of stored
 // targets, and the link or domain of this service that the text names. Either result may be empty.
-func (s *service) readAsURL(text string) (stored string, own *pb.Address) {
+func (s *service) readAsURL(text string) (targetText string, shortURL *pb.Address) {
 	scheme := ""
 	if !strings.Contains(text, "://") {
 		scheme = "https://"
@@ -215,9 +215,9 @@ func (s *service) readAsURL(text string) (stored string, own *pb.Address) {
 	}
 
 	host, _ := target.Host(canonical)
-	if scheme == "" || strings.Contains(host, "xn--") { // other words could be misread, such as 2026 as an address
-		if stored = canonical[len(scheme):]; !strings.HasSuffix(text, "/") {
-			stored = strings.TrimSuffix(stored, "/")
+	if scheme == "" || strings.Contains(host, "xn--") { // a plain word could be misread: 2026 parses as an IP address
+		if targetText = canonical[len(scheme):]; !strings.HasSuffix(text, "/") {
+			targetText = strings.TrimSuffix(targetText, "/")
 		}
 	}
 
@@ -226,8 +226,8 @@ func (s *service) readAsURL(text string) (stored string, own *pb.Address) {
 			canonical = "/" + rest
 		}
 		if u, err := url.Parse(canonical); err == nil {
-			own = &pb.Address{Domain: domains.Stored(d), Code: strings.Trim(u.Path, "/")}
+			shortURL = &pb.Address{Domain: domains.Stored(d), Code: strings.Trim(u.Path, "/")}
 		}
 	}
-	return stored, own
+	return targetText, shortURL
 }

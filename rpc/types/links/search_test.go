@@ -23,21 +23,21 @@ func TestSearchListsEachMatchOnceNewestFirst(t *testing.T) {
 		const n = 90
 		var made []*timestamppb.Timestamp
 		for i := range n {
-			q := &pb.CreateRequest{
+			req := &pb.CreateRequest{
 				Alias: fmt.Sprint("link", i), UserId: fmt.Sprint("user", i%3), Tags: []string{fmt.Sprint("tag", i%5), "all", "all"},
 				Domain: []string{"", "go.example"}[i%2], Title: fmt.Sprint("Übung ", i%7),
 			}
 
 			for range 3 { // large links make shards stop before their page is full
-				q.Rules = append(q.Rules, &pb.Rule{Device: "ios", LongUrl: longURL + strings.Repeat("x", 8000)})
+				req.Rules = append(req.Rules, &pb.Rule{Device: "ios", LongUrl: longURL + strings.Repeat("x", 8000)})
 			}
 
-			made = append(made, mustCreate(t, client, q).CreatedAt)
+			made = append(made, mustCreate(t, client, req).CreatedAt)
 			time.Sleep(time.Millisecond)
 		}
 
 		for _, tt := range []struct {
-			q       *pb.SearchRequest
+			req     *pb.SearchRequest
 			match   func(i int) bool
 			counted bool
 		}{
@@ -57,44 +57,44 @@ func TestSearchListsEachMatchOnceNewestFirst(t *testing.T) {
 				}
 			}
 
-			for _, tt.q.PageSize = range []uint32{7, 1000} {
+			for _, tt.req.PageSize = range []uint32{7, 1000} {
 				var got []string
-				for more := true; more; more = tt.q.PageToken != "" {
-					page, err := client.Search(t.Context(), tt.q)
+				for more := true; more; more = tt.req.PageToken != "" {
+					page, err := client.Search(t.Context(), tt.req)
 					if err != nil {
 						t.Fatal(err)
 					}
-					if (page.Total != nil) != tt.counted || (tt.counted && int(*page.Total) != len(want)) || len(page.Links) > int(tt.q.PageSize) {
-						t.Errorf("%v: got a page of %d with total %d, want total %d: %v", tt.q, len(page.Links), page.GetTotal(), len(want), tt.counted)
+					if (page.Total != nil) != tt.counted || (tt.counted && int(*page.Total) != len(want)) || len(page.Links) > int(tt.req.PageSize) {
+						t.Errorf("%v: got a page of %d with total %d, want total %d: %v", tt.req, len(page.Links), page.GetTotal(), len(want), tt.counted)
 					}
 
 					for _, l := range page.Links {
 						got = append(got, l.ShortCode)
 					}
-					tt.q.PageToken = page.NextPageToken
+					tt.req.PageToken = page.NextPageToken
 				}
 
 				if !slices.Equal(got, want) {
-					t.Errorf("%v: got %v, want %v", tt.q, got, want)
+					t.Errorf("%v: got %v, want %v", tt.req, got, want)
 				}
 			}
 		}
 	})
 }
 
-func TestSearchFindsURLsAsPeopleWriteThem(t *testing.T) {
+func TestSearchMatchesNonCanonicalURLs(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 		c.REST("POST", "/api/v1/link-domains", `{"name": "go.example"}`)
 		c.REST("POST", "/api/v1/link-domains", `{"name": "s.example", "default": true}`)
 
 		long := "https://a.test/" + strings.Repeat("é", maxTextBytes)
-		for _, q := range []*pb.CreateRequest{
+		for _, req := range []*pb.CreateRequest{
 			{Alias: "city", LongUrl: "https://münchen.test/my file"},
 			{Alias: "wiki", LongUrl: "https://a.test/5%/Москва%4"},
 			{Alias: "long", LongUrl: long, Domain: "go.example"},
 			{Alias: "rule", Domain: "go.example", Rules: []*pb.Rule{{Device: "ios", LongUrl: "https://evil.test/"}}},
 		} {
-			mustCreate(t, client, q)
+			mustCreate(t, client, req)
 		}
 
 		for text, want := range map[string]string{
@@ -121,14 +121,14 @@ func TestSearchFindsURLsAsPeopleWriteThem(t *testing.T) {
 	})
 }
 
-func TestPageTokensOfTenantsNameNoOtherLink(t *testing.T) {
+func TestPageTokenDoesNotLeakOtherTenantsCodes(t *testing.T) {
 	link := func(code string, second int64) *pb.Link {
 		return &pb.Link{ShortCode: code, CreatedAt: &timestamppb.Timestamp{Seconds: second}}
 	}
 
 	scan := &pb.Scan{Owners: []string{"shop/*"}, After: links.Position(link("secret", 5))}
 	for _, own := range []*pb.Link{link("own", 6), link("own", 5)} {
-		got := resumeAt(scan, []*pb.Link{own})
+		got := nextCursor(scan, []*pb.Link{own})
 		if bytes.Contains(got, []byte("secret")) || !links.IsPosition(got) {
 			t.Errorf("got %q, want a position without the code secret", got)
 		}

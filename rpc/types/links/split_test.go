@@ -18,18 +18,19 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
 )
 
-// splitting is a cluster whose shards split before one step of a request.
-type splitting struct {
+// splittingCluster is a cluster whose shards split before one step of a request.
+type splittingCluster struct {
 	*servetest.Cluster
 	pb.LinksClient
-	step  int
-	fired bool
+	step  int  // the step of the request before which the shards split
+	fired bool // the request reached that step
 }
 
-// atEachStep runs a test once for each step of the request that it passes to during, and once without a split.
-func atEachStep(t *testing.T, test func(*testing.T, *splitting)) {
+// splitAtEachStep runs test repeatedly, splitting the shards before step 1, 2, ... of the request that test passes to
+// callDuringSplit. The last run has no split.
+func splitAtEachStep(t *testing.T, test func(*testing.T, *splittingCluster)) {
 	t.Helper()
-	for s := (&splitting{step: 1, fired: true}); s.fired && !t.Failed(); s.step++ {
+	for s := (&splittingCluster{step: 1, fired: true}); s.fired && !t.Failed(); s.step++ {
 		inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 			s.Cluster = c
 			s.LinksClient = client
@@ -38,43 +39,44 @@ func atEachStep(t *testing.T, test func(*testing.T, *splitting)) {
 	}
 }
 
-// during returns the response to a request that meets the split.
-func during[R any](t *testing.T, s *splitting, request func(context.Context) (R, error)) R {
+// callDuringSplit sends a request, splits the shards before its step s.step, and returns the response.
+func callDuringSplit[R any](t *testing.T, s *splittingCluster, request func(context.Context) (R, error)) R {
 	t.Helper()
 	fired := s.SplitBefore(s.step)
 
-	r, err := request(withKey(t.Context(), "key"))
+	resp, err := request(withIdempotencyKey(t.Context(), "key"))
 	if s.fired = fired(); err != nil {
 		t.Fatalf("split before step %d: %v", s.step, err)
 	}
 
 	s.BeforeStep(1, func(uint32) {})
-	return r
+	return resp
 }
 
-// repeated is like during. After another split, the request must get the same response with the first and the last topology.
-func repeated[R proto.Message](t *testing.T, s *splitting, request func(context.Context) (R, error)) {
+// checkRetryAfterSplit sends a request with callDuringSplit and then splits all shards again. A retry must get the same
+// response, with both the old and the new topology.
+func checkRetryAfterSplit[R proto.Message](t *testing.T, s *splittingCluster, request func(context.Context) (R, error)) {
 	t.Helper()
-	want := during(t, s, request)
+	want := callDuringSplit(t, s, request)
 	s.SplitAll()
 	s.SetTopology(s.Map)
 
 	for range 2 {
-		if got, err := request(withKey(t.Context(), "key")); err != nil || !proto.Equal(got, want) {
+		if got, err := request(withIdempotencyKey(t.Context(), "key")); err != nil || !proto.Equal(got, want) {
 			t.Fatalf("split before step %d: the repetition got %v, %v; want %v", s.step, got, err, want)
 		}
 		s.Publish()
 	}
 }
 
-func (s *splitting) wantLinks(t *testing.T, want int) {
+func (s *splittingCluster) wantLinks(t *testing.T, want int) {
 	t.Helper()
 	if got := totalLinks(t, s); got != want {
 		t.Errorf("split before step %d: got %d links, want %d", s.step, got, want)
 	}
 }
 
-// codeNear returns a code in one of the 256 slots from first.
+// codeNear returns a code whose slot is in [first, first+256).
 func codeNear(first uint16) string {
 	for i := 0; ; i++ {
 		if code := fmt.Sprint("code", i); routing.Slot(code)-first < 256 {
@@ -92,8 +94,8 @@ func TestCreationTakesEffectOnceAcrossSplits(t *testing.T) {
 		batch.Links = append(batch.Links, &pb.CreateRequest{LongUrl: fmt.Sprint(longURL, i), Reuse: i%2 == 0})
 	}
 
-	atEachStep(t, func(t *testing.T, s *splitting) {
-		repeated(t, s, func(ctx context.Context) (*pb.CreateBatchResponse, error) {
+	splitAtEachStep(t, func(t *testing.T, s *splittingCluster) {
+		checkRetryAfterSplit(t, s, func(ctx context.Context) (*pb.CreateBatchResponse, error) {
 			return s.CreateBatch(ctx, proto.CloneOf(batch))
 		})
 		s.wantLinks(t, len(batch.Links))
@@ -107,8 +109,8 @@ func TestFramesCreateOnceAcrossSplits(t *testing.T) {
 		f.Ops = append(f.Ops, servetest.Packed(&corepb.Op{Type: links.TypeID, Method: frameCreate, Request: body})...)
 	}
 
-	atEachStep(t, func(t *testing.T, s *splitting) {
-		repeated(t, s, func(context.Context) (*pb.SearchResponse, error) {
+	splitAtEachStep(t, func(t *testing.T, s *splittingCluster) {
+		checkRetryAfterSplit(t, s, func(context.Context) (*pb.SearchResponse, error) {
 			made := new(pb.SearchResponse)
 			for _, r := range s.Frames(f)[0].Results {
 				l := new(pb.Link)
@@ -127,8 +129,8 @@ func TestFramesCreateOnceAcrossSplits(t *testing.T) {
 func TestScarceCodesAreDrawnOnceAcrossSplits(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 		var fill []fsm.Call
-		for _, a := range letters {
-			for _, b := range letters {
+		for _, a := range codeAlphabet {
+			for _, b := range codeAlphabet {
 				if code := string(a) + string(b); c.Of(code).ID == 1 {
 					fill = append(fill, shards.Call(links.OpInsert, &pb.Insert{Link: &pb.Link{ShortCode: code}}))
 				}
@@ -144,7 +146,7 @@ func TestScarceCodesAreDrawnOnceAcrossSplits(t *testing.T) {
 		codes := make(map[int]string)
 		for range 3 {
 			for i := range 24 { // some requests find their first shard full
-				l, err := client.Create(withKey(t.Context(), fmt.Sprint(i)), &pb.CreateRequest{LongUrl: longURL, CodeLength: 2})
+				l, err := client.Create(withIdempotencyKey(t.Context(), fmt.Sprint(i)), &pb.CreateRequest{LongUrl: longURL, CodeLength: 2})
 				if first, ok := codes[i]; err != nil || (ok && l.ShortCode != first) {
 					t.Fatalf("request %d: got %v, %v; want the code %q", i, l, err, first)
 				}
@@ -157,17 +159,17 @@ func TestScarceCodesAreDrawnOnceAcrossSplits(t *testing.T) {
 	})
 }
 
-func TestConcurrentReuseMeetsAcrossASplit(t *testing.T) {
+func TestConcurrentReuseCreatesOneLinkAcrossSplit(t *testing.T) {
 	for i := range 16 { // the rival's code is random
 		inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
-			q := &pb.CreateRequest{LongUrl: fmt.Sprint(longURL, i), Reuse: true}
+			req := &pb.CreateRequest{LongUrl: fmt.Sprint(longURL, i), Reuse: true}
 			var rival *pb.Link
 			c.BeforeStep(len(c.Shards)+1, func(uint32) {
-				rival = mustCreate(t, client, proto.CloneOf(q))
+				rival = mustCreate(t, client, proto.CloneOf(req))
 				c.SplitAll()
 			})
 
-			if got := mustCreate(t, client, q); got.ShortCode != rival.GetShortCode() {
+			if got := mustCreate(t, client, req); got.ShortCode != rival.GetShortCode() {
 				t.Errorf("got the code %q, want %q", got.ShortCode, rival.GetShortCode())
 			}
 		})
@@ -176,7 +178,7 @@ func TestConcurrentReuseMeetsAcrossASplit(t *testing.T) {
 
 func TestRenameTakesEffectOnceAcrossSplits(t *testing.T) {
 	for _, slots := range [][]uint16{{lowerHalf, upperHalf}, {upperHalf, lowerHalf}, {upperHalf, lowerHalf, 20_000}} {
-		atEachStep(t, func(t *testing.T, s *splitting) {
+		splitAtEachStep(t, func(t *testing.T, s *splittingCluster) {
 			mustCreate(t, s, &pb.CreateRequest{Alias: codeNear(slots[0]), Title: "title"})
 			from := codeNear(slots[len(slots)-2])
 			to := codeNear(slots[len(slots)-1])
@@ -184,7 +186,7 @@ func TestRenameTakesEffectOnceAcrossSplits(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			repeated(t, s, func(ctx context.Context) (*pb.Link, error) {
+			checkRetryAfterSplit(t, s, func(ctx context.Context) (*pb.Link, error) {
 				return s.Update(ctx, &pb.UpdateRequest{ShortCode: from, Alias: &to})
 			})
 
@@ -206,12 +208,12 @@ func createMany(t *testing.T, client pb.LinksClient, n int) {
 
 func TestPagesAreCompleteAcrossSplits(t *testing.T) {
 	const n = 20
-	atEachStep(t, func(t *testing.T, s *splitting) {
+	splitAtEachStep(t, func(t *testing.T, s *splittingCluster) {
 		createMany(t, s, n)
 		seen := make(map[string]bool)
-		listed := during(t, s, func(ctx context.Context) (listed int, _ error) {
-			for q := (&pb.SearchRequest{UserId: "alice", PageSize: 8}); listed == 0 || q.PageToken != ""; {
-				page, err := s.Search(ctx, q)
+		listed := callDuringSplit(t, s, func(ctx context.Context) (listed int, _ error) {
+			for req := (&pb.SearchRequest{UserId: "alice", PageSize: 8}); listed == 0 || req.PageToken != ""; {
+				page, err := s.Search(ctx, req)
 				if err != nil || page.GetTotal() != n {
 					t.Fatalf("split before step %d: got a total of %d, %v; want %d", s.step, page.GetTotal(), err, n)
 				}
@@ -221,7 +223,7 @@ func TestPagesAreCompleteAcrossSplits(t *testing.T) {
 				}
 
 				listed += len(page.Links)
-				q.PageToken = page.NextPageToken
+				req.PageToken = page.NextPageToken
 			}
 			return listed, nil
 		})
@@ -231,7 +233,7 @@ func TestPagesAreCompleteAcrossSplits(t *testing.T) {
 	})
 }
 
-func TestLargeTotalsAreCountedOnceAfterASplit(t *testing.T) {
+func TestLargeTotalsAreRecountedOnceAfterSplit(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 		const n = 1200
 		body, _ := proto.Marshal(&pb.CreateRequest{LongUrl: longURL})
@@ -254,13 +256,13 @@ func TestLargeTotalsAreCountedOnceAfterASplit(t *testing.T) {
 }
 
 func TestErasureCoversBothHalves(t *testing.T) {
-	atEachStep(t, func(t *testing.T, s *splitting) {
+	splitAtEachStep(t, func(t *testing.T, s *splittingCluster) {
 		createMany(t, s, 20)
-		r := during(t, s, func(ctx context.Context) (*pb.EraseUserResponse, error) {
+		resp := callDuringSplit(t, s, func(ctx context.Context) (*pb.EraseUserResponse, error) {
 			return s.EraseUser(ctx, &pb.EraseUserRequest{UserId: "alice"})
 		})
-		if r.Deleted != 20 || r.More {
-			t.Errorf("split before step %d: got %v, want 20 deleted links", s.step, r)
+		if resp.Deleted != 20 || resp.More {
+			t.Errorf("split before step %d: got %v, want 20 deleted links", s.step, resp)
 		}
 
 		s.wantLinks(t, 0)
@@ -269,9 +271,9 @@ func TestErasureCoversBothHalves(t *testing.T) {
 
 func TestClickLimitAndStatisticsAreExactAcrossSplits(t *testing.T) {
 	code := codeNear(upperHalf)
-	atEachStep(t, func(t *testing.T, s *splitting) {
+	splitAtEachStep(t, func(t *testing.T, s *splittingCluster) {
 		mustCreate(t, s, &pb.CreateRequest{Alias: code, MaxClicks: new(uint32(2))})
-		r := during(t, s, func(ctx context.Context) (*pb.StatsResponse, error) {
+		resp := callDuringSplit(t, s, func(ctx context.Context) (*pb.StatsResponse, error) {
 			for i, want := range []int{http.StatusFound, http.StatusFound, http.StatusGone} {
 				if got, _ := follow(s.Cluster, "/"+code); got != want {
 					t.Errorf("split before step %d: visit %d got %d, want %d", s.step, i, got, want)
@@ -279,8 +281,8 @@ func TestClickLimitAndStatisticsAreExactAcrossSplits(t *testing.T) {
 			}
 			return pb.NewStatisticsClient(s.Conn).Stats(ctx, &pb.StatsRequest{ShortCode: code})
 		})
-		if r.LinkClicks != 2 || r.Clicks != 2 {
-			t.Errorf("split before step %d: got %d clicks and %d in the statistics, want 2", s.step, r.LinkClicks, r.Clicks)
+		if resp.LinkClicks != 2 || resp.Clicks != 2 {
+			t.Errorf("split before step %d: got %d clicks and %d in the statistics, want 2", s.step, resp.LinkClicks, resp.Clicks)
 		}
 	})
 }

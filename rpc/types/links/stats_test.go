@@ -25,7 +25,7 @@ func clickFrom(t *testing.T, c *servetest.Cluster, code, referrer string) {
 	}
 }
 
-func TestSeriesFollowTheCalendarOfTheTimeZone(t *testing.T) {
+func TestStatsSeriesUsesRequestedTimeZone(t *testing.T) {
 	testenv.Slow(t)
 	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 		mustCreate(t, client, &pb.CreateRequest{Alias: "home"})
@@ -38,15 +38,15 @@ func TestSeriesFollowTheCalendarOfTheTimeZone(t *testing.T) {
 
 		check := func(query, want string) {
 			t.Helper()
-			_, r := c.REST("GET", "/api/v1/links/home/stats?"+query, "")
+			_, resp := c.REST("GET", "/api/v1/links/home/stats?"+query, "")
 
-			got := fmt.Sprint(r["clicks"])
-			series, _ := r["series"].([]any)
+			got := fmt.Sprint(resp["clicks"])
+			series, _ := resp["series"].([]any)
 			for _, p := range series {
 				got += fmt.Sprintf(" %v=%v", p.(map[string]any)["start"], p.(map[string]any)["clicks"])
 			}
 
-			if r["approximate"] == true {
+			if resp["approximate"] == true {
 				got += " approximate"
 			}
 			if got = strings.ReplaceAll(got, "2000-", ""); got != want {
@@ -78,14 +78,14 @@ func TestStatsRejectBadRequests(t *testing.T) {
 			"": 404, "interval=week": 400, "time_zone=Mars": 400, "time_zone=Local": 400, "time_zone=./localtime": 400,
 			"from=soon": 400, "from=2000-01-02&to=2000-01-01": 400,
 		} {
-			if got, r := c.REST("GET", "/api/v1/links/none/stats?"+query, ""); got != want {
-				t.Errorf("%s: got %d %v, want %d", query, got, r, want)
+			if got, resp := c.REST("GET", "/api/v1/links/none/stats?"+query, ""); got != want {
+				t.Errorf("%s: got %d %v, want %d", query, got, resp, want)
 			}
 		}
 	})
 }
 
-func TestStatsAsCSVHaveNoFormulas(t *testing.T) {
+func TestStatsCSVEscapesFormulas(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 		mustCreate(t, client, &pb.CreateRequest{Alias: "home", MaxClicks: new(uint32(5))})
 		clickFrom(t, c, "home", "https://-a1/")

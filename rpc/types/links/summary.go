@@ -16,40 +16,40 @@ import (
 
 const (
 	maxMostVisited = 100
-	// maxSums is the number of tags and domains at which a summary ends its page.
+	// maxSums is the number of distinct tags and domains after which a summary returns a partial page.
 	maxSums = 5000
-	// walkedLinks is the number of links that walk reads at a time.
-	walkedLinks = 1000
+	// walkPageSize is the number of links that walk reads at a time.
+	walkPageSize = 1000
 )
 
-// walk passes the results of a search to visit, page by page, until visit returns false or searchTime has passed. It
+// walk passes the results of a search to visit, page by page, until visit returns false or searchTimeLimit has passed. It
 // returns the page token for the remaining results.
 func (s *service) walk(ctx context.Context, req *pb.SearchRequest, visit func([]*pb.Link) bool) (next string, err error) {
 	req = proto.CloneOf(req)
-	req.PageSize = walkedLinks
+	req.PageSize = walkPageSize
 
-	for begun := time.Now(); ; {
+	for startTime := time.Now(); ; {
 		page, err := s.find(ctx, access.Read, req)
 		if err != nil {
 			return "", err
 		}
 
 		req.PageToken = page.NextPageToken
-		if !visit(page.Links) || req.PageToken == "" || time.Since(begun) > searchTime {
+		if !visit(page.Links) || req.PageToken == "" || time.Since(startTime) > searchTimeLimit {
 			return req.PageToken, nil
 		}
 	}
 }
 
 func (s *service) summarize(ctx context.Context, req *pb.SearchRequest) (resp *pb.Summary, err error) {
-	most := int(cmp.Or(req.PageSize, pb.DefaultMostVisited))
-	if most > maxMostVisited {
-		return nil, serve.Invalidf("page_size %d: a summary has 1 to %d of the most visited links", most, maxMostVisited)
+	numMostVisited := int(cmp.Or(req.PageSize, pb.DefaultMostVisited))
+	if numMostVisited > maxMostVisited {
+		return nil, serve.Invalidf("page_size %d: a summary has 1 to %d of the most visited links", numMostVisited, maxMostVisited)
 	}
 
 	resp = new(pb.Summary)
 	resp.NextPageToken, err = s.walk(ctx, req, func(found []*pb.Link) bool {
-		resp.Add(s.summaryOf(found), most)
+		resp.Add(s.summaryOf(found), numMostVisited)
 		return len(resp.Tags)+len(resp.Domains) < maxSums
 	})
 
@@ -76,9 +76,9 @@ func (s *service) summaryOf(found []*pb.Link) *pb.Summary {
 	return resp
 }
 
-// warnOfBlocked warns the client about its links that stop working because their target is in d, which the service now
-// serves.
-func (s *service) warnOfBlocked(ctx context.Context, d *pb.Domain) {
+// warnAboutBlockedLinks is called when the service starts to serve d. Links with a target in d would now loop and are
+// blocked, so it warns the client about those that the client can read.
+func (s *service) warnAboutBlockedLinks(ctx context.Context, d *pb.Domain) {
 	text := "://" + d.Name
 	count := 0
 	example := ""

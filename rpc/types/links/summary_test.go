@@ -9,30 +9,30 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-func TestASummaryAddsUpAllPagesOfLinks(t *testing.T) {
+func TestSummarizeAggregatesAllPages(t *testing.T) {
 	c, client := start(t)
 	defer c.Close()
 
-	const n = walkedLinks + 100
-	q := new(pb.CreateBatchRequest)
+	const n = walkPageSize + 100
+	req := new(pb.CreateBatchRequest)
 	for i := range uint32(n) {
-		q.Links = append(q.Links, &pb.CreateRequest{
+		req.Links = append(req.Links, &pb.CreateRequest{
 			Alias: fmt.Sprint("code", i), LongUrl: longURL, Tags: []string{"all", fmt.Sprint("rest", i%2)}, Imported: &pb.Imported{Clicks: i},
 		})
 	}
 
-	if r, err := client.CreateBatch(t.Context(), q); err != nil || r.Failed > 0 {
-		t.Fatal(r.GetFailed(), err)
+	if resp, err := client.CreateBatch(t.Context(), req); err != nil || resp.Failed > 0 {
+		t.Fatal(resp.GetFailed(), err)
 	}
 
 	all := new(pb.Summary)
-	for q := (&pb.SearchRequest{PageSize: 2}); all.Links == 0 || q.PageToken != ""; {
-		page, err := client.Summarize(t.Context(), q)
+	for req := (&pb.SearchRequest{PageSize: 2}); all.Links == 0 || req.PageToken != ""; {
+		page, err := client.Summarize(t.Context(), req)
 		if err != nil {
 			t.Fatal(err)
 		}
 		all.Add(page, 2)
-		q.PageToken = page.NextPageToken
+		req.PageToken = page.NextPageToken
 	}
 
 	const sum = n * (n - 1) / 2
@@ -48,7 +48,7 @@ func TestASummaryAddsUpAllPagesOfLinks(t *testing.T) {
 	}
 }
 
-func TestAMalformedValueFailsOnlyItsLinkInABatch(t *testing.T) {
+func TestMalformedBatchItemFailsOnlyThatItem(t *testing.T) {
 	c, _ := start(t)
 	defer c.Close()
 
@@ -57,14 +57,14 @@ func TestAMalformedValueFailsOnlyItsLinkInABatch(t *testing.T) {
 		if code, _ := follow(c, "/docs"); code != 404 {
 			t.Fatalf("before %s: got %d, want no link", path, code)
 		}
-		_, r := c.REST("POST", "/api/v1/"+path, `{"links": [{"alias": "docs", `+good+`}, {"expires_at": "2030-01-01", `+good+`}, {"pasword": "x", `+good+`}, 7]}`)
-		if results := fmt.Sprint(r["results"]); r["succeeded"] != 1.0 || r["failed"] != 3.0 || !strings.Contains(results, "expires_at") || !strings.Contains(results, "pasword") {
-			t.Errorf("%s: got %v, want one link and three errors that name their fields", path, r)
+		_, resp := c.REST("POST", "/api/v1/"+path, `{"links": [{"alias": "docs", `+good+`}, {"expires_at": "2030-01-01", `+good+`}, {"pasword": "x", `+good+`}, 7]}`)
+		if results := fmt.Sprint(resp["results"]); resp["succeeded"] != 1.0 || resp["failed"] != 3.0 || !strings.Contains(results, "expires_at") || !strings.Contains(results, "pasword") {
+			t.Errorf("%s: got %v, want one link and three errors that name their fields", path, resp)
 		}
 	}
 }
 
-func TestTheShortURLIsTheSameOnAllNodes(t *testing.T) {
+func TestShortURLIsIdenticalOnAllNodes(t *testing.T) {
 	c, _ := start(t)
 	defer c.Close()
 
@@ -74,8 +74,8 @@ func TestTheShortURLIsTheSameOnAllNodes(t *testing.T) {
 	c.REST("POST", "/api/v1/links", `{"long_url": "https://example.net/", "alias": "docs"}`)
 
 	for host, want := range map[string]string{"b.example:7481": "a.example:7480", "localhost:7480": "a.example:7480", "proxy.example": "proxy.example"} {
-		if _, r := c.REST("GET", "/api/v1/links/docs", "", "X-Forwarded-Host", host); r["short_url"] != "http://"+want+"/docs" {
-			t.Errorf("asked at %s: got %v, want the host %s", host, r["short_url"], want)
+		if _, resp := c.REST("GET", "/api/v1/links/docs", "", "X-Forwarded-Host", host); resp["short_url"] != "http://"+want+"/docs" {
+			t.Errorf("asked at %s: got %v, want the host %s", host, resp["short_url"], want)
 		}
 	}
 }

@@ -15,23 +15,23 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/links"
 )
 
-func outcomeOf(x models.Execution) *pb.Outcome {
+func outcomeOf(step models.Execution) *pb.Outcome {
 	out := new(pb.Outcome)
-	_ = proto.Unmarshal(x.Result.Body, out) // the model has encoded it
+	_ = proto.Unmarshal(step.Result.Body, out) // cannot fail: the model encoded the body
 	return out
 }
 
 // Decisive implements models.Stepper. A command decides the outcome if it is rejected, or if it does what the client
-// asked for. A request for a code also ends, with a conflict, if it meets a pointer twice.
+// asked for. A request that needs a free code also ends, with a conflict, if it finds a pointer there twice.
 func (*model) Decisive(op *history.Op, steps []models.Execution) (decisive []models.Execution) {
 	var blocked []models.Execution
-	for _, x := range steps {
-		switch out := outcomeOf(x); {
-		case x.Result.Code != fsm.OK, out.Link != nil && x.Call.Op == op.Input.(models.Request).Op:
-			decisive = append(decisive, x)
-		case out.Pointer != nil && (x.Call.Op == links.OpInsert || x.Call.Op == links.OpClaim):
-			x.Result = fsm.Result{Code: fsm.Conflict}
-			blocked = append(blocked, x)
+	for _, step := range steps {
+		switch out := outcomeOf(step); {
+		case step.Result.Code != fsm.OK, out.Link != nil && step.Call.Op == op.Input.(models.Request).Op:
+			decisive = append(decisive, step)
+		case out.Pointer != nil && (step.Call.Op == links.OpInsert || step.Call.Op == links.OpClaim):
+			step.Result = fsm.Result{Code: fsm.Conflict}
+			blocked = append(blocked, step)
 		}
 	}
 
@@ -45,7 +45,7 @@ func (*model) Decisive(op *history.Op, steps []models.Execution) (decisive []mod
 // checked by load.Judge instead.
 func (*model) Compare(op *history.Op, done []models.Execution) error {
 	got, _ := op.Output.(*pb.Link)
-	if q, _ := requestOf(op).(*pb.CreateRequest); q.GetReuse() && got != nil && len(done) == 0 {
+	if req, _ := requestOf(op).(*pb.CreateRequest); req.GetReuse() && got != nil && len(done) == 0 {
 		return nil // nodes of the previous release, as in make upgrade, send no command for a link that they have found
 	}
 	if len(done) != 1 {
@@ -57,15 +57,15 @@ func (*model) Compare(op *history.Op, done []models.Execution) error {
 		return nil
 	}
 
-	if refusal, _ := op.Output.(models.Rejection); refusal.Code != done[0].Result.Code {
-		return fmt.Errorf("the response is %s, the model says %s", refusal.Code, done[0].Result.Code)
+	if rejection, _ := op.Output.(models.Rejection); rejection.Code != done[0].Result.Code {
+		return fmt.Errorf("the response is %s, the model says %s", rejection.Code, done[0].Result.Code)
 	}
 	if got == nil {
 		return nil
 	}
 
 	want := out.Link
-	if strings.HasSuffix(got.ShortUrl, "/"+want.ShortCode) { // the host is that of some node
+	if strings.HasSuffix(got.ShortUrl, "/"+want.ShortCode) { // any node's host is acceptable
 		want.ShortUrl = got.ShortUrl
 	}
 
@@ -89,18 +89,18 @@ func (*model) CheckResponse(op *history.Op) error {
 	want := proto.CloneOf(got)
 	assign(want, requestOf(op))
 
-	switch q := requestOf(op).(type) {
+	switch req := requestOf(op).(type) {
 	case *pb.CreateRequest:
-		want.ShortCode = cmp.Or(q.Alias, got.ShortCode)
-		if q.Alias == "" && len(got.ShortCode) != int(cmp.Or(q.CodeLength, 7)) {
+		want.ShortCode = cmp.Or(req.Alias, got.ShortCode)
+		if req.Alias == "" && len(got.ShortCode) != int(cmp.Or(req.CodeLength, 7)) {
 			return errors.New("the drawn code has the wrong length")
 		}
 	case *pb.UpdateRequest:
-		want.ShortCode = cmp.Or(q.GetAlias(), q.ShortCode)
+		want.ShortCode = cmp.Or(req.GetAlias(), req.ShortCode)
 	case *pb.TakeDownRequest:
-		want.TakedownReason = q.Reason
+		want.TakedownReason = req.Reason
 	case *pb.Address:
-		want.ShortCode = q.Code
+		want.ShortCode = req.Code
 	}
 
 	if !proto.Equal(got, want) {

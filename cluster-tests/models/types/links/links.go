@@ -1,7 +1,7 @@
 // Package links contains the reference model and the test workload for short links.
 //
 // The model executes the commands of one shard, and omits statistics and searches. Guarantees that span shards are
-// checked against the history, in promises.go.
+// checked against the history, by load.Judge and load.Finish.
 package links
 
 import (
@@ -28,9 +28,8 @@ func Type() models.Type {
 	return models.Type{Name: name, ID: links.TypeID, Model: newModel, Sim: newLoad, Chaos: newLoad}
 }
 
-// remembered is how long a link can be read after it expired, or after its last change if that was later, in
-// milliseconds.
-const remembered = 30 * 24 * 3600 * 1000
+// retentionMillis is how long a link can be read after it expired, or after its last change if that was later.
+const retentionMillis = 30 * 24 * 3600 * 1000
 
 type address struct{ domain, code string }
 
@@ -41,9 +40,10 @@ type model struct {
 	pointers map[address]*pb.Pointer
 
 	lastID, revision uint64
-	indexed          bool // a backfill has stored the head, which the first link does otherwise
-	// elsewhere has the lists of the links in the other halves of splits. Their stored lengths never reach zero.
-	elsewhere []string
+	indexed          bool // a backfill has stored the head row; otherwise the first insert stores it
+	// splitOffTerms lists the index terms of links that splits left in other shards. The stored counts of these terms still
+	// include those links, so the count rows are never deleted.
+	splitOffTerms []string
 }
 
 func newModel() models.Model {
@@ -58,18 +58,18 @@ func newModel() models.Model {
 }
 
 var (
-	errNone     = fsm.Errorf(fsm.NotFound, "no link")
+	errNotFound = fsm.Errorf(fsm.NotFound, "no link")
 	errConflict = fsm.Errorf(fsm.Conflict, "conflict")
 )
 
 func millis(t *timestamppb.Timestamp) fsm.Time { return fsm.Time(t.AsTime().UnixMilli()) }
 
-func stamp(t fsm.Time) *timestamppb.Timestamp {
+func timestamp(t fsm.Time) *timestamppb.Timestamp {
 	return &timestamppb.Timestamp{Seconds: int64(t / 1000), Nanos: int32(t%1000) * 1_000_000}
 }
 
 func keptUntil(l *pb.Link) fsm.Time {
-	return max(millis(l.ExpiresAt), millis(l.UpdatedAt)) + remembered
+	return max(millis(l.ExpiresAt), millis(l.UpdatedAt)) + retentionMillis
 }
 
 // exists reports whether l is a link that can still be read.
@@ -89,8 +89,8 @@ func reusable(l *pb.Link) bool {
 	return active(l) && l.MaxClicks == nil && l.Private.GetPasswordHash() == ""
 }
 
-// alike reports whether one link may be reused in place of the other.
-func alike(a, b *pb.Link) bool {
+// interchangeable reports whether one link may be reused in place of the other.
+func interchangeable(a, b *pb.Link) bool {
 	return a.LongUrl == b.LongUrl && a.Domain == b.Domain && a.UserId == b.UserId && reusable(a) && reusable(b) &&
 		a.ForwardQuery == b.ForwardQuery && cmp.Or(a.RedirectStatus, 302) == cmp.Or(b.RedirectStatus, 302) &&
 		proto.Equal(a.ExpiresAt, b.ExpiresAt) && proto.Equal(cmp.Or(a.Utm, &pb.UTM{}), cmp.Or(b.Utm, &pb.UTM{})) &&
@@ -103,9 +103,9 @@ func outcome(at *models.Moment, l *pb.Link) *pb.Outcome {
 	return &pb.Outcome{Link: seen}
 }
 
-// touch records that a link was created or edited.
+// touch sets the update time of a created or edited link, schedules its expiry, and returns it as the outcome.
 func touch(at *models.Moment, l *pb.Link) *pb.Outcome {
-	l.UpdatedAt = stamp(at.Now)
+	l.UpdatedAt = timestamp(at.Now)
 	if l.ExpiresAt != nil {
 		at.Expire(fmt.Sprint(l.Private.Id), keptUntil(l))
 	}
@@ -129,7 +129,7 @@ func (m *model) find(at *models.Moment, a *pb.Address) (*pb.Link, *pb.Outcome, e
 	}
 
 	if !exists(at, l) || l.ShortCode != a.Code {
-		return nil, nil, errNone
+		return nil, nil, errNotFound
 	}
 	return l, nil, nil
 }
@@ -137,43 +137,44 @@ func (m *model) find(at *models.Moment, a *pb.Address) (*pb.Link, *pb.Outcome, e
 // drop deletes a link unless it is nil.
 func (m *model) drop(l *pb.Link) {
 	if l != nil {
-		m.leaveFirstCode(l)
+		m.releaseFirstCode(l)
 		delete(m.links, l.Private.Id)
 		m.revision++
 	}
 }
 
-func (m *model) leaveFirstCode(l *pb.Link) {
+// releaseFirstCode frees the code with which l was created, if l still has it.
+func (m *model) releaseFirstCode(l *pb.Link) {
 	if a := (address{l.Domain, l.ShortCode}); m.original[a] == l {
 		delete(m.original, a)
 	}
 }
 
-func (m *model) insert(at *models.Moment, q *pb.Insert) (*pb.Outcome, error) {
-	if q.Found != nil {
-		return &pb.Outcome{Link: q.Found}, nil
+func (m *model) insert(at *models.Moment, req *pb.Insert) (*pb.Outcome, error) {
+	if req.Found != nil {
+		return &pb.Outcome{Link: req.Found}, nil
 	}
 
-	l := q.Link
+	l := req.Link
 	if l.ShortCode != "" {
 		switch old, pointer, _ := m.find(at, &pb.Address{Domain: l.Domain, Code: l.ShortCode}); {
 		case pointer != nil:
 			return pointer, nil
 		case old == nil:
 			return m.add(at, l, l.ShortCode), nil
-		case q.Reuse && alike(old, l):
+		case req.Reuse && interchangeable(old, l):
 			return outcome(at, old), nil
 		}
 		return nil, errConflict
 	}
 
-	if q.Reuse {
+	if req.Reuse {
 		if old := m.newestLike(l); exists(at, old) {
 			return outcome(at, old), nil
 		}
 	}
 
-	for _, code := range q.Drawn {
+	for _, code := range req.Drawn {
 		if a := (address{l.Domain, code}); m.pointers[a] == nil && !exists(at, m.original[a]) {
 			return m.add(at, l, code), nil
 		}
@@ -183,7 +184,7 @@ func (m *model) insert(at *models.Moment, q *pb.Insert) (*pb.Outcome, error) {
 
 func (m *model) newestLike(l *pb.Link) (newest *pb.Link) {
 	for _, old := range m.links {
-		if alike(old, l) && (newest == nil || slices.Compare(links.Position(old), links.Position(newest)) < 0) {
+		if interchangeable(old, l) && (newest == nil || slices.Compare(links.Position(old), links.Position(newest)) < 0) {
 			newest = old
 		}
 	}
@@ -194,7 +195,7 @@ func (m *model) add(at *models.Moment, l *pb.Link, code string) *pb.Outcome {
 	a := address{l.Domain, code}
 	m.drop(m.original[a])
 	m.lastID++
-	l.ShortCode, l.CreatedAt = code, cmp.Or(l.CreatedAt, stamp(at.Now))
+	l.ShortCode, l.CreatedAt = code, cmp.Or(l.CreatedAt, timestamp(at.Now))
 	l.Private = &pb.Private{Id: m.lastID, PasswordHash: l.Private.GetPasswordHash()}
 	m.links[m.lastID], m.original[a] = l, l
 	return touch(at, l)
@@ -216,40 +217,40 @@ func (m *model) lookup(at *models.Moment, a *pb.Address) (*pb.Outcome, error) {
 	return out, err
 }
 
-func (m *model) edit(at *models.Moment, q *pb.Edit) (*pb.Outcome, error) {
-	l, out, err := m.find(at, q.Address)
+func (m *model) edit(at *models.Moment, req *pb.Edit) (*pb.Outcome, error) {
+	l, out, err := m.find(at, req.Address)
 	if l == nil {
 		return out, err
 	}
 
-	if alias := q.Update.GetAlias(); alias != "" {
-		if q.Epoch != l.Private.Epoch || l.TakedownReason != "" {
+	if alias := req.Update.GetAlias(); alias != "" {
+		if req.Epoch != l.Private.Epoch || l.TakedownReason != "" {
 			return nil, errConflict
 		}
-		m.leaveFirstCode(l)
+		m.releaseFirstCode(l)
 		l.Private.FirstCode = firstCode(l)
 		l.ShortCode = alias
 		l.Private.Epoch++
 	}
 
-	assign(l, q.Update)
-	if q.PasswordHash != nil || slices.Contains(q.Update.GetClear(), "password") {
-		l.Private.PasswordHash = q.GetPasswordHash()
+	assign(l, req.Update)
+	if req.PasswordHash != nil || slices.Contains(req.Update.GetClear(), "password") {
+		l.Private.PasswordHash = req.GetPasswordHash()
 	}
-	if q.TakedownReason != nil {
-		l.TakedownReason = *q.TakedownReason
+	if req.TakedownReason != nil {
+		l.TakedownReason = *req.TakedownReason
 	}
 
 	m.revision++
 	return touch(at, l), nil
 }
 
-// assign changes the fields of l that a request sets or clears. They have the same names in both.
-func assign(l *pb.Link, q proto.Message) {
+// assign changes the fields of l that a request sets or clears, matching fields by name.
+func assign(l *pb.Link, req proto.Message) {
 	to := l.ProtoReflect()
 	fields := to.Descriptor().Fields()
 
-	if u, ok := q.(*pb.UpdateRequest); ok {
+	if u, ok := req.(*pb.UpdateRequest); ok {
 		for _, cleared := range u.GetClear() {
 			if f := fields.ByTextName(cleared); f != nil {
 				to.Clear(f)
@@ -261,7 +262,7 @@ func assign(l *pb.Link, q proto.Message) {
 		}
 	}
 
-	q.ProtoReflect().Range(func(from protoreflect.FieldDescriptor, v protoreflect.Value) bool {
+	req.ProtoReflect().Range(func(from protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		if f := fields.ByName(from.Name()); f != nil {
 			to.Set(f, v)
 		}
@@ -278,57 +279,57 @@ func (m *model) remove(at *models.Moment, a *pb.Address) (*pb.Outcome, error) {
 	return outcome(at, l), nil
 }
 
-func (m *model) admit(at *models.Moment, q *pb.Admit) (*pb.Outcome, error) {
-	l, out, err := m.find(at, q.Address)
+func (m *model) admit(at *models.Moment, req *pb.Admit) (*pb.Outcome, error) {
+	l, out, err := m.find(at, req.Address)
 	if l == nil {
 		return out, err
 	}
 
-	counted := active(l) && !expired(at, l) && q.PasswordHash == l.Private.PasswordHash
+	counted := active(l) && !expired(at, l) && req.PasswordHash == l.Private.PasswordHash
 	if counted {
 		l.Clicks++
 	}
 	return &pb.Outcome{Link: outcome(at, l).Link, Counted: counted}, nil
 }
 
-func (m *model) claim(at *models.Moment, q *pb.Claim) (*pb.Outcome, error) {
-	a := address{q.Pointer.Ref.Domain, q.Code}
+func (m *model) claim(at *models.Moment, req *pb.Claim) (*pb.Outcome, error) {
+	a := address{req.Pointer.Ref.Domain, req.Code}
 	if exists(at, m.original[a]) {
 		return nil, errConflict
 	}
 
-	if p := m.pointers[a]; p != nil && !proto.Equal(p, q.Pointer) {
+	if p := m.pointers[a]; p != nil && !proto.Equal(p, req.Pointer) {
 		return &pb.Outcome{Pointer: p}, nil
 	}
 
 	m.drop(m.original[a])
-	m.pointers[a] = q.Pointer
+	m.pointers[a] = req.Pointer
 	return &pb.Outcome{}, nil
 }
 
-func (m *model) fence(at *models.Moment, q *pb.Claim) (*pb.Outcome, error) {
-	switch l := m.byRef(q.Pointer.Ref); {
+func (m *model) fence(at *models.Moment, req *pb.Claim) (*pb.Outcome, error) {
+	switch l := m.byRef(req.Pointer.Ref); {
 	case !exists(at, l):
-	case l.ShortCode == q.Code:
+	case l.ShortCode == req.Code:
 		return outcome(at, l), nil
-	case l.Private.Epoch == q.Pointer.Epoch:
+	case l.Private.Epoch == req.Pointer.Epoch:
 		l.Private.Epoch++
 		m.revision++
 	}
 	return &pb.Outcome{}, nil
 }
 
-func (m *model) release(_ *models.Moment, q *pb.Claim) (*pb.Outcome, error) {
-	if a := (address{q.Pointer.Ref.Domain, q.Code}); proto.Equal(m.pointers[a], q.Pointer) {
+func (m *model) release(_ *models.Moment, req *pb.Claim) (*pb.Outcome, error) {
+	if a := (address{req.Pointer.Ref.Domain, req.Code}); proto.Equal(m.pointers[a], req.Pointer) {
 		delete(m.pointers, a)
 	}
 	return &pb.Outcome{}, nil
 }
 
-// backfill models the command that a search sends to recount a long list after a split, or to complete the index of a
+// backfill models the command that a search sends to recount a term with many links after a split, or to complete the index of a
 // shard whose first row was a pointer. It changes no link.
-func (m *model) backfill(_ *models.Moment, q *pb.Backfill) (*pb.Head, error) {
-	if len(q.Term) > 0 {
+func (m *model) backfill(_ *models.Moment, req *pb.Backfill) (*pb.Head, error) {
+	if len(req.Term) > 0 {
 		return &pb.Head{}, nil
 	}
 	m.indexed = m.indexed || len(m.pointers) > 0
@@ -348,8 +349,8 @@ func (m *model) Sweep(at *models.Moment, key string) {
 	}
 }
 
-// Rows implements models.Model. Besides links and pointers, a shard stores a head, its latest changes, an index entry
-// for each way to find a link, and the length of each list that can be searched.
+// Rows implements models.Model. Besides links and pointers, a shard stores the head row, the ring of changes, an index entry
+// for each term of each link, and a count for each term other than reuse terms.
 func (m *model) Rows() int {
 	rows := len(m.links) + len(m.pointers) + int(min(m.revision, links.ChangesKept))
 	if m.lastID > 0 || m.indexed {
@@ -362,22 +363,22 @@ func (m *model) Rows() int {
 		}
 	}
 
-	lists := m.lists()
-	counted := slices.Concat(lists, m.elsewhere)
+	terms := m.indexTerms()
+	counted := slices.Concat(terms, m.splitOffTerms)
 	slices.Sort(counted)
-	return rows + len(lists) + len(slices.Compact(counted))
+	return rows + len(terms) + len(slices.Compact(counted))
 }
 
-// lists returns the name of each list once for each link in it.
-func (m *model) lists() (lists []string) {
+// indexTerms returns the index terms of all links, except reuse terms. A term appears once for each link that has it.
+func (m *model) indexTerms() (terms []string) {
 	for _, l := range m.links {
-		lists = append(lists, "all", "domain "+l.Domain)
+		terms = append(terms, "all", "domain "+l.Domain)
 		if l.UserId != "" {
-			lists = append(lists, "user "+l.UserId)
+			terms = append(terms, "user "+l.UserId)
 		}
 		for _, tag := range l.Tags {
-			lists = append(lists, "tag "+tag)
+			terms = append(terms, "tag "+tag)
 		}
 	}
-	return lists
+	return terms
 }

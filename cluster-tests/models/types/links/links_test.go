@@ -17,7 +17,7 @@ import (
 
 func oneOf[T any](t *rapid.T, values ...T) T { return rapid.SampledFrom(values).Draw(t, "choice") }
 
-func TestTheModelAnswersAsTheStateMachineDoes(t *testing.T) {
+func TestModelMatchesStateMachine(t *testing.T) {
 	modelstest.Messages(t, links.Type(), Type(), func(t *rapid.T) (uint8, proto.Message) {
 		code := func() string { return oneOf(t, "a", "b", "c") }
 		domain := oneOf(t, "", "", "", "go.example")
@@ -26,7 +26,7 @@ func TestTheModelAnswersAsTheStateMachineDoes(t *testing.T) {
 		ref := &pb.Ref{Domain: domain, FirstCode: code(), Id: oneOf[uint64](t, 1, 1, 2, 3)}
 		a := &pb.Address{Domain: domain, Code: code(), Ref: oneOf(t, nil, ref)}
 
-		expiry := stamp(1_700_000_000_000 + oneOf[fsm.Time](t, 0, 3600_000))
+		expiry := timestamp(1_700_000_000_000 + oneOf[fsm.Time](t, 0, 3600_000))
 		settings := oneOf(t, []*pb.UpdateRequest{
 			{}, {ExpiresAt: expiry}, {MaxClicks: new(uint32(1))}, {LongUrl: new(target(2))}, {UserId: new("ann")},
 			{Tags: []string{"x", code()}, Title: new("title")}, {Active: new(false)}, {Active: new(true)}, {Permanent: true},
@@ -57,11 +57,11 @@ func TestTheModelAnswersAsTheStateMachineDoes(t *testing.T) {
 	})
 }
 
-func TestModelAndStateMachineForgetExpiredLinks(t *testing.T) {
+func TestModelAndStateMachineSweepExpiredLinks(t *testing.T) {
 	p := modelstest.New(t, links.Type(), Type())
-	body, _ := proto.Marshal(&pb.Insert{Link: &pb.Link{ShortCode: "a", ExpiresAt: stamp(p.Now)}})
+	body, _ := proto.Marshal(&pb.Insert{Link: &pb.Link{ShortCode: "a", ExpiresAt: timestamp(p.Now)}})
 	p.Do(links.OpInsert, body)
-	p.Now += remembered
+	p.Now += retentionMillis
 
 	p.Do(links.OpInsert, body) // takes the code before the sweep
 	if left := p.Drain(); left != 3 {
@@ -69,7 +69,7 @@ func TestModelAndStateMachineForgetExpiredLinks(t *testing.T) {
 	}
 }
 
-func TestTheFinalCheckFindsBrokenLinks(t *testing.T) {
+func TestCheckFinalStateDetectsViolations(t *testing.T) {
 	link := func(code, title string) *pb.Link { return &pb.Link{ShortCode: code, Title: title} }
 	ops := []history.Op{{Input: models.Request{Type: name, Message: newLink("one")}, Output: link("xy", "one")}}
 	a := link("xy", "one")
@@ -86,18 +86,18 @@ func TestTheFinalCheckFindsBrokenLinks(t *testing.T) {
 		for i := 1; i < movingLinks; i++ {
 			listed = append(listed, link(moving.code(i), moving.code(i)))
 		}
-		got := judgeEnd(ops, listed, map[string]string{"alias": "two", "free": ""}).Violations
+		got := checkFinalState(ops, listed, map[string]string{"alias": "two", "free": ""}).Violations
 		if len(got) != 1 || !strings.Contains(got[0].Detail, want) {
 			t.Errorf("got %v, want one violation with %q", got, want)
 		}
 	}
 }
 
-func TestAStaleAnswerIsFound(t *testing.T) {
+func TestJudgeDetectsStaleResponse(t *testing.T) {
 	ops := []history.Op{
-		{Call: 1, Return: 3, Output: &pb.Link{UpdatedAt: stamp(2)}},
-		{Call: 2, Return: 4, Output: &pb.Link{UpdatedAt: stamp(1)}},
-		{Call: 5, Return: 6, Output: &pb.Link{UpdatedAt: stamp(1)}},
+		{Call: 1, Return: 3, Output: &pb.Link{UpdatedAt: timestamp(2)}},
+		{Call: 2, Return: 4, Output: &pb.Link{UpdatedAt: timestamp(1)}},
+		{Call: 5, Return: 6, Output: &pb.Link{UpdatedAt: timestamp(1)}},
 	}
 	if got := new(load).Judge(ops, nil).Violations; len(got) != 1 || got[0].Op != &ops[2] {
 		t.Errorf("got %v, want only the last operation", got)

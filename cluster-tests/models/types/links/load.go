@@ -14,26 +14,26 @@ import (
 
 // load is the workload of the test clients. Each link has a unique title that never changes, by which the checks identify
 // it. Links with random codes are never changed.
-type load struct{ drawn, reused atomic.Int64 }
+type load struct{ drawn, reused atomic.Int64 } // numbers of create requests with a random code, and with reuse
 
 // pool is a set of aliases. It is small, so that clients contend for them.
 type pool string
 
 const (
-	shared pool = "shared" // anything happens to these links
+	shared pool = "shared" // these links are created, edited, renamed and deleted
 	moving pool = "moving" // these links are renamed, but never deleted
 
 	poolSize    = 8
 	movingLinks = poolSize / 2
-	// shortCodes is how many of the 3,249 codes of two characters are drawn at most.
-	shortCodes = 3000
+	// maxShortCodes is the number of two-character codes that the workload draws, out of the 3,249 that exist.
+	maxShortCodes = 3000
 )
 
 func (p pool) code(i int) string { return fmt.Sprint(p, "-", i) }
 
-func (p pool) pick(by *models.Process) string { return p.code(by.Rand.IntN(poolSize)) }
+func (p pool) pick(proc *models.Process) string { return p.code(proc.Rand.IntN(poolSize)) }
 
-func anyPool(by *models.Process) pool { return []pool{shared, moving}[by.Rand.IntN(2)] }
+func anyPool(proc *models.Process) pool { return []pool{shared, moving}[proc.Rand.IntN(2)] }
 
 func target(id any) string { return fmt.Sprint("https://example.com/", id) }
 
@@ -42,11 +42,11 @@ func newLink(id any) *pb.CreateRequest {
 }
 
 // Prepare implements models.Preparer.
-func (*load) Prepare(ctx context.Context, by *models.Process) error {
+func (*load) Prepare(ctx context.Context, proc *models.Process) error {
 	for i := range movingLinks {
-		q := newLink(moving.code(i))
-		q.Alias = moving.code(i)
-		if _, err := by.Client.Links().Create(ctx, q); err != nil {
+		req := newLink(moving.code(i))
+		req.Alias = moving.code(i)
+		if _, err := proc.Client.Links().Create(ctx, req); err != nil {
 			return err
 		}
 	}
@@ -58,58 +58,58 @@ func (l *load) Callers() []models.Caller {
 	return []models.Caller{{Step: l.create}, {Step: l.change}, {Step: l.change}, {Step: resolve, Reads: true}}
 }
 
-func (l *load) create(by *models.Process) error {
-	q := newLink(by.Rand.Uint64())
-	switch by.Rand.IntN(4) {
+func (l *load) create(proc *models.Process) error {
+	req := newLink(proc.Rand.Uint64())
+	switch proc.Rand.IntN(4) {
 	case 0: // about four requests in a row ask for the same link
-		q = newLink(fmt.Sprint("reused-", l.reused.Add(1)/4))
-		q.Reuse = true
+		req = newLink(fmt.Sprint("reused-", l.reused.Add(1)/4))
+		req.Reuse = true
 	case 1:
-		q.Alias = shared.pick(by)
-		q.UserId = by.Name
-		q.Tags = []string{"new"}
-		if by.Rand.IntN(4) == 0 {
-			q.ExpiresAt = timestamppb.Now()
+		req.Alias = shared.pick(proc)
+		req.UserId = proc.Name
+		req.Tags = []string{"new"}
+		if proc.Rand.IntN(4) == 0 {
+			req.ExpiresAt = timestamppb.Now()
 		}
 	default:
-		if l.drawn.Add(1) <= shortCodes {
-			q.CodeLength = 2
+		if l.drawn.Add(1) <= maxShortCodes {
+			req.CodeLength = 2
 		}
 	}
 
-	return models.Send(by, name, links.OpInsert, q, by.Client.Links().Create)
+	return models.Send(proc, name, links.OpInsert, req, proc.Client.Links().Create)
 }
 
-func (l *load) change(by *models.Process) error {
-	sdk := by.Client.Links()
-	p := anyPool(by)
-	q := &pb.UpdateRequest{ShortCode: p.pick(by), LongUrl: new(target(by.Rand.Uint32()))}
+func (l *load) change(proc *models.Process) error {
+	sdk := proc.Client.Links()
+	p := anyPool(proc)
+	req := &pb.UpdateRequest{ShortCode: p.pick(proc), LongUrl: new(target(proc.Rand.Uint32()))}
 
-	switch by.Rand.IntN(10) {
+	switch proc.Rand.IntN(10) {
 	case 0:
-		return l.create(by)
+		return l.create(proc)
 	case 1, 2, 3:
-		return models.Send(by, name, links.OpRemove, &pb.DeleteRequest{ShortCode: shared.pick(by)}, sdk.Delete)
+		return models.Send(proc, name, links.OpRemove, &pb.DeleteRequest{ShortCode: shared.pick(proc)}, sdk.Delete)
 	case 4:
-		down := &pb.TakeDownRequest{ShortCode: q.ShortCode, Lift: by.Rand.IntN(2) == 0}
+		down := &pb.TakeDownRequest{ShortCode: req.ShortCode, Lift: proc.Rand.IntN(2) == 0}
 		if !down.Lift {
 			down.Reason = "abuse"
 		}
-		return models.Send(by, name, links.OpEdit, down, sdk.TakeDown)
+		return models.Send(proc, name, links.OpEdit, down, sdk.TakeDown)
 	case 5:
-		q.Active = new(by.Rand.IntN(2) == 0)
-		q.Tags = []string{by.Name}
-		q.Clear = []string{"expires_at"}
+		req.Active = new(proc.Rand.IntN(2) == 0)
+		req.Tags = []string{proc.Name}
+		req.Clear = []string{"expires_at"}
 	default:
-		q.Alias = new(p.pick(by))
+		req.Alias = new(p.pick(proc))
 	}
 
-	return models.Send(by, name, links.OpEdit, q, sdk.Update)
+	return models.Send(proc, name, links.OpEdit, req, sdk.Update)
 }
 
-func resolve(by *models.Process) error {
-	a := &pb.Address{Code: anyPool(by).pick(by)}
-	return models.Send(by, name, links.OpLookup, a, func(ctx context.Context, a *pb.Address) (*pb.Link, error) {
-		return by.Client.Links().Resolve(ctx, &pb.ResolveRequest{ShortCode: a.Code})
+func resolve(proc *models.Process) error {
+	a := &pb.Address{Code: anyPool(proc).pick(proc)}
+	return models.Send(proc, name, links.OpLookup, a, func(ctx context.Context, a *pb.Address) (*pb.Link, error) {
+		return proc.Client.Links().Resolve(ctx, &pb.ResolveRequest{ShortCode: a.Code})
 	})
 }

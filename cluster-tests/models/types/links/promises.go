@@ -36,65 +36,65 @@ func (*load) Judge(ops []history.Op, _ models.ShardTimes) (j models.Judged) {
 
 // Finish implements models.Finisher.
 func (*load) Finish(ctx context.Context, by *models.Process) models.Judged {
-	listed, reached, err := readAll(ctx, by.Client)
+	listed, resolved, err := readAll(ctx, by.Client)
 	if err != nil {
 		return models.Judged{Violations: []models.Violation{models.Violationf(models.BrokenLink, "%v", err)}}
 	}
-	return judgeEnd(by.History.Ops(), listed, reached)
+	return checkFinalState(by.History.Ops(), listed, resolved)
 }
 
 // readAll returns the links that a search lists, and the title that each alias resolves to, which is empty for a free alias.
-func readAll(ctx context.Context, cl *client.Client) (listed []*pb.Link, reached map[string]string, err error) {
-	for q := (&pb.SearchRequest{PageSize: 1000}); ; {
-		page, err := pb.NewLinksClient(cl.Conn()).Search(ctx, q)
+func readAll(ctx context.Context, cl *client.Client) (listed []*pb.Link, resolved map[string]string, err error) {
+	for req := (&pb.SearchRequest{PageSize: 1000}); ; {
+		page, err := pb.NewLinksClient(cl.Conn()).Search(ctx, req)
 		if err != nil {
 			return nil, nil, fmt.Errorf("list the links: %w", err)
 		}
-		if listed, q.PageToken = append(listed, page.Links...), page.NextPageToken; q.PageToken == "" {
+		if listed, req.PageToken = append(listed, page.Links...), page.NextPageToken; req.PageToken == "" {
 			break
 		}
 	}
 
-	reached = make(map[string]string)
+	resolved = make(map[string]string)
 	for i := range poolSize {
 		for _, code := range []string{shared.code(i), moving.code(i)} {
 			l, err := cl.Links().Resolve(ctx, &pb.ResolveRequest{ShortCode: code})
 			if err != nil && !errors.Is(err, client.ErrNotFound) {
 				return nil, nil, fmt.Errorf("resolve %s: %w", code, err)
 			}
-			reached[code] = l.GetTitle()
+			resolved[code] = l.GetTitle()
 		}
 	}
 
-	return listed, reached, nil
+	return listed, resolved, nil
 }
 
-// judgeEnd checks that each link has exactly one code and each code at most one link, and that no link is lost.
-func judgeEnd(ops []history.Op, listed []*pb.Link, reached map[string]string) (j models.Judged) {
-	broken := func(format string, args ...any) {
+// checkFinalState checks that each link has exactly one code and each code at most one link, and that no link is lost.
+func checkFinalState(ops []history.Op, listed []*pb.Link, resolved map[string]string) (j models.Judged) {
+	violate := func(format string, args ...any) {
 		j.Violations = append(j.Violations, models.Violationf(models.BrokenLink, format, args...))
 	}
 
-	codes, titles := make(map[string]string), make(map[string]string) // by title, by code
+	codeByTitle, titleByCode := make(map[string]string), make(map[string]string)
 	for _, l := range listed {
-		if other, ok := codes[l.Title]; ok {
-			broken("link %q has the codes %s and %s", l.Title, other, l.ShortCode)
+		if other, ok := codeByTitle[l.Title]; ok {
+			violate("link %q has the codes %s and %s", l.Title, other, l.ShortCode)
 		}
-		if other, ok := titles[l.ShortCode]; ok {
-			broken("code %s belongs to the links %q and %q", l.ShortCode, other, l.Title)
+		if other, ok := titleByCode[l.ShortCode]; ok {
+			violate("code %s belongs to the links %q and %q", l.ShortCode, other, l.Title)
 		}
-		codes[l.Title], titles[l.ShortCode] = l.ShortCode, l.Title
+		codeByTitle[l.Title], titleByCode[l.ShortCode] = l.ShortCode, l.Title
 	}
 
-	for code, title := range reached {
-		if title != titles[code] {
-			broken("code %s leads to link %q, but the list has %q for it", code, title, titles[code])
+	for code, title := range resolved {
+		if title != titleByCode[code] {
+			violate("code %s leads to link %q, but the list has %q for it", code, title, titleByCode[code])
 		}
 	}
 
 	for i := range movingLinks {
-		if title := moving.code(i); codes[title] == "" {
-			broken("link %q was only renamed, but is lost", title)
+		if title := moving.code(i); codeByTitle[title] == "" {
+			violate("link %q was only renamed, but is lost", title)
 		}
 	}
 
@@ -106,16 +106,16 @@ func judgeEnd(ops []history.Op, listed []*pb.Link, reached map[string]string) (j
 			continue
 		}
 
-		switch q := requestOf(&ops[i]).(type) {
+		switch req := requestOf(&ops[i]).(type) {
 		case *pb.CreateRequest:
-			if q.Alias != "" {
+			if req.Alias != "" {
 				continue
 			}
-			if drawn++; titles[l.ShortCode] != q.Title {
-				broken("code %s was drawn for link %q, but belongs to %q", l.ShortCode, q.Title, titles[l.ShortCode])
+			if drawn++; titleByCode[l.ShortCode] != req.Title {
+				violate("code %s was drawn for link %q, but belongs to %q", l.ShortCode, req.Title, titleByCode[l.ShortCode])
 			}
 		case *pb.UpdateRequest:
-			if q.ShortCode != l.ShortCode {
+			if req.ShortCode != l.ShortCode {
 				renames++
 			}
 		}

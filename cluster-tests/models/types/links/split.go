@@ -22,7 +22,7 @@ func (m *model) Divide(at uint16) (models.Model, func(string) bool) {
 	child.links = models.Extract(m.links, func(_ uint64, l *pb.Link) bool { return routing.Slot(firstCode(l)) >= at })
 	child.original = models.Extract(m.original, func(a address, _ *pb.Link) bool { return routing.Slot(a.code) >= at })
 	child.pointers = models.Extract(m.pointers, func(a address, _ *pb.Pointer) bool { return routing.Slot(a.code) >= at })
-	m.elsewhere, child.elsewhere = slices.Concat(m.elsewhere, child.lists()), slices.Concat(m.elsewhere, m.lists())
+	m.splitOffTerms, child.splitOffTerms = slices.Concat(m.splitOffTerms, child.indexTerms()), slices.Concat(m.splitOffTerms, m.indexTerms())
 	return child, func(key string) bool { return child.byKey(key) != nil }
 }
 
@@ -30,14 +30,14 @@ func (m *model) Divide(at uint16) (models.Model, func(string) bool) {
 func (*model) CommandSlots(call fsm.Call) []uint16 {
 	switch call.Op {
 	case links.OpInsert:
-		q := decoded[pb.Insert](call)
-		if alias := q.Link.GetShortCode(); alias != "" {
+		req := decoded[pb.Insert](call)
+		if alias := req.Link.GetShortCode(); alias != "" {
 			return slotsOf(alias)
 		}
-		if q.Slots != nil {
-			return []uint16{uint16(q.Slots.First), uint16(q.Slots.Last)}
+		if req.Slots != nil {
+			return []uint16{uint16(req.Slots.First), uint16(req.Slots.Last)}
 		}
-		return slotsOf(q.Drawn...)
+		return slotsOf(req.Drawn...)
 	case links.OpEdit:
 		return slotsAt(decoded[pb.Edit](call).Address)
 	case links.OpAdmit:
@@ -57,9 +57,9 @@ func (*model) CommandSlots(call fsm.Call) []uint16 {
 func (*model) QuerySlots(op *history.Op) []uint16 { return slotsAt(requestOf(op).(*pb.Address)) }
 
 func decoded[Q any, P models.Message[Q]](call fsm.Call) P {
-	q := P(new(Q))
-	_ = proto.Unmarshal(call.Body, q) // Apply reports unreadable commands
-	return q
+	req := P(new(Q))
+	_ = proto.Unmarshal(call.Body, req) // Apply reports unreadable commands
+	return req
 }
 
 func slotsAt(a *pb.Address) []uint16 {

@@ -24,12 +24,12 @@ const (
 
 // List is a block list. It is safe for concurrent use.
 type List struct {
-	path    string
-	seen    os.FileInfo // the version of the file that was read last
-	entries atomic.Pointer[entries]
-	failed  atomic.Bool
-	stop    chan struct{}
-	work    sync.WaitGroup
+	path     string
+	lastRead os.FileInfo // the version of the file that was read last
+	entries  atomic.Pointer[entries]
+	failed   atomic.Bool // the last reload failed
+	stop     chan struct{}
+	wg       sync.WaitGroup
 }
 
 // Open reads a block list and watches the file for changes until Close is called. If path is empty, the list blocks nothing.
@@ -43,53 +43,55 @@ func Open(path string, log *slog.Logger) (*List, error) {
 		return nil, fmt.Errorf("read the block list %s: %w", path, err)
 	}
 
-	l.work.Go(func() { l.follow(log) })
+	l.wg.Go(func() { l.watch(log) })
 	return l, nil
 }
 
 // Close stops watching the file.
 func (l *List) Close() {
 	close(l.stop)
-	l.work.Wait()
+	l.wg.Wait()
 }
 
 // Failed reports whether an older version is in use because the file cannot be read.
 func (l *List) Failed() bool { return l.failed.Load() }
 
-func (l *List) follow(log *slog.Logger) {
-	for every := time.Tick(pollInterval); ; {
+// watch polls the file and reloads it when it changes. It logs only the first of consecutive failures.
+func (l *List) watch(log *slog.Logger) {
+	for ticks := time.Tick(pollInterval); ; {
 		select {
 		case <-l.stop:
 			return
-		case <-every:
+		case <-ticks:
 		}
 
-		now, err := os.Stat(l.path)
-		if err == nil && os.SameFile(now, l.seen) && now.Size() == l.seen.Size() && now.ModTime().Equal(l.seen.ModTime()) {
+		info, err := os.Stat(l.path)
+		if err == nil && os.SameFile(info, l.lastRead) && info.Size() == l.lastRead.Size() && info.ModTime().Equal(l.lastRead.ModTime()) {
 			continue
 		}
 
 		err = l.read()
-		if known := l.failed.Swap(err != nil); err == nil {
+		if failedBefore := l.failed.Swap(err != nil); err == nil {
 			log.Info("block list reloaded", "file", l.path)
-		} else if !known {
+		} else if !failedBefore {
 			log.Error("cannot reload the block list: the previous one stays in use", "file", l.path, "error", err)
 		}
 	}
 }
 
+// read loads the file. If that fails, the previous entries stay in use.
 func (l *List) read() error {
-	l.seen = nil
+	l.lastRead = nil
 	f, err := os.Open(l.path)
 	if err != nil {
 		return err
 	}
 	defer f.Close()
 
-	if l.seen, err = f.Stat(); err != nil {
+	if l.lastRead, err = f.Stat(); err != nil {
 		return err
 	}
-	if l.seen.Size() > maxBytes {
+	if l.lastRead.Size() > maxBytes {
 		return fmt.Errorf("it has more than %d bytes", maxBytes)
 	}
 
@@ -100,7 +102,7 @@ func (l *List) read() error {
 	return err
 }
 
-// Blocks reports whether a host in the form of target.SplitHost is on the list.
+// Blocks reports whether a host or one of its parent domains is on the list. host must be normalized by target.SplitHost.
 func (l *List) Blocks(host string) bool {
 	e := l.entries.Load()
 	if e == nil {
@@ -122,10 +124,11 @@ func (l *List) Blocks(host string) bool {
 	return false
 }
 
+// entries is the parsed content of a block list.
 type entries struct {
 	names    map[string]bool
 	networks map[netip.Prefix]bool
-	lengths  []int // of the networks' prefixes
+	lengths  []int // the distinct prefix lengths in networks
 }
 
 func parse(r io.Reader) (*entries, error) {

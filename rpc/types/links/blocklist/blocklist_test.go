@@ -25,7 +25,7 @@ func TestEntriesCoverSubdomainsAndNetworks(t *testing.T) {
 	}
 }
 
-func TestErrorNamesTheLine(t *testing.T) {
+func TestParseErrorIncludesLineNumber(t *testing.T) {
 	if _, err := parse(strings.NewReader("a.example\nhttps://b.example/x")); err == nil || !strings.Contains(err.Error(), "line 2") {
 		t.Errorf("got error %v, want one for line 2", err)
 	}

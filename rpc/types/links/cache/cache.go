@@ -52,11 +52,11 @@ type Cache struct {
 	start     time.Time // times are durations since start, on the monotonic clock
 	table     *table
 	flights   singleflight.Group // merges concurrent lookups of one key
-	lookups   atomic.Uint64      // counts and numbers the lookups
+	lookups   atomic.Uint64      // number of lookups begun; also orders them, see Load
 
-	ctx  context.Context // canceled by Close
-	stop context.CancelFunc
-	work sync.WaitGroup
+	ctx    context.Context // canceled by Close
+	cancel context.CancelFunc
+	wg     sync.WaitGroup
 
 	mu     sync.Mutex // guards shards, and keeps refreshes from starting after Close
 	shards map[uint32]*shard
@@ -78,16 +78,16 @@ type shard struct {
 // New returns a cache whose links are at most staleness out of date. Close must be called to stop it.
 func New(n serve.Node, staleness time.Duration, maxBytes int) *Cache {
 	c := &Cache{node: n, staleness: staleness, start: time.Now(), table: newTable(maxBytes), shards: make(map[uint32]*shard)}
-	c.ctx, c.stop = context.WithCancel(context.Background())
+	c.ctx, c.cancel = context.WithCancel(context.Background())
 	return c
 }
 
 // Close cancels all queries and waits for the refresh goroutines.
 func (c *Cache) Close() {
 	c.mu.Lock()
-	c.stop()
+	c.cancel()
 	c.mu.Unlock()
-	c.work.Wait()
+	c.wg.Wait()
 }
 
 // Bytes returns the estimated size of the cache.
@@ -104,8 +104,8 @@ func (c *Cache) Get(k Key, now time.Time) *Link {
 	}
 
 	// Refresh ahead of the expiry, so that popular links never miss.
-	at := now.Sub(c.start)
-	remaining := time.Duration(l.shard.confirmedUntil.Load()) - at
+	elapsed := now.Sub(c.start)
+	remaining := time.Duration(l.shard.confirmedUntil.Load()) - elapsed
 	if remaining < c.staleness/2 {
 		c.startRefresh(l.shard)
 	}
@@ -177,13 +177,13 @@ func (c *Cache) lookup(k Key) (*Link, error) {
 }
 
 // shard returns the validation state of a shard. If there is none, it creates an unconfirmed one at the given revision.
-func (c *Cache) shard(of *catalog.Shard, revision uint64) *shard {
+func (c *Cache) shard(owner *catalog.Shard, revision uint64) *shard {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.shards[of.ID] == nil {
-		c.shards[of.ID] = &shard{id: of.ID, slots: of.Slots(), revision: revision}
+	if c.shards[owner.ID] == nil {
+		c.shards[owner.ID] = &shard{id: owner.ID, slots: owner.Slots(), revision: revision}
 	}
-	return c.shards[of.ID]
+	return c.shards[owner.ID]
 }
 
 // Forget drops a link from the cache.
@@ -207,7 +207,7 @@ func (c *Cache) Invalidate(slots fsm.Slots) {
 
 // startRefresh starts a refresh in the background, unless one is running or the cache is closed.
 func (c *Cache) startRefresh(s *shard) {
-	// The Load keeps the many visitors who find a refresh running from writing to a shared cache line.
+	// Load before Swap, so that the many visitors who find a refresh running do not write to a shared CPU cache line.
 	if s.refreshing.Load() || s.refreshing.Swap(true) {
 		return
 	}
@@ -216,7 +216,7 @@ func (c *Cache) startRefresh(s *shard) {
 	defer c.mu.Unlock()
 
 	if c.ctx.Err() == nil {
-		c.work.Go(func() {
+		c.wg.Go(func() {
 			defer s.refreshing.Store(false)
 			c.refresh(s)
 		})
@@ -233,9 +233,9 @@ func (c *Cache) refresh(s *shard) {
 	invalidations := s.invalidations
 	s.mu.Unlock()
 
-	sent := time.Since(c.start)
+	sentAt := time.Since(c.start)
 	var changes pb.Changes
-	body, covered, err := serve.QueryShard(ctx, c.node, s.id, shards.Call(links.OpChanges, &pb.ChangesQuery{Since: since}))
+	body, ownedSlots, err := serve.QueryShard(ctx, c.node, s.id, shards.Call(links.OpChanges, &pb.ChangesQuery{Since: since}))
 	if err != nil {
 		return
 	}
@@ -247,7 +247,7 @@ func (c *Cache) refresh(s *shard) {
 	defer s.mu.Unlock()
 
 	// Drop everything if the shard no longer remembers all changes, or if it has split.
-	if changes.Lost || covered != s.slots {
+	if changes.Lost || ownedSlots != s.slots {
 		s.generation.Add(1)
 	}
 
@@ -256,10 +256,10 @@ func (c *Cache) refresh(s *shard) {
 	}
 
 	s.revision = changes.Revision
-	s.slots = covered
+	s.slots = ownedSlots
 
 	// If Invalidate was called in the meantime, the result may predate the change that it announced.
 	if s.invalidations == invalidations {
-		s.confirmedUntil.Store(int64(sent + c.staleness))
+		s.confirmedUntil.Store(int64(sentAt + c.staleness))
 	}
 }

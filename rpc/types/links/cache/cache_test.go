@@ -25,12 +25,12 @@ const (
 
 var docs = cache.Key{Code: "docs"}
 
-// node has a cache that is not told about changes.
+// node is a test cluster with its own cache, which receives no invalidation broadcasts.
 type node struct {
 	*servetest.Cluster
 	t      *testing.T
 	cache  *cache.Cache
-	delays sync.Map // of responses, by operation
+	delays sync.Map // response delay by operation number
 }
 
 func (n *node) Query(ctx context.Context, shard uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
@@ -40,7 +40,7 @@ func (n *node) Query(ctx context.Context, shard uint32, calls []fsm.Call) ([]fsm
 	return n.Cluster.Query(ctx, shard, calls)
 }
 
-// run calls f with a node that has a copy of docs, which is not confirmed yet.
+// run calls f with a node that has cached the link docs but has not confirmed it yet.
 func run(t *testing.T, f func(*testing.T, *node)) {
 	synctest.Test(t, func(t *testing.T) {
 		n := &node{Cluster: servetest.New(t, nil, service.Type), t: t}
@@ -61,6 +61,7 @@ func (n *node) create(code string) {
 	}
 }
 
+// change sets the target of docs to newURL.
 func (n *node) change() {
 	if _, err := pb.NewLinksClient(n.Conn).Update(n.t.Context(), &pb.UpdateRequest{ShortCode: "docs", LongUrl: new(newURL)}); err != nil {
 		n.t.Fatal(err)
@@ -76,18 +77,18 @@ func (n *node) load(k cache.Key) string {
 	return l.Location[0]
 }
 
-// hit reports whether docs is served from memory, and lets a refresh run.
+// hit reports whether Get finds docs, and then waits for any refresh that Get started.
 func (n *node) hit() bool {
 	defer synctest.Wait()
 	return n.cache.Get(docs, time.Now()) != nil
 }
 
-func TestTrafficKeepsCopiesConfirmedAndIdlenessCostsNothing(t *testing.T) {
+func TestCacheRefreshesOnlyWhileVisited(t *testing.T) {
 	run(t, func(t *testing.T, n *node) {
 		n.hit()
 		for i := range 50 {
 			if time.Sleep(staleness / 10); !n.hit() {
-				t.Fatalf("visit %d had to ask the shard", i)
+				t.Fatalf("visit %d: Get missed, want a hit", i)
 			}
 		}
 
@@ -108,21 +109,21 @@ func TestRefreshDropsChangedLinks(t *testing.T) {
 			}
 
 			if n.hit(); n.hit() {
-				t.Errorf("the copy survived %d changes", changes)
+				t.Errorf("Get hit after %d changes and a refresh, want a miss", changes)
 			}
 			if n.load(docs); !n.hit() {
-				t.Errorf("no new copy after %d changes", changes)
+				t.Errorf("Get missed after %d changes and a reload, want a hit", changes)
 			}
 		})
 	}
 }
 
-func TestAgeCountsFromWhenTheQueryWasSent(t *testing.T) {
+func TestStalenessIsMeasuredFromQueryStart(t *testing.T) {
 	run(t, func(t *testing.T, n *node) {
 		n.delays.Store(links.OpChanges, staleness/2)
 		n.hit()
 		if time.Sleep(staleness); n.hit() {
-			t.Error("a late response extended the life of the copy")
+			t.Error("Get hit one staleness interval after the refresh was sent, want a miss")
 		}
 	})
 }
@@ -135,12 +136,12 @@ func TestEarlierRefreshDoesNotUndoInvalidation(t *testing.T) {
 
 		n.cache.Invalidate(fsm.OneSlot(routing.Slot("docs")))
 		if time.Sleep(staleness / 5); n.hit() {
-			t.Error("the old copy is in use")
+			t.Error("Get returned the link from before the change, want a miss")
 		}
 	})
 }
 
-func TestLookupThatARefreshOvertookIsNotKept(t *testing.T) {
+func TestLookupOlderThanRefreshIsNotCached(t *testing.T) {
 	run(t, func(t *testing.T, n *node) {
 		n.delays.Store(links.OpLookup, staleness/10)
 		go n.load(docs)
@@ -149,12 +150,12 @@ func TestLookupThatARefreshOvertookIsNotKept(t *testing.T) {
 
 		n.hit()
 		if time.Sleep(staleness / 5); n.hit() {
-			t.Error("the old copy is in use")
+			t.Error("Get returned the link from before the change, want a miss")
 		}
 	})
 }
 
-func TestVisitorsShareOnlyLookupsThatBeganAfterThem(t *testing.T) {
+func TestLoadSharesOnlyLookupsStartedAfterCall(t *testing.T) {
 	run(t, func(t *testing.T, n *node) {
 		n.delays.Store(links.OpLookup, staleness/10)
 		go n.load(docs)
@@ -201,7 +202,7 @@ func TestInheritedTargetsAreMadeCanonical(t *testing.T) {
 }
 
 func TestParentDoesNotConfirmLinksOfItsChild(t *testing.T) {
-	for _, told := range []bool{false, true} {
+	for _, invalidated := range []bool{false, true} {
 		run(t, func(t *testing.T, n *node) {
 			n.hit()
 			slot := routing.Slot("docs")
@@ -209,25 +210,25 @@ func TestParentDoesNotConfirmLinksOfItsChild(t *testing.T) {
 			n.change()
 
 			n.SetTopology(n.Map)
-			if told {
+			if invalidated {
 				n.cache.Invalidate(fsm.OneSlot(slot))
 			} else {
 				time.Sleep(staleness)
 			}
 
 			if before, after := n.hit(), n.hit(); before || after {
-				t.Errorf("told %t: the old copy was used before the refresh: %t, after it: %t", told, before, after)
+				t.Errorf("invalidated %t: the old copy was used before the refresh: %t, after it: %t", invalidated, before, after)
 			}
 
 			got := n.load(docs)
 			if n.hit(); !n.hit() || got != newURL {
-				t.Errorf("told %t: got %q, want a confirmed copy of %q", told, got, newURL)
+				t.Errorf("invalidated %t: got %q, want a confirmed copy of %q", invalidated, got, newURL)
 			}
 		})
 	}
 }
 
-func TestChildDropsALateCopyFromItsParent(t *testing.T) {
+func TestRefreshDropsLinkReadFromParentBeforeSplit(t *testing.T) {
 	run(t, func(t *testing.T, n *node) {
 		n.delays.Store(links.OpLookup, staleness)
 		var late sync.WaitGroup
@@ -238,7 +239,7 @@ func TestChildDropsALateCopyFromItsParent(t *testing.T) {
 		n.change()
 		late.Wait()
 		if n.hit(); n.hit() {
-			t.Error("the copy survived a change in the child")
+			t.Error("Get hit after a change in the child shard, want a miss")
 		}
 	})
 }

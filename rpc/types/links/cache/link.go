@@ -92,6 +92,7 @@ func (l *Link) PasswordHash() string {
 // Estimated sizes in bytes, excluding strings. linkBytes includes the map entry.
 const linkBytes, conditionsBytes, ruleBytes = 240, 80, 128
 
+// size estimates the memory that the link uses when it is cached under k.
 func (l *Link) size(k Key) int {
 	n := linkBytes + len(k.Code) + len(l.Ref.Domain) + len(l.Ref.FirstCode) + len(l.Location[0])
 	if c := l.Conditions; c != nil {

@@ -16,13 +16,13 @@ import (
 const (
 	// maxBatchBytes bounds the size of a command, and thus how long it delays other commands.
 	maxBatchBytes = 96 << 10
-	// Upper bounds for the encoding of a group without its link and referrer, and for that of a mark.
+	// Upper bounds on the encoded size of a group (excluding its link and referrer) and of a visitor's mark.
 	groupBytes, markBytes = 80, 3
 )
 
 // batch holds the clicks for one command, or for several if their shard splits.
 type batch struct {
-	index  map[traits]*group
+	index  map[groupKey]*group
 	groups []*group
 	clicks int
 	bytes  int
@@ -32,8 +32,8 @@ type batch struct {
 	err  error // valid when done is closed
 }
 
-// traits is the key by which clicks are grouped. A batch is for one shard, within which code and id identify a link.
-type traits struct {
+// groupKey is the key by which clicks are grouped. A batch is for one shard, within which code and id identify a link.
+type groupKey struct {
 	code   string
 	id     uint64
 	hour   uint32
@@ -41,20 +41,22 @@ type traits struct {
 	values [links.Dimensions]string
 }
 
+// group aggregates the clicks that have the same groupKey.
 type group struct {
-	traits
+	groupKey
 	link              *pb.Ref
-	clicks, uncounted uint32
-	marks             []uint32
+	clicks, uncounted uint32   // uncounted is the number of clicks that are not yet in Link.Clicks
+	marks             []uint32 // the visitors; see visitorMark
 }
 
-func newBatch() *batch { return &batch{index: make(map[traits]*group), done: make(chan struct{})} }
+func newBatch() *batch { return &batch{index: make(map[groupKey]*group), done: make(chan struct{})} }
 
 func (b *batch) canAdd() bool { return !b.sealed && b.bytes < maxBatchBytes }
 
+// add counts a click in its group. If the visitor key is nil, the click does not count towards unique visitors.
 func (b *batch) add(c *Click, visitors *visitor.Reader, key []byte) {
 	agent := visitors.Agent(c.UserAgent)
-	t := traits{code: c.Link.FirstCode, id: c.Link.Id, hour: uint32(max(c.At.Unix(), 0) / 3600), bot: agent.Bot, values: [...]string{
+	t := groupKey{code: c.Link.FirstCode, id: c.Link.Id, hour: uint32(max(c.At.Unix(), 0) / 3600), bot: agent.Bot, values: [...]string{
 		links.Country:  visitors.Country(c.Addr),
 		links.Device:   agent.Device,
 		links.Browser:  agent.Browser,
@@ -66,9 +68,9 @@ func (b *batch) add(c *Click, visitors *visitor.Reader, key []byte) {
 	g := b.index[t]
 	if g == nil {
 		for _, i := range []int{links.Referrer, links.Language} {
-			t.values[i] = strings.Clone(t.values[i]) // releases the header, which may be large
+			t.values[i] = strings.Clone(t.values[i]) // avoids retaining the whole header, which may be large
 		}
-		g = &group{traits: t, link: c.Link}
+		g = &group{groupKey: t, link: c.Link}
 		b.index[t] = g
 		b.groups = append(b.groups, g)
 		b.bytes += groupBytes + c.Link.SizeVT() + len(t.values[links.Referrer])
@@ -83,15 +85,15 @@ func (b *batch) add(c *Click, visitors *visitor.Reader, key []byte) {
 		return
 	}
 
-	if m := mark(c, key); len(g.marks) == 0 || g.marks[len(g.marks)-1] != m {
+	if m := visitorMark(c, key); len(g.marks) == 0 || g.marks[len(g.marks)-1] != m {
 		g.marks = append(g.marks, m)
 		b.bytes += markBytes
 	}
 }
 
-// mark returns the truncated keyed hash that is all that is stored about a visitor's identity. The hash includes the
-// link, so that visitors cannot be tracked across links.
-func mark(c *Click, key []byte) uint32 {
+// visitorMark returns a truncated keyed hash of the visitor's address and user agent. Nothing else is stored about a
+// visitor's identity. The hash includes the link, so that visitors cannot be tracked across links.
+func visitorMark(c *Click, key []byte) uint32 {
 	addr := c.Addr.As16()
 	b := append(append(make([]byte, 0, 64), key...), addr[:]...)
 	b = binary.BigEndian.AppendUint64(b, xxh3.HashStringSeed(c.UserAgent, xxh3.HashString(c.Link.FirstCode)+c.Link.Id))
@@ -101,7 +103,8 @@ func mark(c *Click, key []byte) uint32 {
 
 func (g *group) slot() uint16 { return routing.Slot(g.code) }
 
-func command(groups []*group, retentionDays uint32) *pb.RecordClicks {
+// recordCommand builds the command that records groups in their shard.
+func recordCommand(groups []*group, retentionDays uint32) *pb.RecordClicks {
 	req := &pb.RecordClicks{RetentionDays: retentionDays, Links: make([]*pb.LinkClicks, len(groups))}
 	for i, g := range groups {
 		visit := &pb.Visit{Hour: g.hour, Clicks: g.clicks, Bot: g.bot, Values: g.values[:], Marks: g.marks}

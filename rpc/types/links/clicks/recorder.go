@@ -34,12 +34,12 @@ const DefaultRetention = 730 * day
 const (
 	day = 24 * time.Hour
 
-	interval      = 200 * time.Millisecond // how long clicks stay in the queue
+	flushInterval = 200 * time.Millisecond // how long clicks stay in the queue; also the delay between retries
 	maxQueueBytes = 32 << 20
 	clickBytes    = 112             // size of a Click, excluding its strings
-	maxBatches    = 64              // per shard
-	keyTime       = time.Second     // timeout for creating the visitor key
-	stopTime      = 2 * time.Second // timeout for the final flush
+	maxBatches    = 64              // maximum length of one shard's backlog
+	keyTimeout    = time.Second     // timeout for creating the visitor key
+	closeTimeout  = 2 * time.Second // timeout for the final flush
 )
 
 // Settings is the catalog setting that holds the key for hashing visitors.
@@ -65,18 +65,18 @@ type Recorder struct {
 	recorded      prometheus.Counter
 	dropped       *prometheus.CounterVec
 
-	ctx  context.Context
-	stop context.CancelFunc
-	work sync.WaitGroup
+	ctx    context.Context
+	cancel context.CancelFunc
+	wg     sync.WaitGroup
 
-	queueMu    sync.Mutex
+	queueMu    sync.Mutex // guards the fields in this block
 	queue      []Click
 	queueBytes int
 	scheduled  bool // a goroutine will aggregate the queue
 	closed     bool
 
 	mu       sync.Mutex             // guards backlogs; acquired before queueMu
-	backlogs map[fsm.Slots][]*batch // unfinished batches, by their shard's slots at the time; a sender works on the first of each
+	backlogs map[fsm.Slots][]*batch // unfinished batches, keyed by their shard's slot range; each backlog has one sender
 }
 
 // Open returns a Recorder. The retention is rounded up to whole days; 0 means DefaultRetention.
@@ -101,7 +101,7 @@ func Open(env serve.Env, visitors *visitor.Reader, retention time.Duration) (*Re
 		r.dropped.WithLabelValues(reason)
 	}
 
-	r.ctx, r.stop = context.WithCancel(context.Background())
+	r.ctx, r.cancel = context.WithCancel(context.Background())
 	return r, nil
 }
 
@@ -129,6 +129,7 @@ func (r *Recorder) waiting() int {
 	return n
 }
 
+// drop counts lost clicks in the metric.
 func (r *Recorder) drop(reason string, clicks int) {
 	r.dropped.WithLabelValues(reason).Add(float64(clicks))
 }
@@ -149,14 +150,14 @@ func (r *Recorder) Record(c Click) {
 		r.queueBytes += size
 		if !r.scheduled {
 			r.scheduled = true
-			r.work.Go(r.run)
+			r.wg.Go(r.run)
 		}
 	}
 }
 
 // run aggregates the queue at intervals until it finds it empty.
 func (r *Recorder) run() {
-	for sleep.For(r.ctx, interval) == nil {
+	for sleep.For(r.ctx, flushInterval) == nil {
 		r.queueMu.Lock()
 		if len(r.queue) == 0 {
 			r.queue = nil
@@ -222,10 +223,10 @@ func (r *Recorder) visitorKey(ctx context.Context) []byte {
 	const name = "default"
 	s, ok := r.keys.Get(name)
 	if !ok {
-		ctx, cancel := context.WithTimeout(ctx, keyTime)
+		ctx, cancel := context.WithTimeout(ctx, keyTimeout)
 		defer cancel()
-		_, _ = r.keys.Put(ctx, name, &pb.VisitorKey{Key: []byte(rand.Text())}, 0) // fails if another node was first
-		for s, ok = r.keys.Get(name); !ok && sleep.For(ctx, keyTime/50) == nil; {
+		_, _ = r.keys.Put(ctx, name, &pb.VisitorKey{Key: []byte(rand.Text())}, 0) // fails if another node created the key first
+		for s, ok = r.keys.Get(name); !ok && sleep.For(ctx, keyTimeout/50) == nil; {
 			s, ok = r.keys.Get(name)
 		}
 	}
@@ -237,7 +238,7 @@ func (r *Recorder) openBatch(slots fsm.Slots) *batch {
 	backlog := r.backlogs[slots]
 	switch n := len(backlog); {
 	case n == 0:
-		r.work.Go(func() { r.send(slots) })
+		r.wg.Go(func() { r.send(slots) })
 	case backlog[n-1].canAdd():
 		return backlog[n-1]
 	case n == maxBatches:
@@ -271,7 +272,7 @@ func (r *Recorder) send(slots fsm.Slots) {
 func (r *Recorder) deliver(b *batch) error {
 	var recorded atomic.Uint32
 	err := serve.BySlot(r.ctx, r.node, b.groups, (*group).slot, func(ctx context.Context, shard uint32, part []*group) error {
-		if err := r.commit(ctx, shard, command(part, r.retentionDays)); err != nil {
+		if err := r.commit(ctx, shard, recordCommand(part, r.retentionDays)); err != nil {
 			return err
 		}
 
@@ -290,7 +291,7 @@ func (r *Recorder) deliver(b *batch) error {
 func (r *Recorder) commit(ctx context.Context, shard uint32, req *pb.RecordClicks) error {
 	for ctx.Err() == nil {
 		err := shards.Once(r.node).Do(ctx, shard, links.OpRecord, req, new(pb.Outcome))
-		if err == nil || serve.CodeOf(err) == fsm.Moved || !serve.KindOf(err).Retryable || sleep.For(ctx, interval) != nil {
+		if err == nil || serve.CodeOf(err) == fsm.Moved || !serve.KindOf(err).Retryable || sleep.For(ctx, flushInterval) != nil {
 			return err
 		}
 	}
@@ -301,13 +302,14 @@ func (r *Recorder) commit(ctx context.Context, shard uint32, req *pb.RecordClick
 func (r *Recorder) Flush(ctx context.Context, slots fsm.Slots) (err error) {
 	for backlogSlots, backlog := range r.aggregate(ctx) {
 		if shards.Overlap(backlogSlots, slots) {
-			err = cmp.Or(err, await(ctx, backlog))
+			err = cmp.Or(err, awaitBatches(ctx, backlog))
 		}
 	}
 	return err
 }
 
-func await(ctx context.Context, batches []*batch) (err error) {
+// awaitBatches waits until all batches have finished, and returns the first error.
+func awaitBatches(ctx context.Context, batches []*batch) (err error) {
 	for _, b := range batches {
 		select {
 		case <-b.done:
@@ -325,11 +327,11 @@ func (r *Recorder) Close() {
 	r.closed = true
 	r.queueMu.Unlock()
 
-	ctx, cancel := context.WithTimeout(r.ctx, stopTime)
+	ctx, cancel := context.WithTimeout(r.ctx, closeTimeout)
 	defer cancel()
 
-	_ = r.Flush(ctx, fsm.Slots{Last: math.MaxUint16}) // the senders count what is lost
-	r.stop()
-	r.work.Wait()
+	_ = r.Flush(ctx, fsm.Slots{Last: math.MaxUint16}) // the senders count lost clicks as dropped
+	r.cancel()
+	r.wg.Wait()
 	r.keys.Close()
 }

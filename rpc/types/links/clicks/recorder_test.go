@@ -57,7 +57,8 @@ func (f fixture) link(code string) Click {
 	return Click{Link: links.RefOf(out.Link), At: time.Now()}
 }
 
-func (f fixture) want(code string, clicks uint32, dropped float64) {
+// expectCounts checks a link's click counter and the total number of dropped clicks.
+func (f fixture) expectCounts(code string, clicks uint32, dropped float64) {
 	f.Helper()
 	synctest.Wait()
 	registry := prometheus.NewRegistry()
@@ -75,7 +76,7 @@ func (f fixture) want(code string, clicks uint32, dropped float64) {
 	}
 }
 
-func TestClicksAreSentTogetherAndThenNothingRuns(t *testing.T) {
+func TestRecorderBatchesClicksThenGoesIdle(t *testing.T) {
 	withRecorder(t, func(f fixture) {
 		c := f.link("a")
 		for i := range 1000 {
@@ -85,11 +86,11 @@ func TestClicksAreSentTogetherAndThenNothingRuns(t *testing.T) {
 
 		before := f.waiting()
 		time.Sleep(time.Second / 4)
-		f.want("a", 990, 0)
+		f.expectCounts("a", 990, 0)
 		if after := f.waiting(); before != 1000 || after != 0 {
 			f.Errorf("got %d and then %d waiting clicks, want 1000 and 0", before, after)
 		}
-		f.work.Wait()
+		f.wg.Wait()
 
 		if n := f.cluster.Of("a").Done(links.OpRecord); n != 1 {
 			f.Errorf("got %d commands, want 1", n)
@@ -97,7 +98,7 @@ func TestClicksAreSentTogetherAndThenNothingRuns(t *testing.T) {
 	})
 }
 
-func TestOnlyRejectedClicksAreSentAgain(t *testing.T) {
+func TestRecorderRetriesOnlyRejectedCommands(t *testing.T) {
 	for fault, want := range map[servetest.Fault]struct {
 		clicks  uint32
 		dropped float64
@@ -111,12 +112,12 @@ func TestOnlyRejectedClicksAreSentAgain(t *testing.T) {
 			}
 
 			time.Sleep(time.Minute)
-			f.want("a", want.clicks, want.dropped)
+			f.expectCounts("a", want.clicks, want.dropped)
 		})
 	}
 }
 
-func TestASilentShardDelaysNoOtherAndHasABoundedBacklog(t *testing.T) {
+func TestUnresponsiveShardHasBoundedBacklogAndDelaysNoOthers(t *testing.T) {
 	withRecorder(t, func(f fixture) {
 		code := "b"
 		for f.cluster.Of(code) == f.cluster.Of("a") {
@@ -143,7 +144,7 @@ func TestASilentShardDelaysNoOtherAndHasABoundedBacklog(t *testing.T) {
 		slots, _ := serve.SlotsOf(f.node, f.cluster.Of(code).ID)
 		for _, b := range f.backlogs[slots] {
 			waiting += b.clicks
-			if size := command(b.groups, 1).SizeVT(); size > fsm.MaxFrameBytes/2 {
+			if size := recordCommand(b.groups, 1).SizeVT(); size > fsm.MaxFrameBytes/2 {
 				f.Errorf("a command has %d bytes, want at most half a frame", size)
 			}
 		}
@@ -154,13 +155,13 @@ func TestASilentShardDelaysNoOtherAndHasABoundedBacklog(t *testing.T) {
 			f.Errorf("all %d clicks wait, want some dropped", n)
 		}
 
-		f.want("a", 1, float64(n-waiting))
+		f.expectCounts("a", 1, float64(n-waiting))
 		f.Close()
-		f.want("a", 1, n)
+		f.expectCounts("a", 1, n)
 	})
 }
 
-func TestCloseCommitsWhatFitsIntoTheQueue(t *testing.T) {
+func TestCloseCommitsQueuedClicks(t *testing.T) {
 	withRecorder(t, func(f fixture) {
 		c := f.link("a")
 		c.UserAgent = strings.Repeat("x", maxQueueBytes/32-clickBytes)
@@ -170,19 +171,19 @@ func TestCloseCommitsWhatFitsIntoTheQueue(t *testing.T) {
 		}
 
 		f.Close()
-		f.want("a", 32, 8)
+		f.expectCounts("a", 32, 8)
 	})
 }
 
-func TestAMarkDependsOnKeyLinkAddressAndAgent(t *testing.T) {
+func TestVisitorMarkDependsOnKeyLinkAddressAndAgent(t *testing.T) {
 	link := &pb.Ref{Id: 1}
 	key := []byte("key")
-	base := mark(&Click{Link: link}, key)
+	base := visitorMark(&Click{Link: link}, key)
 	for name, got := range map[string]uint32{
-		"key":     mark(&Click{Link: link}, []byte("other")),
-		"link":    mark(&Click{Link: &pb.Ref{Id: 2}}, key),
-		"address": mark(&Click{Link: link, Addr: netip.IPv6Loopback()}, key),
-		"agent":   mark(&Click{Link: link, UserAgent: "x"}, key),
+		"key":     visitorMark(&Click{Link: link}, []byte("other")),
+		"link":    visitorMark(&Click{Link: &pb.Ref{Id: 2}}, key),
+		"address": visitorMark(&Click{Link: link, Addr: netip.IPv6Loopback()}, key),
+		"agent":   visitorMark(&Click{Link: link, UserAgent: "x"}, key),
 	} {
 		if got == base || got >= 1<<18 {
 			t.Errorf("other %s: got mark %d, want 18 bits other than %d", name, got, base)
@@ -190,7 +191,7 @@ func TestAMarkDependsOnKeyLinkAddressAndAgent(t *testing.T) {
 	}
 }
 
-func TestFlushWaitsForABatchFromBeforeASplit(t *testing.T) {
+func TestFlushWaitsForBatchCreatedBeforeSplit(t *testing.T) {
 	withRecorder(t, func(f fixture) {
 		code := "b"
 		for f.cluster.Of(code) != f.cluster.Of("a") {
@@ -212,7 +213,7 @@ func TestFlushWaitsForABatchFromBeforeASplit(t *testing.T) {
 			f.Fatal(err)
 		}
 
-		f.want("a", 1, 0)
-		f.want(code, 1, 0)
+		f.expectCounts("a", 1, 0)
+		f.expectCounts(code, 1, 0)
 	})
 }

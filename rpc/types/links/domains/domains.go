@@ -33,15 +33,15 @@ type Domains struct {
 	// LookupTXT returns the TXT records of a name.
 	LookupTXT func(ctx context.Context, name string) ([]string, error)
 
-	node     serve.Node
-	settings *serve.Settings[pb.Domain, *pb.Domain]
-	serves   func(context.Context, *pb.Domain) // see Ops
-	unnamed  *pb.Domain
-	found    atomic.Pointer[foundDefault]
+	node         serve.Node
+	settings     *serve.Settings[pb.Domain, *pb.Domain]
+	onNewBaseURL func(context.Context, *pb.Domain) // called when a verified domain gets a new base URL; see Ops
+	unnamed      *pb.Domain                        // the default domain while none is configured
+	defaultCache atomic.Pointer[cachedDefault]
 }
 
-// foundDefault caches the default domain for one version of the settings.
-type foundDefault struct {
+// cachedDefault caches the default domain for one version of the settings.
+type cachedDefault struct {
 	version *serve.Setting[*pb.Domain] // the first element of the list; each change makes a new list
 	domain  *pb.Domain
 }
@@ -77,18 +77,18 @@ func (ds *Domains) Default() *pb.Domain {
 		return ds.unnamed
 	}
 
-	if f := ds.found.Load(); f != nil && f.version == &all[0] {
+	if f := ds.defaultCache.Load(); f != nil && f.version == &all[0] {
 		return f.domain
 	}
 
-	f := &foundDefault{&all[0], ds.unnamed}
+	f := &cachedDefault{&all[0], ds.unnamed}
 	for _, s := range all {
 		if s.Value.Default {
 			f.domain = s.Value
 		}
 	}
 
-	ds.found.Store(f)
+	ds.defaultCache.Store(f)
 	return f.domain
 }
 
@@ -141,6 +141,7 @@ func Stored(d *pb.Domain) string {
 	return d.Name
 }
 
+// hostName validates and normalizes a domain name from a request.
 func hostName(text string) (string, error) {
 	name, err := target.HostName(text)
 	if err != nil {

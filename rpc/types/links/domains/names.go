@@ -7,7 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
 )
 
-// AddressFor is like Address, but the address matches only links on whose owners p has the role.
+// AddressFor returns the address of the link that a request names, restricted to what p may access: the shard reports the
+// link as not found unless p has the role for the link's owner.
 func (ds *Domains) AddressFor(p *access.Principal, role access.Role, domain, code string) (*pb.Address, error) {
 	a, err := ds.Address(domain, code)
 	if err != nil {
@@ -26,4 +27,5 @@ func (ds *Domains) GrantName(domain string) string {
 	return Stored(d)
 }
 
+// names returns the names that the client's grants must cover for req.
 func (ds *Domains) names(req *pb.DomainName) []string { return tenant.Given(ds.GrantName(req.Name)) }

@@ -21,9 +21,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/target"
 )
 
-// Ops returns the operations of the Domains gRPC service. They call serves when a verified domain gets a new base URL.
-func (ds *Domains) Ops(serves func(context.Context, *pb.Domain)) []serve.Op {
-	ds.serves = serves
+// Ops returns the operations of the Domains gRPC service. They call onNewBaseURL when a verified domain gets a new base URL.
+func (ds *Domains) Ops(onNewBaseURL func(context.Context, *pb.Domain)) []serve.Op {
+	ds.onNewBaseURL = onNewBaseURL
 	const get = pb.Domains_GetDomain_FullMethodName
 	return []serve.Op{
 		serve.Handled("AddDomain", 0, serve.Admin, serve.ConfigChange, ds.add).ComparedBy(get),
@@ -54,14 +54,16 @@ func (ds *Domains) find(ctx context.Context, name string) (*pb.Domain, uint64, e
 	return proto.CloneOf(s.Value), s.Revision, nil
 }
 
+// put stores a domain if its revision is unchanged. If a verified domain gets a new base URL, put warns the client about
+// links and fallback URLs that now lead back to this service.
 func (ds *Domains) put(ctx context.Context, d *pb.Domain, revision uint64) (*pb.Domain, error) {
 	before := ds.Own(d.Name)
 	s, err := ds.settings.Put(ctx, d.Name, d, revision)
 	if err == nil && d.Verified && d.BaseUrl != before.GetBaseUrl() {
-		ds.serves(ctx, d)
-		own := tenant.From(ctx, access.Read, access.Links)
+		ds.onNewBaseURL(ctx, d)
+		readable := tenant.From(ctx, access.Read, access.Links)
 		for _, other := range ds.settings.All() {
-			if own.Has(other.Name) && (Serves(d, other.Value.RootUrl) || Serves(d, other.Value.NotFoundUrl)) {
+			if readable.Has(other.Name) && (Serves(d, other.Value.RootUrl) || Serves(d, other.Value.NotFoundUrl)) {
 				serve.Warnf(ctx, "root_url or not_found_url of %s leads to %s, and is no longer used", other.Name, d.BaseUrl)
 			}
 		}
@@ -105,6 +107,7 @@ func (ds *Domains) update(ctx context.Context, req *pb.DomainRequest) (*pb.Domai
 	return ds.put(ctx, d, revision)
 }
 
+// maxPageBytes limits the size of a domain's not_found_page.
 const maxPageBytes = 32 << 10
 
 // configure checks the settings of a request and copies them to d.
@@ -148,10 +151,10 @@ func (ds *Domains) setURL(d *pb.Domain, name string, field, value *string) error
 	}
 
 	host, _ := target.Host(text)
-	switch base := field == &d.BaseUrl; {
-	case base && (host != d.Name || strings.ContainsAny(text, "?#") || len(text) > serve.MaxField):
+	switch isBase := field == &d.BaseUrl; {
+	case isBase && (host != d.Name || strings.ContainsAny(text, "?#") || len(text) > serve.MaxField):
 		return serve.Invalidf("base_url: use a short URL of this domain without a query, such as http://%s:8080", d.Name)
-	case !base && (Serves(d, text) || (host != d.Name && Serves(ds.Own(host), text))):
+	case !isBase && (Serves(d, text) || (host != d.Name && Serves(ds.Own(host), text))):
 		return serve.Invalidf("%s leads back to %s, a domain of this service: use another host", name, host)
 	}
 
@@ -159,6 +162,8 @@ func (ds *Domains) setURL(d *pb.Domain, name string, field, value *string) error
 	return nil
 }
 
+// claim stores an unverified domain with the TXT record that will prove its ownership. If the domain exists, claim returns
+// it unchanged.
 func (ds *Domains) claim(ctx context.Context, req *pb.DomainName) (*pb.Domain, error) {
 	name, err := hostName(req.Name)
 	if err != nil {
@@ -181,6 +186,7 @@ func (ds *Domains) claim(ctx context.Context, req *pb.DomainName) (*pb.Domain, e
 	return ds.put(ctx, d, 0)
 }
 
+// verify marks a claimed domain as verified if DNS has its TXT record.
 func (ds *Domains) verify(ctx context.Context, req *pb.DomainName) (*pb.Domain, error) {
 	d, revision, err := ds.find(ctx, req.Name)
 	if err != nil || d.Verified {
@@ -216,15 +222,15 @@ func (ds *Domains) list(ctx context.Context, req *pb.ListDomainsRequest) (*pb.Li
 	size := 0
 
 	text := strings.ToLower(req.Text)
-	own := tenant.From(ctx, access.Read, access.Links)
+	readable := tenant.From(ctx, access.Read, access.Links)
 	for _, s := range ds.settings.All() {
-		if !strings.Contains(s.Name, text) || (!s.Value.Default && !own.Has(s.Name)) {
+		if !strings.Contains(s.Name, text) || (!s.Value.Default && !readable.Has(s.Name)) {
 			continue
 		}
 
 		resp.Total++
 		switch {
-		case s.Name <= req.PageToken:
+		case s.Name <= req.PageToken: // on an earlier page
 		case len(resp.Domains) < pageSize && size < serve.MaxPageBytes:
 			resp.Domains = append(resp.Domains, s.Value)
 			size += proto.Size(s.Value)
@@ -255,5 +261,5 @@ func (ds *Domains) remove(ctx context.Context, req *pb.DomainName) (*pb.DeleteDo
 	return &pb.DeleteDomainResponse{}, ds.settings.Delete(ctx, d.Name)
 }
 
-// Cap returns the cap on domains, for metrics.
+// Cap returns the limit on the number of domains, for metrics.
 func (ds *Domains) Cap() serve.Cap { return ds.settings.Cap("link_domains", catalog.MaxSettings) }

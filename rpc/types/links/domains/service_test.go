@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/domains"
 )
 
-func TestAClaimedDomainIsVerifiedOnlyByItsRecord(t *testing.T) {
+func TestVerifyDomainRequiresMatchingTXTRecord(t *testing.T) {
 	var ds *domains.Domains
 	typ := serve.Type{Area: access.Links, State: links.Type.State, Settings: links.Type.Settings, Open: func(env serve.Env) (_ *serve.Service, err error) {
 		ds, err = domains.Open(env)

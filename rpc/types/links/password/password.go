@@ -17,19 +17,19 @@ const (
 	MaxBytes = 72
 	// maxCost bounds the work that a visitor can cause with an imported hash.
 	maxCost   = 12
-	hashBytes = 60
+	hashBytes = 60 // length of a bcrypt hash
 )
 
 // Hasher limits concurrent bcrypt work to a quarter of the processors (at least one), so that it does not slow down other
 // requests.
-type Hasher struct{ busy chan struct{} }
+type Hasher struct{ semaphore chan struct{} }
 
 // New returns a Hasher.
 func New() *Hasher { return &Hasher{make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/4))} }
 
 func (h *Hasher) acquire(ctx context.Context) error {
 	select {
-	case h.busy <- struct{}{}:
+	case h.semaphore <- struct{}{}:
 		return nil
 	case <-ctx.Done():
 		return fmt.Errorf("%w: too many passwords at the same time", fsm.ErrOverloaded)
@@ -45,7 +45,7 @@ func (h *Hasher) Hash(ctx context.Context, password string) (string, error) {
 		return "", err
 	}
 
-	defer func() { <-h.busy }()
+	defer func() { <-h.semaphore }()
 	hash, err := bcrypt.GenerateFromPassword([]byte(password), bcrypt.DefaultCost)
 	return string(hash), err
 }
@@ -56,7 +56,7 @@ func (h *Hasher) Verify(ctx context.Context, hash, password string) (bool, error
 	if err := h.acquire(ctx); err != nil {
 		return false, err
 	}
-	defer func() { <-h.busy }()
+	defer func() { <-h.semaphore }()
 	valid := serve.CheckLongText("password", password, MaxBytes) == nil
 	return valid && bcrypt.CompareHashAndPassword([]byte(hash), []byte(password)) == nil, nil
 }

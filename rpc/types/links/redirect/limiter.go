@@ -24,7 +24,7 @@ type limiter struct {
 	tolerance      time.Duration // time to refill all tokens but one
 	start          time.Time     // times are durations since start
 	seed           maphash.Seed
-	throttledUntil atomic.Int64 // from this time on no bucket is empty, and wait can skip the lock
+	throttledUntil atomic.Int64 // after this time no client is throttled, so wait can skip the lock
 
 	mu      sync.RWMutex // guards buckets
 	buckets map[client]bucket
@@ -32,8 +32,8 @@ type limiter struct {
 
 // client identifies a bucket.
 type client struct {
-	network netip.Addr
-	secret  string // for password attempts, the link's password hash
+	network      netip.Addr
+	passwordHash string // for password attempts, the link's password hash; otherwise empty
 }
 
 // clientOf treats an IPv6 /64 network as one client, because a host can use any address in it.
@@ -45,7 +45,7 @@ func clientOf(addr netip.Addr, secret string) client {
 }
 
 type bucket struct {
-	fullAt time.Duration // the time at which it is full again
+	fullAt time.Duration // when the bucket is full again
 	recent [8]uint32     // hashes of the last codes that were charged
 }
 

@@ -6,9 +6,9 @@ import (
 	"time"
 )
 
-func TestManyClientsNeitherGrowTheLimiterNorFreeAnAttacker(t *testing.T) {
+func TestLimiterEvictionKeepsThrottledClient(t *testing.T) {
 	l := newLimiter(2, time.Minute)
-	attacker := client{secret: "hash"}
+	attacker := client{passwordHash: "hash"}
 	l.take(attacker, l.start)
 	l.take(attacker, l.start)
 

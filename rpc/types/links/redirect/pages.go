@@ -24,8 +24,8 @@ var (
 // Values of Content-Security-Policy. Scripts are forbidden because these pages can have the same origin as the API.
 // form-action is omitted because browsers also apply it to the redirect that follows the form.
 const (
-	ownPolicy    = "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; frame-ancestors 'none'"
-	customPolicy = "sandbox allow-popups allow-popups-to-escape-sandbox; script-src 'none'"
+	builtinPagePolicy = "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; frame-ancestors 'none'"
+	customPagePolicy  = "sandbox allow-popups allow-popups-to-escape-sandbox; script-src 'none'"
 )
 
 const layout = `<!doctype html>
@@ -60,21 +60,23 @@ type page struct {
 }
 
 var (
-	pageNotFound      = page{http.StatusNotFound, "not_found", "Link not found", "Check the address. Upper and lower case matter."}
-	pageGone          = page{http.StatusGone, "gone", "Link no longer available", "This link has expired or was switched off."}
-	pageBlocked       = page{http.StatusGone, "blocked", "Link blocked", "This link leads to an address that is not allowed."}
-	pagePassword      = page{http.StatusOK, "password", "Password required", "Enter the password to open this link." + form}
-	pageWrongPassword = page{http.StatusForbidden, "wrong_password", "Wrong password", "Check the password and try again." + form}
-	pageGuesses       = page{http.StatusTooManyRequests, "too_many_guesses", "Too many wrong passwords", "Try again in a minute." + form}
-	pageMisses        = page{http.StatusTooManyRequests, "too_many_misses", "Too many requests", "Your network has asked for too many unknown links. Try again later."}
-	pageUnavailable   = page{http.StatusServiceUnavailable, "unavailable", "Temporarily unavailable", "Try again in a moment."}
-	pageMethod        = page{http.StatusMethodNotAllowed, "invalid", "Method not allowed", "Use GET to open a link."}
-	pagePrefetch      = page{http.StatusForbidden, "prefetch", "Not loaded in advance", "Open the link to follow it."}
-	pageLongQuery     = page{http.StatusRequestURITooLong, "invalid", "Address too long", "Shorten the part after the question mark."}
+	pageNotFound       = page{http.StatusNotFound, "not_found", "Link not found", "Check the address. Upper and lower case matter."}
+	pageGone           = page{http.StatusGone, "gone", "Link no longer available", "This link has expired or was switched off."}
+	pageBlocked        = page{http.StatusGone, "blocked", "Link blocked", "This link leads to an address that is not allowed."}
+	pagePassword       = page{http.StatusOK, "password", "Password required", "Enter the password to open this link." + form}
+	pageWrongPassword  = page{http.StatusForbidden, "wrong_password", "Wrong password", "Check the password and try again." + form}
+	pageTooManyGuesses = page{http.StatusTooManyRequests, "too_many_guesses", "Too many wrong passwords", "Try again in a minute." + form}
+	pageTooManyMisses  = page{http.StatusTooManyRequests, "too_many_misses", "Too many requests", "Your network has asked for too many unknown links. Try again later."}
+	pageUnavailable    = page{http.StatusServiceUnavailable, "unavailable", "Temporarily unavailable", "Try again in a moment."}
+	pageMethod         = page{http.StatusMethodNotAllowed, "invalid", "Method not allowed", "Use GET to open a link."}
+	pagePrefetch       = page{http.StatusForbidden, "prefetch", "Not loaded in advance", "Open the link to follow it."}
+	pageLongQuery      = page{http.StatusRequestURITooLong, "invalid", "Address too long", "Shorten the part after the question mark."}
 )
 
-func (v *visit) show(p page) { v.write(p, ownPolicy, fmt.Sprintf(layout, p.title, p.body)) }
+// show responds with a built-in page.
+func (v *visit) show(p page) { v.write(p, builtinPagePolicy, fmt.Sprintf(layout, p.title, p.body)) }
 
+// write responds with an HTML document under the given Content-Security-Policy. p supplies the status and the metric label.
 func (v *visit) write(p page, policy, document string) {
 	v.visits.WithLabelValues(p.result).Inc()
 	h := v.w.Header()
@@ -92,6 +94,7 @@ func (v *visit) write(p page, policy, document string) {
 	}
 }
 
+// redirect writes a redirect. The slices are the values of Location, Cache-Control and Referrer-Policy.
 func (v *visit) redirect(status int, to, caching, referrer []string) {
 	h := v.w.Header()
 	h["Location"] = to
@@ -103,13 +106,14 @@ func (v *visit) redirect(status int, to, caching, referrer []string) {
 	v.w.WriteHeader(status)
 }
 
+// retryAfter shows p with a Retry-After header, rounded up to whole seconds.
 func (v *visit) retryAfter(wait time.Duration, p page) {
 	v.w.Header().Set("Retry-After", strconv.Itoa(int((wait+time.Second-1)/time.Second)))
 	v.show(p)
 }
 
-// redirectToFallback redirects to the domain's root_url or not_found_url. If to is empty or not allowed, it writes nothing and returns
-// false.
+// redirectToFallback redirects to the domain's root_url or not_found_url, given as to. If that URL is empty or not allowed,
+// it writes nothing and returns false.
 func (v *visit) redirectToFallback(to, result string) bool {
 	if to == "" || v.checkTarget(to, v.host) != nil {
 		return false
@@ -119,17 +123,18 @@ func (v *visit) redirectToFallback(to, result string) bool {
 	return true
 }
 
+// notFound responds to an unknown code with the domain's not_found_url, its not_found_page, or the built-in page.
 func (v *visit) notFound() {
 	switch {
 	case v.redirectToFallback(v.domain.NotFoundUrl, pageNotFound.result):
 	case v.domain.NotFoundPage != "":
-		v.write(pageNotFound, customPolicy, v.domain.NotFoundPage)
+		v.write(pageNotFound, customPagePolicy, v.domain.NotFoundPage)
 	default:
 		v.show(pageNotFound)
 	}
 }
 
-// showPreview responds with a page that shows the target. An empty to means that the target must stay hidden.
+// showPreview responds with a page that shows the target URL to. If to is empty, the page says that the target is hidden.
 func (v *visit) showPreview(to string) {
 	body := "This link has a password or a limited number of clicks, so its target is not shown."
 	if to != "" {

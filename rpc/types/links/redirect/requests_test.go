@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestAPrefetchIsRejectedAndUsesNoClick(t *testing.T) {
+func TestPrefetchIsRejectedAndNotCounted(t *testing.T) {
 	run(t, settings{}, func(_ *testing.T, s *site) {
 		s.create("once", `"max_clicks": 1`)
 		for _, header := range []string{"Sec-Purpose", "Purpose", "X-Moz"} {
@@ -16,7 +16,7 @@ func TestAPrefetchIsRejectedAndUsesNoClick(t *testing.T) {
 	})
 }
 
-func TestOnly307And308PassOnEveryMethod(t *testing.T) {
+func TestOtherMethodsRedirectOnlyWith307Or308(t *testing.T) {
 	run(t, settings{}, func(_ *testing.T, s *site) {
 		s.create("hook", `"redirect_status": 307`)
 		s.create("page")
@@ -33,7 +33,7 @@ func TestOnly307And308PassOnEveryMethod(t *testing.T) {
 	})
 }
 
-func TestPunctuationAfterACodeIsDroppedOnlyOnAMiss(t *testing.T) {
+func TestTrailingPunctuationIsStrippedOnlyOnMiss(t *testing.T) {
 	run(t, settings{}, func(_ *testing.T, s *site) {
 		s.create("docs")
 		for _, end := range []string{".", ").", ",", "!", "%22", "%3E", "%E3%80%82", "%20", "%E2%80%8B", "/."} {
@@ -48,7 +48,7 @@ func TestPunctuationAfterACodeIsDroppedOnlyOnAMiss(t *testing.T) {
 	})
 }
 
-func TestOnlyTargetsBelowTheBaseURLLeadBack(t *testing.T) {
+func TestOnlyTargetsUnderBaseURLCountAsLoops(t *testing.T) {
 	run(t, settings{}, func(_ *testing.T, s *site) {
 		s.api("POST", "link-domains", `{"name": "shop.example", "base_url": "https://shop.example/go", "root_url": "https://shop.example/"}`, 200)
 		s.create("docs", `"domain": "shop.example"`)
@@ -61,7 +61,7 @@ func TestOnlyTargetsBelowTheBaseURLLeadBack(t *testing.T) {
 	})
 }
 
-func TestAnExpiryInThePastGetsAWarning(t *testing.T) {
+func TestPastExpiryReturnsWarning(t *testing.T) {
 	run(t, settings{}, func(t *testing.T, s *site) {
 		for year, want := range map[string]bool{"1999": true, "2100": false} {
 			expiry := `"expires_at": "` + year + `-01-01T00:00:00Z"`
@@ -76,7 +76,7 @@ func TestAnExpiryInThePastGetsAWarning(t *testing.T) {
 	})
 }
 
-func TestANewDomainWarnsOfTheLinksThatItBlocks(t *testing.T) {
+func TestAddDomainWarnsAboutBlockedLinks(t *testing.T) {
 	run(t, settings{}, func(t *testing.T, s *site) {
 		s.create("docs")
 		s.api("POST", "links", `{"long_url": "https://shop.example.org/"}`, 200)

@@ -57,17 +57,17 @@ type Parts struct {
 
 // Site is the HTTP handler for visitors. It implements serve.Site and is safe for concurrent use.
 type Site struct {
-	parts     Parts
-	node      serve.Node
-	staleness time.Duration
-	cache     *cache.Cache
-	blocked   *blocklist.List
-	listeners []endpoint                 // the node's own addresses, to detect redirect loops
-	forwarded func(*http.Request) string // returns the client's address; nil without trusted proxies
-	misses    *limiter                   // limits requests for unknown codes; nil if unlimited
-	guesses   *limiter                   // limits wrong passwords
-	visits    *prometheus.CounterVec
-	redirects prometheus.Counter // visits with result="redirect", resolved once for the hot path
+	parts           Parts
+	node            serve.Node
+	staleness       time.Duration
+	cache           *cache.Cache
+	blocked         *blocklist.List
+	listeners       []endpoint                 // the node's own addresses, to detect redirect loops
+	forwarded       func(*http.Request) string // returns the client's address; nil without trusted proxies
+	missLimiter     *limiter                   // limits requests for unknown codes; nil if unlimited
+	passwordLimiter *limiter                   // limits wrong passwords
+	visits          *prometheus.CounterVec
+	redirects       prometheus.Counter // visits with result="redirect", resolved once for the hot path
 }
 
 // Defaults of Options.
@@ -98,7 +98,7 @@ func Open(env serve.Env, o Options, parts Parts) (*Site, error) {
 
 	s := &Site{
 		parts: parts, node: env.Node, staleness: o.Staleness, blocked: blocked,
-		guesses: newLimiter(maxGuesses, guessInterval),
+		passwordLimiter: newLimiter(maxGuesses, guessInterval),
 		visits: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "holdfast_link_visits_total", Help: "Requests from visitors of short links, by result.",
 		}, []string{"result"}),
@@ -107,7 +107,7 @@ func Open(env serve.Env, o Options, parts Parts) (*Site, error) {
 	s.redirects = s.visits.WithLabelValues("redirect")
 	s.cache = cache.New(env.Node, s.staleness, cmp.Or(o.CacheBytes, min(env.Memory/2, maxDefaultCache), maxDefaultCache))
 	if n := o.Misses; n > 0 {
-		s.misses = newLimiter(n, time.Minute/time.Duration(n))
+		s.missLimiter = newLimiter(n, time.Minute/time.Duration(n))
 	}
 	if len(env.Web.TrustedProxies) > 0 {
 		s.forwarded = forwarded.XForwardedFor(env.Web.TrustedProxies...)
@@ -166,9 +166,9 @@ const (
 // does not acknowledge the broadcast, Invalidate waits until that node's cached links have expired. It waits even if ctx is
 // canceled, because the caller is about to report success.
 func (s *Site) Invalidate(ctx context.Context, slots fsm.Slots) {
-	expired := time.Now().Add(s.staleness)
+	cachesExpireAt := time.Now().Add(s.staleness)
 	ctx = context.WithoutCancel(ctx)
-	confirm, cancel := context.WithTimeout(ctx, confirmTimeout)
+	confirmCtx, cancel := context.WithTimeout(ctx, confirmTimeout)
 	defer cancel()
 
 	shard, err := serve.ShardAt(s.node, slots.First)
@@ -176,14 +176,14 @@ func (s *Site) Invalidate(ctx context.Context, slots fsm.Slots) {
 	request = binary.BigEndian.AppendUint16(request, slots.First)
 	request = binary.BigEndian.AppendUint16(request, slots.Last)
 
-	confirmed := err == nil && s.node.Broadcast(confirm, topicChanged, request)
+	confirmed := err == nil && s.node.Broadcast(confirmCtx, topicChanged, request)
 	if !confirmed {
-		_ = sleep.For(ctx, time.Until(expired)) // ctx never ends
+		_ = sleep.For(ctx, time.Until(cachesExpireAt)) // ctx never ends
 	}
 }
 
-// handleInvalidate handles the broadcast from Invalidate. Besides invalidating the cache, it commits pending clicks, because they
-// count towards a click limit that the change may have set.
+// handleInvalidate handles the broadcast from Invalidate. Besides invalidating the cache, it commits pending clicks, because
+// they count towards a click limit that the change may have set.
 func (s *Site) handleInvalidate(request []byte) ([]byte, error) {
 	if len(request) != 8 {
 		return nil, errors.New("the request does not name a shard and slots")

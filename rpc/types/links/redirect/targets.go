@@ -27,6 +27,7 @@ func newEndpoint(host, port string) endpoint {
 	return endpoint{host, port}
 }
 
+// same reports whether two endpoints are equal, treating all names of the local machine as one host.
 func (e endpoint) same(other endpoint) bool {
 	return e.port == other.port && (e.host == other.host || (e.local() && other.local()))
 }
@@ -93,26 +94,27 @@ func (v *visit) location(l *cache.Link) []string {
 func (v *visit) firstMatch(rules []*pb.Rule) *pb.Rule {
 	country := v.parts.Visitors.Country(v.addr)
 	languages := acceptedLanguages(v.r.Header)
-	fits := func(r *pb.Rule) bool {
+	matchesCountryAndDevice := func(r *pb.Rule) bool {
 		return (r.Country == "" || r.Country == country) && (r.Device == "" || v.parts.Visitors.Agent(v.header("User-Agent")).Is(r.Device))
 	}
 
 	preferred := ""
 	for _, l := range languages {
-		if slices.ContainsFunc(rules, func(r *pb.Rule) bool { return covers(r.Language, l.tag) && fits(r) }) {
+		if slices.ContainsFunc(rules, func(r *pb.Rule) bool { return covers(r.Language, l.tag) && matchesCountryAndDevice(r) }) {
 			preferred = l.tag
 			break
 		}
 	}
 
 	for _, r := range rules {
-		if (r.Language == "" || covers(r.Language, preferred)) && fits(r) {
+		if (r.Language == "" || covers(r.Language, preferred)) && matchesCountryAndDevice(r) {
 			return r
 		}
 	}
 	return nil
 }
 
+// maxLanguages bounds the work that one Accept-Language header can cause.
 const maxLanguages = 32
 
 type language struct {

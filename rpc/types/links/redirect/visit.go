@@ -40,7 +40,7 @@ type visit struct {
 	password     string // from a submitted form
 	verifiedHash string // the hash against which password has been verified
 	preview      bool   // the path ends with +
-	metered      bool   // the limit on unknown codes applies to this client
+	rateLimited  bool   // the limit on unknown codes applies to this client
 }
 
 // Serve implements serve.Site.
@@ -56,7 +56,7 @@ func (s *Site) Serve(w http.ResponseWriter, r *http.Request, public bool) {
 		return
 	}
 
-	// Read the form before the link, so that a client cannot hold on to a link past its takedown by sending the body slowly.
+	// Read the form before the link, so that a client cannot use a link after its takedown by sending the body slowly.
 	if r.Method == http.MethodPost {
 		r.Body = http.MaxBytesReader(w, r.Body, maxFormBytes)
 		v.password = r.PostFormValue("password")
@@ -66,10 +66,10 @@ func (s *Site) Serve(w http.ResponseWriter, r *http.Request, public bool) {
 
 	// Loopback clients of the API listener are exempt, because they can list all links anyway. A client over the limit is
 	// rejected for existing links too; otherwise it could still tell which codes exist.
-	v.metered = s.misses != nil && (public || !v.addr.IsLoopback())
-	if v.metered {
-		if wait := s.misses.wait(clientOf(v.addr, ""), v.now); wait > 0 {
-			v.retryAfter(wait, pageMisses)
+	v.rateLimited = s.missLimiter != nil && (public || !v.addr.IsLoopback())
+	if v.rateLimited {
+		if wait := s.missLimiter.wait(clientOf(v.addr, ""), v.now); wait > 0 {
+			v.retryAfter(wait, pageTooManyMisses)
 			return
 		}
 	}
@@ -91,22 +91,22 @@ func (s *Site) Serve(w http.ResponseWriter, r *http.Request, public bool) {
 // maxTrailingPunct is the maximum number of punctuation characters that findLenient strips from the end of a path.
 const maxTrailingPunct = 4
 
-// findLenient returns the link for a path, tolerating two kinds of noise. If there is no exact match, it strips the path
+// findLenient returns the link for a path. If there is no exact match, it strips the path
 // prefix of the base URL, which a proxy may have left in place. Then it strips trailing punctuation, one character at a
 // time.
 func (v *visit) findLenient(path string) (*cache.Link, error) {
 	l, err := v.findAt(path)
-	missing := func() bool { return err != nil && serve.KindOf(err) == serve.NotFound }
-	if !missing() {
+	notFound := func() bool { return err != nil && serve.KindOf(err) == serve.NotFound }
+	if !notFound() {
 		return l, err
 	}
 
-	if rest, below := strings.CutPrefix(path, v.domain.Folder()); below && rest != path {
+	if rest, hasPrefix := strings.CutPrefix(path, v.domain.Folder()); hasPrefix && rest != path {
 		path = rest
 		l, err = v.findAt(path)
 	}
 
-	for n := 0; n < maxTrailingPunct && missing() && target.HasTrailingPunct(path); n++ {
+	for n := 0; n < maxTrailingPunct && notFound() && target.HasTrailingPunct(path); n++ {
 		_, size := utf8.DecodeLastRuneInString(path)
 		path = path[:len(path)-size]
 		l, err = v.findAt(path)
@@ -116,7 +116,7 @@ func (v *visit) findLenient(path string) (*cache.Link, error) {
 
 // findAt returns the link with exactly this path, and sets v.key.Code and v.preview.
 func (v *visit) findAt(path string) (*cache.Link, error) {
-	v.key.Code, v.preview = strings.CutSuffix(strings.TrimSuffix(path, "/"), "+") // some programs add a slash
+	v.key.Code, v.preview = strings.CutSuffix(strings.TrimSuffix(path, "/"), "+") // some clients append a slash
 	return v.find()
 }
 
@@ -130,9 +130,9 @@ func (v *visit) isPrefetch() bool {
 	return false
 }
 
-// takesMethod reports whether the link can redirect the request's method. Methods other than GET, HEAD and POST need
-// status 307 or 308, which preserve the method.
-func (v *visit) takesMethod(l *cache.Link) bool {
+// allowsMethod reports whether the link can redirect the request's method. Methods other than GET, HEAD and POST need status
+// 307 or 308, which preserve the method.
+func (v *visit) allowsMethod(l *cache.Link) bool {
 	if m := v.r.Method; m == http.MethodGet || m == http.MethodHead || m == http.MethodPost {
 		return true
 	}
@@ -153,6 +153,7 @@ func (v *visit) respond(l *cache.Link, err error) {
 	}
 }
 
+// clientAddr returns the visitor's IP address, using X-Forwarded-For if there are trusted proxies.
 func (s *Site) clientAddr(r *http.Request) netip.Addr {
 	if s.forwarded != nil {
 		addr, _ := netip.ParseAddr(s.forwarded(r))
@@ -199,8 +200,8 @@ func (v *visit) fail(err error) {
 		return
 	}
 
-	if v.metered {
-		v.misses.charge(clientOf(v.addr, ""), v.key, v.now)
+	if v.rateLimited {
+		v.missLimiter.charge(clientOf(v.addr, ""), v.key, v.now)
 	}
 
 	v.notFound()
@@ -213,7 +214,7 @@ func (v *visit) follow(l *cache.Link) {
 	case !l.Open(v.now):
 		v.show(pageGone)
 		return
-	case !v.takesMethod(l):
+	case !v.allowsMethod(l):
 		v.rejectMethod()
 		return
 	case v.preview && (l.Limited() || l.PasswordHash() != ""):
@@ -221,7 +222,7 @@ func (v *visit) follow(l *cache.Link) {
 		return
 	case l.PasswordHash() != "" && l.PasswordHash() != v.verifiedHash:
 		// Verifying can take seconds, during which the link may expire or be taken down, so it is read again.
-		if v.unlock(l.PasswordHash()) {
+		if v.checkPassword(l.PasswordHash()) {
 			v.verifiedHash = l.PasswordHash()
 			v.now = time.Now()
 			v.respond(v.find())
@@ -242,8 +243,8 @@ func (v *visit) follow(l *cache.Link) {
 	}
 }
 
-// unlock reports whether the visitor has sent the correct password. If not, it writes the response.
-func (v *visit) unlock(hash string) bool {
+// checkPassword reports whether the visitor has sent the correct password. If not, it writes the response.
+func (v *visit) checkPassword(hash string) bool {
 	if v.r.Method != http.MethodPost {
 		v.show(pagePassword)
 		return false
@@ -251,8 +252,8 @@ func (v *visit) unlock(hash string) bool {
 
 	// The token is taken first, so that parallel guesses cannot exceed the limit.
 	c := clientOf(v.addr, hash)
-	if wait := v.guesses.take(c, v.now); wait > 0 {
-		v.retryAfter(wait, pageGuesses)
+	if wait := v.passwordLimiter.take(c, v.now); wait > 0 {
+		v.retryAfter(wait, pageTooManyGuesses)
 		return false
 	}
 
@@ -266,7 +267,7 @@ func (v *visit) unlock(hash string) bool {
 	}
 
 	// Only a wrong password costs a token.
-	v.guesses.refund(c)
+	v.passwordLimiter.refund(c)
 	if err != nil {
 		v.fail(err)
 	}

@@ -26,7 +26,7 @@ import (
 
 const shop = "https://shop.example/"
 
-// network is a node whose messages can be lost.
+// network wraps a node so that tests can make its queries and broadcasts fail.
 type network struct {
 	serve.Node
 	noQueries, noBroadcasts atomic.Bool
@@ -54,7 +54,7 @@ type site struct {
 	handler http.Handler
 }
 
-// settings are what a test changes on the node.
+// settings are the node options that a test overrides.
 type settings struct {
 	Misses           int
 	BlockList, GeoIP string
@@ -106,15 +106,15 @@ func (s *site) create(alias string, fields ...string) {
 func (s *site) expect(request string, status int, location string, headers ...string) *httptest.ResponseRecorder {
 	s.t.Helper()
 	parts := append(strings.Fields(request), "")
-	q := httptest.NewRequest(parts[0], parts[1], strings.NewReader(parts[2]))
+	req := httptest.NewRequest(parts[0], parts[1], strings.NewReader(parts[2]))
 	w := httptest.NewRecorder()
-	q.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+	req.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 
 	for i := 0; i < len(headers); i += 2 {
-		q.Header.Set(headers[i], headers[i+1])
+		req.Header.Set(headers[i], headers[i+1])
 	}
 
-	s.handler.ServeHTTP(w, q)
+	s.handler.ServeHTTP(w, req)
 	synctest.Wait()
 	if got := w.Header().Get("Location"); w.Code != status || got != location {
 		s.t.Errorf("%s %q: got %d %q, want %d %q", request, headers, w.Code, got, status, location)
@@ -122,7 +122,7 @@ func (s *site) expect(request string, status int, location string, headers ...st
 	return w
 }
 
-// warm leaves a confirmed copy of a link in the cache.
+// warm visits a link twice, so that it is cached and confirmed.
 func (s *site) warm(code string) {
 	s.t.Helper()
 	for range 2 {
@@ -138,7 +138,7 @@ func (s *site) expectClicks(code string, want float64) {
 	}
 }
 
-func TestTakedownHoldsWhenItReturns(t *testing.T) {
+func TestTakedownIsEffectiveOnReturn(t *testing.T) {
 	for lost, wait := range map[bool]time.Duration{false: 0, true: redirect.DefaultStaleness} {
 		run(t, settings{}, func(t *testing.T, s *site) {
 			s.create("docs")
@@ -155,7 +155,7 @@ func TestTakedownHoldsWhenItReturns(t *testing.T) {
 	}
 }
 
-func TestTakedownInTheChildOfASplitHoldsWhenItReturns(t *testing.T) {
+func TestTakedownAfterSplitIsEffectiveOnReturn(t *testing.T) {
 	run(t, settings{}, func(_ *testing.T, s *site) {
 		s.create("docs")
 		s.warm("docs")
@@ -167,7 +167,7 @@ func TestTakedownInTheChildOfASplitHoldsWhenItReturns(t *testing.T) {
 	})
 }
 
-func TestTakedownHoldsForVisitorsWhosePasswordIsBeingChecked(t *testing.T) {
+func TestTakedownAppliesDuringPasswordCheck(t *testing.T) {
 	run(t, settings{}, func(_ *testing.T, s *site) {
 		s.create("docs", `"password": "x"`)
 		s.net.afterQuery.Store(new(func() { s.api("POST", "links/docs/takedown", "{}", 200) }))
@@ -175,7 +175,7 @@ func TestTakedownHoldsForVisitorsWhosePasswordIsBeingChecked(t *testing.T) {
 	})
 }
 
-func TestRenamedLinksFollowTheirHomeShard(t *testing.T) {
+func TestRenameInvalidatesCachedCodeAndKeepsClicks(t *testing.T) {
 	run(t, settings{}, func(_ *testing.T, s *site) {
 		s.create("code0")
 		for i := range 6 {
@@ -190,7 +190,7 @@ func TestRenamedLinksFollowTheirHomeShard(t *testing.T) {
 	})
 }
 
-func TestNodeThatIsCutOffStopsRedirecting(t *testing.T) {
+func TestPartitionedNodeStopsRedirecting(t *testing.T) {
 	run(t, settings{}, func(_ *testing.T, s *site) {
 		s.create("docs")
 		s.warm("docs")
@@ -203,7 +203,7 @@ func TestNodeThatIsCutOffStopsRedirecting(t *testing.T) {
 	})
 }
 
-func TestLimitCountsEarlierClicksAndThoseWithLostResponses(t *testing.T) {
+func TestClickLimitIncludesEarlierAndUnacknowledgedClicks(t *testing.T) {
 	run(t, settings{}, func(t *testing.T, s *site) {
 		s.create("docs")
 		s.warm("docs")
@@ -222,7 +222,7 @@ func TestLimitCountsEarlierClicksAndThoseWithLostResponses(t *testing.T) {
 	})
 }
 
-func TestLookingIsNoClickAndRevealsNoSecretTarget(t *testing.T) {
+func TestPreviewAndHEADAreNotCountedAndHideProtectedTargets(t *testing.T) {
 	run(t, settings{}, func(t *testing.T, s *site) {
 		s.create("open", `"forward_query": true`)
 		s.create("once", `"max_clicks": 1`)
@@ -259,7 +259,7 @@ func TestWrongPasswordsAreLimitedForEachClient(t *testing.T) {
 	})
 }
 
-func TestPasswordIsNotPassedOnToTheTarget(t *testing.T) {
+func TestPasswordIsNotForwardedToTarget(t *testing.T) {
 	run(t, settings{}, func(_ *testing.T, s *site) {
 		s.create("hook", `"redirect_status": 307`)
 		s.expect("POST /hook event=1", 307, shop)
@@ -282,7 +282,7 @@ func TestOnlyPlainPermanentRedirectsAreCached(t *testing.T) {
 	})
 }
 
-func TestRulesNeedAllConditionsAndGetTheParameters(t *testing.T) {
+func TestRulesRequireAllConditionsAndAppendQuery(t *testing.T) {
 	run(t, settings{}, func(_ *testing.T, s *site) {
 		const iPhone = "Mozilla/5.0 (iPhone; CPU iPhone OS 17_0 like Mac OS X) AppleWebKit/605.1.15 (KHTML, like Gecko) Version/17.0 Mobile/15E148 Safari/604.1"
 		s.create("docs", `"forward_query": true, "utm": {"source": "a&b"}`,
@@ -293,7 +293,7 @@ func TestRulesNeedAllConditionsAndGetTheParameters(t *testing.T) {
 	})
 }
 
-func TestCountryIsThatOfTheAddressThatTheProxySaw(t *testing.T) {
+func TestCountryUsesAddressFromTrustedProxy(t *testing.T) {
 	dir := os.Getenv("HOLDFAST_TESTDATA")
 	if dir == "" {
 		t.Skip("HOLDFAST_TESTDATA is not set")
@@ -353,7 +353,7 @@ func TestLinkDomainsHaveTheirOwnPagesAndNoAPI(t *testing.T) {
 	})
 }
 
-func TestNoRedirectLeadsBackToTheService(t *testing.T) {
+func TestRedirectLoopsAreBlocked(t *testing.T) {
 	run(t, settings{Listeners: []string{"[::]:8080"}}, func(_ *testing.T, s *site) {
 		s.api("POST", "links", `{"long_url": "http://localhost:8080/x"}`, 400)
 		s.api("POST", "links", `{"long_url": "http://localhost:8081/x"}`, 200)
@@ -408,9 +408,9 @@ func TestRedirectFromMemoryDoesNotAllocate(t *testing.T) {
 		s.create("docs")
 		s.warm("docs")
 
-		q := httptest.NewRequest(http.MethodGet, "/docs", nil)
+		req := httptest.NewRequest(http.MethodGet, "/docs", nil)
 		w := httptest.NewRecorder()
-		if got := testing.AllocsPerRun(1000, func() { s.handler.ServeHTTP(w, q) }); got != 0 || w.Code != http.StatusFound {
+		if got := testing.AllocsPerRun(1000, func() { s.handler.ServeHTTP(w, req) }); got != 0 || w.Code != http.StatusFound {
 			t.Errorf("got %v allocations and status %d, want 0 and 302", got, w.Code)
 		}
 	})

@@ -35,7 +35,7 @@ func Call(op uint8, req Message) fsm.Call {
 	return fsm.Call{Type: links.TypeID, Op: op, Body: body}
 }
 
-// Of returns the shard of a code.
+// Of returns the id of the shard that owns a code.
 func Of(n serve.Node, code string) (uint32, error) { return serve.ShardAt(n, routing.Slot(code)) }
 
 // Request sends the commands and queries of one API request. It numbers the commands so that retries are idempotent; see
@@ -43,7 +43,7 @@ func Of(n serve.Node, code string) (uint32, error) { return serve.ShardAt(n, rou
 type Request struct {
 	serve.Caller
 	node serve.Node
-	sent map[uint32]uint64 // number of commands sent, by initial shard; see root
+	sent map[uint32]uint64 // number of commands sent, by initial shard; see initialShard
 }
 
 // Begin returns a Request with the identity c. If c is Named, the Request must send fewer than fsm.MaxWindow commands.
@@ -78,12 +78,12 @@ func (r *Request) Do(ctx context.Context, shard uint32, op uint8, req Message, r
 
 // command proposes a call under the next sequence number.
 func (r *Request) command(ctx context.Context, shard uint32, call fsm.Call) (fsm.FrameOutcome, error) {
-	sequence := root(r.node.Topology(), shard)
-	out, err := r.Propose(ctx, shard, serve.CallID{Number: r.sent[sequence] + 1}, call)
+	initial := initialShard(r.node.Topology(), shard)
+	out, err := r.Propose(ctx, shard, serve.CallID{Number: r.sent[initial] + 1}, call)
 	// The shard does not record a call that it rejects as Moved, so the next command can use the same number.
 	moved := len(out.Results) == 1 && out.Results[0].Code == fsm.Moved
 	if !moved {
-		r.sent[sequence]++
+		r.sent[initial]++
 	}
 	return out, err
 }
@@ -123,8 +123,8 @@ func Lookup(ctx context.Context, n serve.Node, a *pb.Address) (*pb.Outcome, erro
 }
 
 // Take executes a command that needs a free code. If a stale pointer occupies the code, Take deletes it and tries again.
-// If the code belongs to a renamed link, Take returns that link as holder, together with a Conflict error.
-func (r *Request) Take(ctx context.Context, code string, op uint8, req Message) (out *pb.Outcome, holder *pb.Link, err error) {
+// If the code belongs to a renamed link, Take returns that link as occupant, together with a Conflict error.
+func (r *Request) Take(ctx context.Context, code string, op uint8, req Message) (out *pb.Outcome, occupant *pb.Link, err error) {
 	out, err = r.By(ctx, code, op, req)
 	if err != nil {
 		return nil, nil, err
@@ -133,20 +133,20 @@ func (r *Request) Take(ctx context.Context, code string, op uint8, req Message) 
 		return out, nil, nil
 	}
 
-	if holder, err = Reclaim(ctx, r.node, &pb.Claim{Code: code, Pointer: out.Pointer}); err != nil {
+	if occupant, err = Reclaim(ctx, r.node, &pb.Claim{Code: code, Pointer: out.Pointer}); err != nil {
 		return nil, nil, err
 	}
 
-	// The command is sent even if there is a holder, because an earlier attempt of this request may have succeeded here.
+	// The command is sent even if there is an occupant, because an earlier attempt of this request may have succeeded here.
 	if out, err = r.By(ctx, code, op, req); err == nil && out.Pointer != nil {
-		return nil, holder, links.ErrTaken(code)
+		return nil, occupant, links.ErrTaken(code)
 	}
 	return out, nil, err
 }
 
 // Reclaim deletes a pointer if it is stale, and first aborts the rename that stored it if that is still pending. If the
 // link currently has the pointer's code, Reclaim keeps the pointer and returns the link.
-func Reclaim(ctx context.Context, n serve.Node, c *pb.Claim) (holder *pb.Link, err error) {
+func Reclaim(ctx context.Context, n serve.Node, c *pb.Claim) (occupant *pb.Link, err error) {
 	out, err := Once(n).By(ctx, c.Pointer.Ref.FirstCode, links.OpFence, c)
 	if err != nil {
 		return nil, err

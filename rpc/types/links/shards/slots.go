@@ -27,8 +27,8 @@ func Owner(t *catalog.Topology, slot uint16) (*catalog.Shard, error) {
 	return nil, serve.ErrNoTopology
 }
 
-// root returns the initial shard of the cluster from which a shard descends through splits.
-func root(t *catalog.Topology, shard uint32) uint32 {
+// initialShard returns the shard from which the given one descends through splits, or the shard itself if it has no parent.
+func initialShard(t *catalog.Topology, shard uint32) uint32 {
 	for t != nil {
 		i := slices.IndexFunc(t.Shards, func(s catalog.Shard) bool { return s.ID == shard })
 		if i < 0 || t.Shards[i].Parent == 0 {
@@ -43,9 +43,9 @@ func root(t *catalog.Topology, shard uint32) uint32 {
 func Original(t *catalog.Topology, slot uint16) fsm.Slots {
 	all := fsm.OneSlot(slot)
 	if owner, err := Owner(t, slot); err == nil {
-		ancestor := root(t, owner.ID)
+		ancestor := initialShard(t, owner.ID)
 		for _, s := range t.Shards {
-			if root(t, s.ID) == ancestor {
+			if initialShard(t, s.ID) == ancestor {
 				all = all.With(s.First).With(s.Last)
 			}
 		}

@@ -14,11 +14,12 @@ import (
 // calendar is the time range of a request and its division into intervals.
 type calendar struct {
 	from, to time.Time // to is exclusive
-	allTime  bool
-	interval string
+	allTime  bool      // the request has neither from nor to
+	interval string    // hour, day or month
 	zone     *time.Location
 }
 
+// calendarOf validates the range, interval and time zone of a request.
 func calendarOf(req *pb.StatsRequest) (c calendar, err error) {
 	c = calendar{from: timeOf(0), to: time.UnixMilli(serve.MaxTimestampMillis + 1), allTime: req.From+req.To == "", interval: cmp.Or(req.Interval, "day")}
 	if !slices.Contains([]string{"hour", "day", "month"}, c.interval) {
@@ -39,14 +40,15 @@ func calendarOf(req *pb.StatsRequest) (c calendar, err error) {
 	return c, err
 }
 
-// parse sets t unless text is empty. A date means the start of the day that is the given number of days later.
-func (c calendar) parse(t *time.Time, name, text string, days int) error {
+// parse parses text, the value of the named field, into t. It does nothing if text is empty. A date without a time is moved
+// forward by addDays and means the start of that day, so 1 makes an end date inclusive.
+func (c calendar) parse(t *time.Time, name, text string, addDays int) error {
 	if text == "" {
 		return nil
 	}
 
 	if date, err := time.Parse(time.DateOnly, text); err == nil {
-		*t = c.startOfDay(date.AddDate(0, 0, days).Date())
+		*t = c.startOfDay(date.AddDate(0, 0, addDays).Date())
 		return nil
 	}
 
@@ -59,6 +61,7 @@ func (c calendar) parse(t *time.Time, name, text string, days int) error {
 	return nil
 }
 
+// startOfDay returns the first instant of a day in c.zone, allowing for daylight saving changes at midnight.
 func (c calendar) startOfDay(year int, month time.Month, day int) time.Time {
 	t := time.Date(year, month, day, 0, 0, 0, 0, c.zone)
 	if t.Hour() == 23 { // clocks skip midnight
@@ -81,9 +84,9 @@ func (c calendar) start(t time.Time) time.Time {
 	return c.startOfDay(year, month, day)
 }
 
-// place returns the start of the interval in which a period is counted, and whether the period lies entirely within both
-// that interval and the range.
-func (c calendar) place(p *pb.Period) (start time.Time, exact bool) {
+// intervalOf returns the start of the interval in which a period is counted, and whether the period lies entirely within
+// both that interval and the range.
+func (c calendar) intervalOf(p *pb.Period) (start time.Time, exact bool) {
 	first := timeOf(p.FirstHour)
 	last := timeOf(p.FirstHour + p.Hours).Add(-1)
 	exact = c.start(first).Equal(c.start(last)) && !first.Before(c.from) && last.Before(c.to)
@@ -91,6 +94,7 @@ func (c calendar) place(p *pb.Period) (start time.Time, exact bool) {
 		return first, exact
 	}
 
+	// A period that straddles two intervals is counted in the one with its midpoint, clamped to the range.
 	middle := first.Add(last.Sub(first) / 2)
 	if middle.Before(c.from) {
 		middle = c.from
@@ -100,6 +104,7 @@ func (c calendar) place(p *pb.Period) (start time.Time, exact bool) {
 	return c.start(middle), exact
 }
 
+// query returns the shard query for the range. It asks for hourly periods unless whole UTC days are enough.
 func (c calendar) query(link *pb.Ref) *pb.PeriodsQuery {
 	req := &pb.PeriodsQuery{Ref: link, FromHour: hourOf(c.from), ToHour: hourOf(c.to.Add(time.Hour - 1)), AllTime: c.allTime}
 	req.Hourly = c.interval == "hour" || c.zone != time.UTC || req.FromHour%24 != 0 || req.ToHour%24 != 0

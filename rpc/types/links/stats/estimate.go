@@ -28,12 +28,12 @@ func estimate(r *links.Registers, clicks uint32) uint32 {
 	return uint32(min(math.Round(m*m/(2*math.Ln2*z)), float64(clicks)))
 }
 
-// terms is enough for the series of sigma and tau to converge.
-const terms = 50
+// seriesTerms is the number of terms after which the series in sigma and tau have converged.
+const seriesTerms = 50
 
 func sigma(x float64) float64 {
 	z := x
-	for k := range terms {
+	for k := range seriesTerms {
 		x *= x
 		z += math.Ldexp(x, k)
 	}
@@ -42,7 +42,7 @@ func sigma(x float64) float64 {
 
 func tau(x float64) float64 {
 	z := 1 - x
-	for k := range terms {
+	for k := range seriesTerms {
 		x = math.Sqrt(x)
 		z -= math.Ldexp((1-x)*(1-x), -k-1)
 	}

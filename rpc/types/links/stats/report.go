@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	maxValues = 10_000 // in a breakdown of a response
+	maxValues = 10_000 // caps the cardinality of each breakdown in a response
 
 	unknownValue = "unknown"
 	otherValue   = "other"
@@ -49,7 +49,7 @@ func (r *report) addPage(page *pb.Periods) {
 	}
 }
 
-// tallies returns the parts of a period that the request selects.
+// tallies returns a period's tally for people and, unless the request excludes bots, its tally for bots.
 func (r *report) tallies(p *pb.Period) (list []*pb.Tally) {
 	if p.GetPeople() != nil {
 		list = append(list, p.People)
@@ -87,10 +87,10 @@ func addValue(breakdown map[string]uint32, value string, clicks uint32) {
 }
 
 func (r *report) addToSeries(p *pb.Period) {
-	start, exact := r.place(p)
+	start, exact := r.intervalOf(p)
 	for _, t := range r.tallies(p) {
 		if text := r.format(start); text != r.point.GetStart() {
-			r.endPoint()
+			r.finishPoint()
 			r.point = &pb.StatsPoint{Start: text}
 		}
 		r.point.Clicks = links.Sum(r.point.Clicks, t.Clicks)
@@ -99,7 +99,8 @@ func (r *report) addToSeries(p *pb.Period) {
 	}
 }
 
-func (r *report) endPoint() {
+// finishPoint appends the current point, if there is one, to the series.
+func (r *report) finishPoint() {
 	if r.point != nil {
 		r.point.UniqueVisitors = estimate(&r.pointVisitors, r.point.Clicks)
 		r.resp.Series = append(r.resp.Series, r.point)
@@ -108,7 +109,7 @@ func (r *report) endPoint() {
 }
 
 func (r *report) finish() *pb.StatsResponse {
-	r.endPoint()
+	r.finishPoint()
 	resp := r.resp
 	resp.UniqueVisitors = estimate(&r.visitors, resp.Clicks)
 	resp.Countries = r.ranked(links.Country)
@@ -120,6 +121,7 @@ func (r *report) finish() *pb.StatsResponse {
 	return resp
 }
 
+// ranked returns the values of one breakdown, most clicks first.
 func (r *report) ranked(dimension int) (list []*pb.StatsValue) {
 	for value, clicks := range r.breakdowns[dimension] {
 		list = append(list, &pb.StatsValue{Value: value, Clicks: clicks})
@@ -131,23 +133,23 @@ func (r *report) ranked(dimension int) (list []*pb.StatsValue) {
 	return list
 }
 
-func csvOf(r *pb.StatsResponse) []byte {
-	total := "exact"
-	if r.Approximate {
-		total = "approximate"
+func csvOf(resp *pb.StatsResponse) []byte {
+	accuracy := "exact"
+	if resp.Approximate {
+		accuracy = "approximate"
 	}
 
 	rows := [][]string{
 		{"group", "value", "clicks", "unique_visitors"},
-		{"total", total, fmt.Sprint(r.Clicks), fmt.Sprint(r.UniqueVisitors)},
-		{"bots", "", fmt.Sprint(r.BotClicks), ""},
+		{"total", accuracy, fmt.Sprint(resp.Clicks), fmt.Sprint(resp.UniqueVisitors)},
+		{"bots", "", fmt.Sprint(resp.BotClicks), ""},
 	}
 
-	for _, p := range r.Series {
-		rows = append(rows, []string{r.Interval, p.Start, fmt.Sprint(p.Clicks), fmt.Sprint(p.UniqueVisitors)})
+	for _, p := range resp.Series {
+		rows = append(rows, []string{resp.Interval, p.Start, fmt.Sprint(p.Clicks), fmt.Sprint(p.UniqueVisitors)})
 	}
 
-	for name, values := range r.Breakdowns {
+	for name, values := range resp.Breakdowns {
 		for _, v := range values {
 			rows = append(rows, []string{name, spreadsheet.Escape(v.Value), fmt.Sprint(v.Clicks), ""})
 		}

@@ -16,8 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
 )
 
-// flushTime is how long a request waits for the clicks that this node has not committed yet.
-const flushTime = time.Second
+// flushTimeout is how long a request waits for the clicks that this node has not committed yet.
+const flushTimeout = time.Second
 
 type service struct {
 	node     serve.Node
@@ -49,7 +49,7 @@ func (s *service) find(ctx context.Context, role access.Role, domain, code strin
 
 	home := shards.Home(out.Link)
 	shard, err := serve.ShardAt(s.node, home)
-	ctx, cancel := context.WithTimeout(ctx, flushTime)
+	ctx, cancel := context.WithTimeout(ctx, flushTimeout)
 	defer cancel()
 	_ = s.recorder.Flush(ctx, fsm.OneSlot(home)) // statistics may lag
 	return out.Link, shard, err
@@ -90,11 +90,11 @@ func (s *service) stats(ctx context.Context, req *pb.StatsRequest) (*pb.StatsRes
 }
 
 func (s *service) statsCSV(ctx context.Context, req *pb.StatsRequest) (*pb.StatsFile, error) {
-	r, err := s.stats(ctx, req)
+	resp, err := s.stats(ctx, req)
 	if err != nil {
 		return nil, err
 	}
-	return &pb.StatsFile{ContentType: "text/csv; charset=utf-8", Data: csvOf(r)}, nil
+	return &pb.StatsFile{ContentType: "text/csv; charset=utf-8", Data: csvOf(resp)}, nil
 }
 
 func (s *service) deleteStats(ctx context.Context, req *pb.DeleteStatsRequest) (*pb.DeleteStatsResponse, error) {

@@ -14,11 +14,11 @@ func WithQuery(canonical, query string) string {
 		return canonical
 	}
 
-	front, _, _ := strings.Cut(canonical, "#")
-	base, own, _ := strings.Cut(front, "?")
+	beforeFragment, _, _ := strings.Cut(canonical, "#")
+	base, existing, _ := strings.Cut(beforeFragment, "?")
 	var kept strings.Builder
 
-	if own != "" {
+	if existing != "" {
 		replaced := make(map[string]bool)
 		for parameter := range strings.SplitSeq(query, "&") {
 			if parameter != "" {
@@ -26,7 +26,7 @@ func WithQuery(canonical, query string) string {
 			}
 		}
 
-		for parameter := range strings.SplitSeq(own, "&") {
+		for parameter := range strings.SplitSeq(existing, "&") {
 			if !replaced[nameOf(parameter)] {
 				kept.WriteString(parameter)
 				kept.WriteByte('&')
@@ -34,7 +34,7 @@ func WithQuery(canonical, query string) string {
 		}
 	}
 
-	return base + "?" + kept.String() + strings.ReplaceAll(query, "#", "%23") + canonical[len(front):]
+	return base + "?" + kept.String() + strings.ReplaceAll(query, "#", "%23") + canonical[len(beforeFragment):]
 }
 
 // nameOf returns the name of a parameter as a server reads it.

@@ -2,7 +2,7 @@ package target
 
 import "testing"
 
-func TestAddedParametersReplaceThoseOfTheSameName(t *testing.T) {
+func TestWithQueryReplacesParametersOfSameName(t *testing.T) {
 	const base = "https://a.example/"
 	for _, tt := range []struct{ own, added, want string }{
 		{"?a=%zz&&b#f", "", "?a=%zz&&b#f"},

@@ -37,8 +37,8 @@ func rejectMisread(_ *url.Url, host string) string {
 	return host
 }
 
-// inDNS reports whether a host has a length that the DNS allows, and no empty label.
-func inDNS(host string) bool {
+// validDNSName reports whether a host has a length that the DNS allows, and no empty label.
+func validDNSName(host string) bool {
 	host = strings.TrimRight(host, ".")
 	return len(host) <= maxName && !strings.Contains("."+host+".", "..")
 }
@@ -56,7 +56,7 @@ func Canonical(text string) (string, error) {
 	}
 
 	u, err := parser.Parse(text)
-	if err != nil || (u.Scheme() != "http" && u.Scheme() != "https") || !inDNS(u.Hostname()) {
+	if err != nil || (u.Scheme() != "http" && u.Scheme() != "https") || !validDNSName(u.Hostname()) {
 		return "", errURL
 	}
 	if u.Username() != "" || u.Password() != "" {
@@ -70,7 +70,7 @@ func Canonical(text string) (string, error) {
 	return text, nil
 }
 
-// Host returns the host of a canonical URL in the form of SplitHost. The port is empty if it is the scheme's default.
+// Host returns the host and port of a canonical URL, normalized as by SplitHost. The port is empty if it is the scheme's default.
 func Host(canonical string) (host, port string) {
 	_, rest, _ := strings.Cut(canonical, "://")
 	authority, _, _ := strings.Cut(rest, "/")
@@ -115,8 +115,8 @@ func IP(host string) (netip.Addr, bool) {
 	return ip, err == nil
 }
 
-// HasTrailingPunct reports whether a path ends in punctuation, white space or an invisible character, which may belong to the
-// text around a pasted link.
+// HasTrailingPunct reports whether a path ends in punctuation, white space or an invisible character, which may belong to
+// the text around a pasted link.
 func HasTrailingPunct(path string) bool {
 	r, _ := utf8.DecodeLastRuneInString(path)
 	return r != '_' && r != '-' && (unicode.In(r, unicode.Punct, unicode.White_Space, unicode.Cf) || r == '>' || r == '`')

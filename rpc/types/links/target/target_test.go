@@ -9,7 +9,7 @@ import (
 	"unicode"
 )
 
-func TestURLsAreReadAsTheStandardSays(t *testing.T) {
+func TestCanonicalMatchesWebPlatformTests(t *testing.T) {
 	dir := os.Getenv("HOLDFAST_TESTDATA")
 	if dir == "" {
 		t.Skip("HOLDFAST_TESTDATA is not set: it names the folder with urltestdata.json of the Web Platform Tests")
@@ -59,7 +59,7 @@ func TestURLsAreReadAsTheStandardSays(t *testing.T) {
 	}
 }
 
-func TestAHostHasOneSpelling(t *testing.T) {
+func TestHostIsNormalized(t *testing.T) {
 	for text, want := range map[string]string{
 		"https://S.Example.:8443/x": "s.example", "http://0x7f.1": "127.0.0.1", "http://[::ffff:a9fe:a9fe]/": "169.254.169.254",
 		"http://[0::1]:81": "::1", `http://good.example\@evil.example/`: "good.example", "http://a.example?b/c": "a.example",
@@ -71,7 +71,7 @@ func TestAHostHasOneSpelling(t *testing.T) {
 	}
 }
 
-func TestAnImpossibleHostDoesNotBecomeAnotherHost(t *testing.T) {
+func TestCanonicalRejectsMalformedHosts(t *testing.T) {
 	for host, valid := range map[string]bool{
 		"-1": false, "+1.2": false, "1.%2D2.3.": false, "0X-A": false, "－１": false, "[[::1]]": false, "[::1]]": false,
 		"xn--.a": false, strings.Repeat("ü", 4000): false,
@@ -83,7 +83,7 @@ func TestAnImpossibleHostDoesNotBecomeAnotherHost(t *testing.T) {
 	}
 }
 
-func TestAHostNameIsNothingButAName(t *testing.T) {
+func TestHostNameAcceptsOnlyBareNames(t *testing.T) {
 	for text, want := range map[string]string{
 		"Go.Example.": "go.example", "bücher.example": "xn--bcher-kva.example",
 		"": "", "https://a.example": "", "a.example:80": "", "a.example/": "", "*.example": "", "a..example": "", "a\"b.example": "",

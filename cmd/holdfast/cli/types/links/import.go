@@ -30,7 +30,7 @@ const (
 	batchLinks   = 1000
 	// A batch is sent once it reaches batchBytes, and no single link may be larger, so it stays below the 4 MiB request limit.
 	batchBytes = 1 << 20
-	// maxStalls is the number of attempts without progress after which an import stops.
+	// maxStalls is the number of consecutive attempts without progress after which an import stops.
 	maxStalls       = 5
 	parallelLookups = 64
 	maxIgnored      = 1000 // bounds the list of ignored columns: in JSON, each link can have different field names
@@ -101,8 +101,8 @@ func readFile(name string, r io.Reader) ([]byte, error) {
 // importer sends links in batches. Its exported fields are the report.
 type importer struct {
 	links   *links.Links
-	domain  *string
-	user    string
+	domain  *string                            // --domain, or nil to keep the domains in the file
+	user    string                             // --user
 	folders map[string]string                  // path prefixes of base URLs, by domain
 	planned map[[2]string]*links.CreateRequest // what a dry run would have created, by domain and code
 
@@ -116,6 +116,7 @@ type importer struct {
 	Warnings       []lineNote `json:"warnings"`
 }
 
+// lineNote is an error or warning about one line of the file.
 type lineNote struct {
 	Line   int    `json:"line"`
 	Code   string `json:"short_code"`
@@ -125,7 +126,7 @@ type lineNote struct {
 // item is a record together with the outcome of importing it.
 type item struct {
 	linkfile.Record
-	created, taken bool
+	created, taken bool // taken means that the alias already belongs to a link
 }
 
 func (im *importer) run(ctx context.Context, data []byte, progress *cli.Progress) error {
@@ -194,6 +195,7 @@ func (im *importer) prepare(l *links.CreateRequest) error {
 	return nil
 }
 
+// protected reports whether a link has a password or a password hash.
 func protected(l *links.CreateRequest) bool { return l.Password != "" || l.Imported.PasswordHash != "" }
 
 // flush imports a batch and adds it to the report.
@@ -202,7 +204,7 @@ func (im *importer) flush(ctx context.Context, batch []*item) error {
 		return err
 	}
 	if im.DryRun {
-		im.plan(batch)
+		im.detectDuplicates(batch)
 	}
 
 	lookups, ctx := errgroup.WithContext(ctx)
@@ -210,7 +212,7 @@ func (im *importer) flush(ctx context.Context, batch []*item) error {
 
 	for _, it := range batch {
 		if it.taken && im.planned[addressOf(it.Link)] == nil {
-			lookups.Go(func() error { return im.compare(ctx, it) })
+			lookups.Go(func() error { return im.compareWithExisting(ctx, it) })
 		}
 	}
 
@@ -242,8 +244,8 @@ func (im *importer) flush(ctx context.Context, batch []*item) error {
 
 func addressOf(l *links.CreateRequest) [2]string { return [2]string{l.Domain, l.Alias} }
 
-// plan compares the links of a dry run with earlier lines, which a real import would have created.
-func (im *importer) plan(batch []*item) {
+// detectDuplicates finds, in a dry run, the links whose code an earlier line would have taken in a real import.
+func (im *importer) detectDuplicates(batch []*item) {
 	for _, it := range batch {
 		if it.Link.GetAlias() == "" || (!it.created && !it.taken) {
 			continue
@@ -318,8 +320,9 @@ func (im *importer) create(ctx context.Context, batch []*item) error {
 	}
 }
 
-// compare clears the error of an item whose code is taken by the same link. It warns if the settings differ.
-func (im *importer) compare(ctx context.Context, it *item) error {
+// compareWithExisting handles an item whose code is taken. If the existing link has the same target, owner and password
+// protection, the item counts as already imported, with a warning if other settings differ.
+func (im *importer) compareWithExisting(ctx context.Context, it *item) error {
 	old, err := im.links.Resolve(ctx, &links.ResolveRequest{ShortCode: it.Link.Alias, Domain: it.Link.Domain})
 	if errors.Is(err, client.ErrNotFound) {
 		return nil
@@ -342,12 +345,13 @@ func (im *importer) compare(ctx context.Context, it *item) error {
 	return nil
 }
 
-func sameTarget(stored, written string) bool {
-	canonical, _ := target.Canonical(written) // the node has accepted it
+// sameTarget reports whether a URL from the file, once canonicalized, equals a stored target.
+func sameTarget(stored, fromFile string) bool {
+	canonical, _ := target.Canonical(fromFile) // the server has already validated the URL
 	return stored == canonical
 }
 
-// differences lists the settings that differ between a link and a request in a way that affects visitors.
+// differences returns the names of the settings that affect visitors and differ between a link and a request.
 func differences(old *links.Link, req *links.CreateRequest) (fields []string) {
 	sameRule := func(a, b *links.Rule) bool {
 		return sameTarget(a.LongUrl, b.LongUrl) && strings.EqualFold(a.Device, b.Device) &&

@@ -15,7 +15,7 @@ const domainHelp = "domain of the link (default: the default domain)"
 // flags maps request fields to help texts, see cli.Verb.
 type flags = map[string]string
 
-// Groups of flags that several commands have.
+// Flags that several commands share.
 var (
 	settingFlags = flags{
 		"domain":          domainHelp,
@@ -46,7 +46,8 @@ var (
 	pageFlags = flags{"page_size": "rows to show, 1 to 1000 (default 100)", "page_token": "continue an earlier list"}
 )
 
-func joined(a, b flags) flags {
+// mergeFlags returns the union of two sets of flags.
+func mergeFlags(a, b flags) flags {
 	all := maps.Clone(a)
 	maps.Copy(all, b)
 	return all
@@ -69,7 +70,7 @@ func New(c *cli.CLI) *cobra.Command {
   holdfast link create https://example.com/sale --max-clicks 100 --tag spring --utm-source poster
   holdfast link create https://example.com/app --rule device=ios,long_url=https://example.com/ios -o json`,
 			Method: service + "Create", Args: []string{"long_url"}, Columns: []string{"short_code", "short_url", "long_url", "expires_at"},
-			Flags: joined(settingFlags, flags{
+			Flags: mergeFlags(settingFlags, flags{
 				"alias":       "short code, 3 to 20 letters, digits, _ or - (default: random)",
 				"code_length": "length of a random code, 2 to 20 (default: the setting of the domain)",
 				"reuse":       "return the owner's existing link if it has the same target and settings",
@@ -85,7 +86,7 @@ func New(c *cli.CLI) *cobra.Command {
   holdfast link update home --alias start --clear password
   holdfast link update start --active=false`,
 			Method: service + "Update", Args: code, Columns: details, Vertical: true,
-			Flags: joined(settingFlags, flags{
+			Flags: mergeFlags(settingFlags, flags{
 				"long_url": "new target", "alias": "new short code", "permanent": "remove the expiry",
 				"clear": "field to remove: expires_at, max_clicks, password, rules, tags, title, user_id or utm; repeat the flag for more",
 			}),
@@ -93,7 +94,7 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.Verb{
 			Use: "list", Short: "List and search short links, newest first",
 			Example: "  holdfast link list --tag spring\n  holdfast link list --user ann --text invoice --created-after 24h",
-			Method:  service + "Search", Flags: joined(filterFlags, pageFlags),
+			Method:  service + "Search", Flags: mergeFlags(filterFlags, pageFlags),
 			Columns: []string{"short_url", "clicks", "user_id", "created_at", "long_url"},
 		},
 		cli.Verb{

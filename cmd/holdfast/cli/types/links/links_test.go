@@ -49,8 +49,8 @@ func TestLinks(t *testing.T) {
 	shell.CheckExit(t, cli.ExitRejected, map[string]string{"link get home": "home"})
 }
 
-// prints runs a command line that must succeed and print all the given texts.
-func prints(t *testing.T, line string, texts ...string) string {
+// mustPrint runs a command line that must succeed and print all the given texts.
+func mustPrint(t *testing.T, line string, texts ...string) string {
 	t.Helper()
 	out := shell.Must(t, strings.Fields(line)...)
 	for _, text := range texts {
@@ -71,31 +71,31 @@ func fileWith(t *testing.T, text string) string {
 }
 
 func TestAllSettingsSurviveExportAndImport(t *testing.T) {
-	prints(t, "link domain add trip.example")
-	prints(t, `link create https://example.com --alias full --domain trip.example --user trip --title =1+1 --tag a,b --tag c
+	mustPrint(t, "link domain add trip.example")
+	mustPrint(t, `link create https://example.com --alias full --domain trip.example --user trip --title =1+1 --tag a,b --tag c
 		--password secret --max-clicks 5 --expires-in 24h --active=false --redirect-status 308 --forward-query
 		--utm-source s --utm-term t --rule device=ios,country=CH,long_url=https://example.com/?a=1,b=2`)
-	prints(t, "link takedown full --domain trip.example --reason spam")
-	prints(t, "link list --tag a,b --created-after 24h", "https://trip.example/full")
+	mustPrint(t, "link takedown full --domain trip.example --reason spam")
+	mustPrint(t, "link list --tag a,b --created-after 24h", "https://trip.example/full")
 
 	const export = "link export --user trip -o json"
-	want := prints(t, export, `"password_hash":"$2a$`, `"utm":{"source":"s","term":"t"}`, `"active":false`, "spam",
+	want := mustPrint(t, export, `"password_hash":"$2a$`, `"utm":{"source":"s","term":"t"}`, `"active":false`, "spam",
 		`[{"device":"ios","country":"CH","long_url":"https://example.com/?a=1,b=2"}]`)
 	for _, name := range []string{"links.csv", "links.json"} {
 		file := filepath.Join(t.TempDir(), name)
-		prints(t, "link export --user trip "+file, "exported 1 ")
-		prints(t, "link erase trip", "deleted 1\n")
-		prints(t, "link import "+file, "1 imported, 0 already there")
-		prints(t, "link import "+file, "0 imported, 1 already there")
-		prints(t, export, want)
+		mustPrint(t, "link export --user trip "+file, "exported 1 ")
+		mustPrint(t, "link erase trip", "deleted 1\n")
+		mustPrint(t, "link import "+file, "1 imported, 0 already there")
+		mustPrint(t, "link import "+file, "0 imported, 1 already there")
+		mustPrint(t, export, want)
 	}
 
-	prints(t, "link erase trip")
-	prints(t, "link domain delete trip.example")
+	mustPrint(t, "link erase trip")
+	mustPrint(t, "link domain delete trip.example")
 }
 
-func TestAnImportReportsBadLinesAndCanBeRepeated(t *testing.T) {
-	prints(t, "link domain add own.example")
+func TestImportReportsBadLinesAndIsIdempotent(t *testing.T) {
+	mustPrint(t, "link domain add own.example")
 	file := fileWith(t, `short_code,long_url,max_clicks
 1,https://EXAMPLE.com,
 2,https://own.example/ring,
@@ -106,18 +106,18 @@ func TestAnImportReportsBadLinesAndCanBeRepeated(t *testing.T) {
 
 	for _, want := range []string{"2 imported, 0 already there, 3 failed\n", "1 imported, 1 already there, 3 failed\n"} {
 		out, errs, code := shell.Run(t, "link", "import", file, "--user", "twice")
-		for _, says := range []string{`line 3, code "2": long_url leads back`, `line 4, code "1": the code is taken`, "line 5: a link"} {
-			if out != want || code != cli.ExitRejected || !strings.Contains(errs, says) {
-				t.Errorf("got exit code %d and\n%s%swant 1 and\n%s%s", code, out, errs, want, says)
+		for _, wantErr := range []string{`line 3, code "2": long_url leads back`, `line 4, code "1": the code is taken`, "line 5: a link"} {
+			if out != want || code != cli.ExitRejected || !strings.Contains(errs, wantErr) {
+				t.Errorf("got exit code %d and\n%s%swant 1 and\n%s%s", code, out, errs, want, wantErr)
 			}
 		}
 	}
 
-	prints(t, "link erase twice", "deleted 2\n")
-	prints(t, "link domain delete own.example")
+	mustPrint(t, "link erase twice", "deleted 2\n")
+	mustPrint(t, "link domain delete own.example")
 }
 
-func TestAnImportCanBeLargerThanARequest(t *testing.T) {
+func TestImportSplitsFileLargerThanRequestLimit(t *testing.T) {
 	var text strings.Builder
 	for i := range 10 { // nodes reject each of these, but must get to see them
 		fmt.Fprintf(&text, "https://example.com/%s,large%d\n", strings.Repeat("x", 500<<10), i)
@@ -129,13 +129,13 @@ func TestAnImportCanBeLargerThanARequest(t *testing.T) {
 	}
 }
 
-func TestTheFileNameChoosesTheFormatOfAQRCode(t *testing.T) {
-	prints(t, "link create https://example.com --alias poster --reuse")
-	prints(t, "link qr poster", "█ ▄▄▄▄▄ █")
+func TestQRFormatFollowsFileExtension(t *testing.T) {
+	mustPrint(t, "link create https://example.com --alias poster --reuse")
+	mustPrint(t, "link qr poster", "█ ▄▄▄▄▄ █")
 
 	for name, want := range map[string]string{"a.PNG": "\x89PNG", "a.svg": "<svg"} {
 		file := filepath.Join(t.TempDir(), name)
-		prints(t, "link qr poster "+file)
+		mustPrint(t, "link qr poster "+file)
 		if got, err := os.ReadFile(file); !strings.HasPrefix(string(got), want) {
 			t.Errorf("%s begins with %.8q, %v, want %q", name, got, err, want)
 		}
@@ -150,14 +150,14 @@ func TestImportWarnsOfMissingPages(t *testing.T) {
 	)
 
 	defer shell.Must(t, "link", "erase", "pages")
-	prints(t, run+fileWith(t, fmt.Sprintf(shlink, 1)), "only 1 of 2 links", `"imported": 1`, `"existing": 0`)
-	prints(t, run+fileWith(t, fmt.Sprintf(shlink+shlink, 1, 2)), `"warnings": []`)
-	prints(t, run+fileWith(t, yourls), "only 1 of 7 links")
+	mustPrint(t, run+fileWith(t, fmt.Sprintf(shlink, 1)), "only 1 of 2 links", `"imported": 1`, `"existing": 0`)
+	mustPrint(t, run+fileWith(t, fmt.Sprintf(shlink+shlink, 1, 2)), `"warnings": []`)
+	mustPrint(t, run+fileWith(t, yourls), "only 1 of 7 links")
 }
 
-func TestAnImportSaysWhatItLeavesOut(t *testing.T) {
+func TestImportWarnsAboutIgnoredData(t *testing.T) {
 	defer shell.Must(t, "link", "erase", "half")
-	says := func(text, flag, want string, warnings ...string) {
+	checkImport := func(text, flag, want string, warnings ...string) {
 		t.Helper()
 		out, errs, code := shell.Run(t, "link", "import", fileWith(t, text), "--user=half", flag)
 		for _, warning := range warnings {
@@ -169,9 +169,9 @@ func TestAnImportSaysWhatItLeavesOut(t *testing.T) {
 
 	const file = "short_code,long_url,pasword,clicks\nhalf,https://example.com/,x,7\n,https://example.com/,,many\n"
 	warnings := []string{`ignored: ["pasword"]`, "without a code in the file: 1", "line 3: left out clicks"}
-	says(file, "--dry-run", "nothing was created: 2 imported", warnings...)
-	says(file, "--dry-run=false", "2 imported", warnings...)
-	says("short_code,long_url,active,max_clicks\nhalf,https://example.com/,false,9\n", "--dry-run", "1 already there", "differs in active, max_clicks:")
-	says("short_code,long_url\ntwo,https://example.com/\ntwo,https://example.com/\n", "--dry-run", "1 imported, 1 already there", "")
-	prints(t, "link top --user half --limit 1 -o json", `"short_code": "half"`, `"links": 2`)
+	checkImport(file, "--dry-run", "nothing was created: 2 imported", warnings...)
+	checkImport(file, "--dry-run=false", "2 imported", warnings...)
+	checkImport("short_code,long_url,active,max_clicks\nhalf,https://example.com/,false,9\n", "--dry-run", "1 already there", "differs in active, max_clicks:")
+	checkImport("short_code,long_url\ntwo,https://example.com/\ntwo,https://example.com/\n", "--dry-run", "1 imported, 1 already there", "")
+	mustPrint(t, "link top --user half --limit 1 -o json", `"short_code": "half"`, `"links": 2`)
 }

@@ -10,19 +10,19 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-func TestStatsShowAClickUntilTheyAreDeleted(t *testing.T) {
+func TestStatsShowClickUntilDeleted(t *testing.T) {
 	shell.Must(t, "link", "create", "https://example.com/", "--alias", "counted")
 	defer shell.Must(t, "link", "delete", "counted")
 
-	q, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, shell.URL(0)+"/counted", nil)
-	q.Header.Set("Referer", "https://example.org/page")
-	q.Close = true
-	r, err := http.DefaultTransport.RoundTrip(q)
+	req, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, shell.URL(0)+"/counted", nil)
+	req.Header.Set("Referer", "https://example.org/page")
+	req.Close = true
+	resp, err := http.DefaultTransport.RoundTrip(req)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	r.Body.Close()
+	resp.Body.Close()
 	await := func(pattern string, flags ...string) {
 		t.Helper()
 		for begun := time.Now(); ; time.Sleep(10 * time.Millisecond) {
@@ -38,8 +38,8 @@ func TestStatsShowAClickUntilTheyAreDeleted(t *testing.T) {
 
 	await(`referrer +example.org +1\b`)
 	await(`hour,.*\+09:00,1,`, "--csv", "--interval", "hour", "--time-zone", "Asia/Tokyo")
-	if r, err := shell.Client().Links().Stats(t.Context(), &links.StatsRequest{ShortCode: "counted"}); r.GetClicks() != 1 {
-		t.Errorf("SDK: got %v and error %v, want 1 click", r, err)
+	if resp, err := shell.Client().Links().Stats(t.Context(), &links.StatsRequest{ShortCode: "counted"}); resp.GetClicks() != 1 {
+		t.Errorf("SDK: got %v and error %v, want 1 click", resp, err)
 	}
 
 	shell.CheckFormats(t, "link stats counted")
@@ -51,5 +51,5 @@ func TestStatsShowAClickUntilTheyAreDeleted(t *testing.T) {
 func TestStatsShowImportedClicks(t *testing.T) {
 	shell.Must(t, "link", "import", fileWith(t, "long_url,alias,clicks\nhttps://example.com/,veteran,328\n"))
 	defer shell.Must(t, "link", "delete", "veteran")
-	prints(t, "link stats veteran", "counter", "328")
+	mustPrint(t, "link stats veteran", "counter", "328")
 }

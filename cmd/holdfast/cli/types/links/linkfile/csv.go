@@ -75,16 +75,17 @@ func cellsOf(l *links.CreateRequest) []string {
 		status = fmt.Sprint(l.RedirectStatus)
 	}
 
-	past := l.Imported
+	imported := l.Imported
 	u := l.Utm
 	return []string{
-		l.Alias, l.Domain, l.LongUrl, l.Title, tags, l.UserId, timeCell(past.GetCreatedAt()), fmt.Sprint(past.GetClicks()),
+		l.Alias, l.Domain, l.LongUrl, l.Title, tags, l.UserId, timeCell(imported.GetCreatedAt()), fmt.Sprint(imported.GetClicks()),
 		timeCell(l.ExpiresAt), optionalCell(l.MaxClicks), optionalCell(l.Active), status, fmt.Sprint(l.ForwardQuery),
 		u.GetSource(), u.GetMedium(), u.GetCampaign(), u.GetTerm(), u.GetContent(),
-		listCell(l.Rules), past.GetPasswordHash(), past.GetTakedownReason(),
+		listCell(l.Rules), imported.GetPasswordHash(), imported.GetTakedownReason(),
 	}
 }
 
+// listCell encodes a list as a JSON array, or as an empty cell if the list is empty.
 func listCell[T any](list []T) string {
 	if len(list) == 0 {
 		return ""
@@ -110,9 +111,9 @@ func timeCell(t *timestamppb.Timestamp) string {
 // layout describes a CSV file.
 type layout struct {
 	comma  rune
-	names  []string
-	start  int  // offset of the first link
-	ragged bool // records may leave out fields at their end
+	names  []string // the column names
+	start  int      // offset of the first link
+	ragged bool     // records may omit trailing fields
 }
 
 // layoutOf chooses the separator that gives the first record the most fields. names is nil if none fits.
@@ -141,10 +142,10 @@ func layoutOf(data []byte) (best layout) {
 	return best
 }
 
-func readCSV(data []byte, found emit) {
+func readCSV(data []byte, emit emitFunc) {
 	l := layoutOf(data)
 	if l.names == nil {
-		found(0, Record{Err: errors.New("unknown format: use CSV with a column long_url, JSON, or an SQL dump of YOURLS")})
+		emit(0, Record{Err: errors.New("unknown format: use CSV with a column long_url, JSON, or an SQL dump of YOURLS")})
 		return
 	}
 
@@ -172,7 +173,7 @@ func readCSV(data []byte, found emit) {
 			record = l.record(cells)
 		}
 
-		if !found(at, record) {
+		if !emit(at, record) {
 			return
 		}
 	}

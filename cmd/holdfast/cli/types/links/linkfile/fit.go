@@ -12,36 +12,36 @@ import (
 // The server's limits; see links.proto.
 const maxTitleBytes, maxTags, maxTagBytes = 512, 20, 64
 
-// fit truncates or drops fields that the server would reject and that do not affect the redirect. It returns a warning
-// for each.
-func fit(l *links.CreateRequest) (lost []string) {
-	if title := shortened(l.Title, maxTitleBytes); title != l.Title {
+// fitToLimits truncates or drops fields that the server would reject and that do not affect the redirect. It returns a
+// warning for each.
+func fitToLimits(l *links.CreateRequest) (warnings []string) {
+	if title := truncateUTF8(l.Title, maxTitleBytes); title != l.Title {
 		l.Title = title
-		lost = append(lost, fmt.Sprintf("the title was reduced to what fits into %d bytes of UTF-8", maxTitleBytes))
+		warnings = append(warnings, fmt.Sprintf("the title was reduced to what fits into %d bytes of UTF-8", maxTitleBytes))
 	}
 
 	var tags []string
 	for _, tag := range l.Tags {
-		if tag = shortened(tag, maxTagBytes); strings.TrimSpace(tag) != "" && len(tags) < maxTags {
+		if tag = truncateUTF8(tag, maxTagBytes); strings.TrimSpace(tag) != "" && len(tags) < maxTags {
 			tags = append(tags, tag)
 		}
 	}
 
 	if !slices.Equal(tags, l.Tags) {
 		l.Tags = tags
-		lost = append(lost, fmt.Sprintf("the tags were reduced to at most %d of %d bytes each", maxTags, maxTagBytes))
+		warnings = append(warnings, fmt.Sprintf("the tags were reduced to at most %d of %d bytes each", maxTags, maxTagBytes))
 	}
 
-	// A day allows for exports without a time zone.
+	// The day of slack is for exports without a time zone.
 	if at := l.Imported.GetCreatedAt(); at.GetSeconds() < 0 || at.AsTime().After(time.Now().Add(24*time.Hour)) {
 		l.Imported.CreatedAt = nil
-		lost = append(lost, "created_at is before 1970 or in the future, and was left out")
+		warnings = append(warnings, "created_at is before 1970 or in the future, and was left out")
 	}
-	return lost
+	return warnings
 }
 
-// shortened truncates text to maxBytes of valid UTF-8 without NUL characters.
-func shortened(text string, maxBytes int) string {
+// truncateUTF8 truncates text to maxBytes of valid UTF-8 without NUL characters.
+func truncateUTF8(text string, maxBytes int) string {
 	text = strings.ReplaceAll(strings.ToValidUTF8(text, "\ufffd"), "\x00", "")
 	return strings.ToValidUTF8(text[:min(len(text), maxBytes)], "")
 }

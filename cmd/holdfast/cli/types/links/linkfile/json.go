@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/links"
 )
 
-// WriteJSON writes links in the form of a CreateBatchRequest, one in each line. It stops at the first error.
+// WriteJSON writes links in the form of a CreateBatchRequest, one per line. It stops at the first error.
 func WriteJSON(w io.Writer, all iter.Seq2[*links.CreateRequest, error]) error {
 	out := bufio.NewWriter(w)
 	_, _ = out.WriteString(`{"links":[`) // Flush returns the error
@@ -53,16 +53,16 @@ var errStopped = errors.New("the caller has stopped reading")
 type jsonReader struct {
 	*json.Decoder
 	data  []byte
-	found emit
+	found emitFunc
 	// listed counts the links in the file, and total is the number that the exporting service says it has.
 	listed, total int64
 }
 
 // readJSON reads one document or several, such as the pages of an API.
-func readJSON(data []byte, found emit) {
+func readJSON(data []byte, found emitFunc) {
 	r := &jsonReader{Decoder: json.NewDecoder(bytes.NewReader(data)), data: data, found: found}
 	for r.next() < len(data) {
-		if err := r.document(true); errors.Is(err, errStopped) {
+		if err := r.readDocument(true); errors.Is(err, errStopped) {
 			return
 		} else if err != nil {
 			found(r.next(), Record{Err: fmt.Errorf("the rest of the file cannot be read as JSON: %w", err)})
@@ -79,22 +79,22 @@ func readJSON(data []byte, found emit) {
 // next returns the offset of the next value.
 func (r *jsonReader) next() int { return skip(r.data, int(r.InputOffset()), " \t\r\n,:") }
 
-// document reads an array of links, an object that contains them, or a single link.
-func (r *jsonReader) document(outermost bool) error {
+// readDocument reads an array of links, an object that contains them, or a single link.
+func (r *jsonReader) readDocument(outermost bool) error {
 	start := r.next()
-	wraps := false
+	isWrapper := false
 	if bytes.HasPrefix(r.data[start:], []byte("[")) {
-		return r.each(r.link)
+		return r.each(r.readLink)
 	}
 
 	err := r.each(func(key json.Token) error {
 		switch {
 		case key == "shortUrls" && outermost: // Shlink
-			wraps = true
-			return r.document(false)
+			isWrapper = true
+			return r.readDocument(false)
 		case key == "links" || key == "data":
-			wraps = true
-			return r.each(r.link)
+			isWrapper = true
+			return r.each(r.readLink)
 		case key == "total": // Kutt
 			return r.Decode(&r.total)
 		case key == "pagination" || key == "stats":
@@ -102,7 +102,7 @@ func (r *jsonReader) document(outermost bool) error {
 		}
 		return r.Decode(new(json.RawMessage))
 	})
-	if err == nil && !wraps && !r.found(start, jsonRecord(r.data[start:r.InputOffset()])) {
+	if err == nil && !isWrapper && !r.found(start, jsonRecord(r.data[start:r.InputOffset()])) {
 		return errStopped
 	}
 
@@ -154,7 +154,8 @@ func (r *jsonReader) each(read func(key json.Token) error) error {
 	return err
 }
 
-func (r *jsonReader) link(json.Token) error {
+// readLink decodes the next value as a link and emits its record.
+func (r *jsonReader) readLink(json.Token) error {
 	r.listed++
 	start := r.next()
 	var raw json.RawMessage
@@ -165,6 +166,7 @@ func (r *jsonReader) link(json.Token) error {
 	return err
 }
 
+// jsonRecord converts one JSON object, in Holdfast's format or another service's, to a record.
 func jsonRecord(raw []byte) Record {
 	var fields map[string]json.RawMessage
 	if json.Unmarshal(raw, &fields) != nil {

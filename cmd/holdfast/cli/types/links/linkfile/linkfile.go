@@ -22,7 +22,7 @@ type Record struct {
 	Err          error
 }
 
-// Warn adds to the warning.
+// Warn appends texts to r.Warning, separated by semicolons.
 func (r *Record) Warn(texts ...string) {
 	if r.Warning != "" {
 		texts = append([]string{r.Warning}, texts...)
@@ -30,8 +30,8 @@ func (r *Record) Warn(texts ...string) {
 	r.Warning = strings.Join(texts, "; ")
 }
 
-// emit receives the record at an offset, and reports whether to continue. Offsets must not decrease.
-type emit func(offset int, r Record) bool
+// emitFunc receives the record at an offset, and reports whether to continue. Offsets must not decrease.
+type emitFunc func(offset int, r Record) bool
 
 var sqlStart = regexp.MustCompile(`^(?i)(--|/\*|#\s|(INSERT|REPLACE)\s+(IGNORE|INTO)|(CREATE|DROP|LOCK)\s+(TABLE|DATABASE)|(SET|USE)\s)`)
 
@@ -40,15 +40,15 @@ func Read(data []byte) iter.Seq[Record] {
 	data = bytes.TrimPrefix(data, []byte("\ufeff"))
 	return func(yield func(Record) bool) {
 		line := 1
-		counted := 0
+		countedTo := 0
 		found := func(offset int, r Record) bool {
-			line += bytes.Count(data[counted:offset], []byte("\n"))
-			counted = offset
+			line += bytes.Count(data[countedTo:offset], []byte("\n"))
+			countedTo = offset
 			r.Line = line
 			r.Offset = offset
 
 			if r.Link != nil && r.Err == nil {
-				r.Warn(fit(r.Link)...)
+				r.Warn(fitToLimits(r.Link)...)
 			}
 			return yield(r)
 		}

@@ -57,7 +57,7 @@ func recordOf(names, cells []string) Record {
 		r.cells[name] = cmp.Or(r.cells[name], cells[i])
 	}
 
-	record := Record{Link: r.link(), CodeIsPath: r.word("short_code") == ""}
+	record := Record{Link: r.link(), CodeIsPath: r.trimmed("short_code") == ""}
 	if code := record.Link.Alias; code != strings.TrimSpace(code) {
 		record.Warn("the code begins or ends with a space, which is kept")
 	}
@@ -75,10 +75,10 @@ func recordOf(names, cells []string) Record {
 	return record
 }
 
-// link returns the link with its settings. Title and tags are not checked: see fit.
+// link returns the link with its settings. Title and tags are not checked; see fitToLimits.
 func (r *row) link() *links.CreateRequest {
 	l := &links.CreateRequest{
-		Alias: r.text("short_code"), Domain: r.word("domain"), LongUrl: r.word("long_url"), Title: r.cell("title"),
+		Alias: r.text("short_code"), Domain: r.trimmed("domain"), LongUrl: r.trimmed("long_url"), Title: r.cell("title"),
 		Tags: r.tags(), UserId: r.text("user_id"), ExpiresAt: r.time("expires_at"), MaxClicks: r.number("max_clicks"),
 		Active: r.boolean("active"), RedirectStatus: orZero(r.number("redirect_status")),
 		ForwardQuery: orZero(r.boolean("forward_query")), Password: r.text("password"), Rules: r.rules(),
@@ -87,14 +87,14 @@ func (r *row) link() *links.CreateRequest {
 			Term: r.text("utm_term"), Content: r.text("utm_content"),
 		},
 		Imported: &links.Imported{
-			PasswordHash: r.word("password_hash"), TakedownReason: r.text("takedown_reason"),
+			PasswordHash: r.trimmed("password_hash"), TakedownReason: r.text("takedown_reason"),
 		},
 	}
 	if l.Utm.SizeVT() == 0 {
 		l.Utm = nil
 	}
 
-	switch short := r.word("short_url"); {
+	switch short := r.trimmed("short_url"); {
 	case short == "":
 	case l.Alias == "":
 		r.splitShortURL(l)
@@ -110,8 +110,8 @@ func (r *row) link() *links.CreateRequest {
 // readHistory reads the creation time and the click count. An invalid value is only a warning, unless the clicks count
 // towards a limit.
 func (r *row) readHistory(record *Record) {
-	past := record.Link.Imported
-	optional := func(read func()) {
+	imported := record.Link.Imported
+	warnOnError := func(read func()) {
 		before := r.err
 		if read(); before == nil && r.err != nil {
 			record.Warn(fmt.Sprintf("left out %v", r.err))
@@ -119,13 +119,13 @@ func (r *row) readHistory(record *Record) {
 		}
 	}
 
-	optional(func() { past.CreatedAt = r.time("created_at") })
-	readClicks := func() { past.Clicks = orZero(r.number("clicks")) }
+	warnOnError(func() { imported.CreatedAt = r.time("created_at") })
+	readClicks := func() { imported.Clicks = orZero(r.number("clicks")) }
 
 	if record.Link.MaxClicks != nil {
 		readClicks()
 	} else {
-		optional(readClicks)
+		warnOnError(readClicks)
 	}
 }
 
@@ -134,10 +134,10 @@ var bcryptHash = regexp.MustCompile(`^\$2[aby]\$\d\d\$[./A-Za-z0-9]{53}$`)
 // readRestrictions reads the access restrictions of other services, such as passwords, bans and start times.
 func (r *row) readRestrictions(record *Record) {
 	l := record.Link
-	switch says := strings.ToLower(l.Password); { // some services only say whether there is one
-	case says == "true":
+	switch password := strings.ToLower(l.Password); { // some services export only whether a password is set
+	case password == "true":
 		r.err = cmp.Or(r.err, errors.New("the link has a password, but the file does not contain it"))
-	case says == "false":
+	case password == "false":
 		l.Password = ""
 	case bcryptHash.MatchString(l.Password) && l.Imported.PasswordHash == "":
 		l.Imported.PasswordHash = l.Password
@@ -160,15 +160,18 @@ func (r *row) readRestrictions(record *Record) {
 
 func orZero[T any](p *T) T { return *cmp.Or(p, new(T)) }
 
+// fail records that the named column has an invalid value, unless an error is already recorded.
 func (r *row) fail(name, advice string) {
 	r.err = cmp.Or(r.err, fmt.Errorf("%s %.64q: %s", name, r.cells[columnOf(name)], advice))
 }
 
+// cell returns the raw value of a column and marks the column as read.
 func (r *row) cell(name string) string {
 	r.read[columnOf(name)] = true
 	return r.cells[columnOf(name)]
 }
 
+// text returns the value of a column, which must be valid UTF-8.
 func (r *row) text(name string) string {
 	text := r.cell(name)
 	if !utf8.ValidString(text) {
@@ -177,10 +180,11 @@ func (r *row) text(name string) string {
 	return text
 }
 
-func (r *row) word(name string) string { return strings.TrimSpace(r.text(name)) }
+// trimmed returns the text of a column without surrounding white space.
+func (r *row) trimmed(name string) string { return strings.TrimSpace(r.text(name)) }
 
 func (r *row) number(name string) *uint32 {
-	text := r.word(name)
+	text := r.trimmed(name)
 	if text == "" {
 		return nil
 	}
@@ -194,7 +198,7 @@ func (r *row) number(name string) *uint32 {
 }
 
 func (r *row) boolean(name string) *bool {
-	text := r.word(name)
+	text := r.trimmed(name)
 	if text == "" {
 		return nil
 	}
@@ -211,9 +215,9 @@ var timeLayouts = []string{
 	time.DateTime, time.DateTime + "Z07:00", time.DateTime + "Z07", time.DateTime + " Z0700", time.DateTime + " UTC", "2006-01-02 15:04",
 }
 
-// time takes times without a zone as UTC.
+// time parses a column as a time, or returns nil if it is empty. A time without a zone is in UTC.
 func (r *row) time(name string) *timestamppb.Timestamp {
-	text := r.word(name)
+	text := r.trimmed(name)
 	if text == "" || text == "0000-00-00 00:00:00" { // MySQL's zero
 		return nil
 	}
@@ -228,7 +232,7 @@ func (r *row) time(name string) *timestamppb.Timestamp {
 	return nil
 }
 
-// tags accepts a JSON array, or tags that are separated by | or else by commas.
+// tags parses the tags column: a JSON array, or a list separated by | or, if there is no |, by commas.
 func (r *row) tags() []string {
 	text := strings.TrimSpace(r.cell("tags"))
 	separator := ","
@@ -259,7 +263,7 @@ func (r *row) tags() []string {
 }
 
 func (r *row) rules() (rules []*links.Rule) {
-	if text := r.word("rules"); text != "" {
+	if text := r.trimmed("rules"); text != "" {
 		d := json.NewDecoder(strings.NewReader(text))
 		d.DisallowUnknownFields()
 		if d.Decode(&rules) != nil || d.More() {
@@ -268,7 +272,7 @@ func (r *row) rules() (rules []*links.Rule) {
 	}
 
 	for _, device := range []string{"android", "ios", "desktop"} { // Shlink 3
-		if to := r.word("deviceLongUrls." + device); to != "" {
+		if to := r.trimmed("deviceLongUrls." + device); to != "" {
 			rules = append(rules, &links.Rule{Device: device, LongUrl: to})
 		}
 	}
@@ -277,7 +281,7 @@ func (r *row) rules() (rules []*links.Rule) {
 
 // splitShortURL takes the code from the short URL, and also the domain if there is no column for it.
 func (r *row) splitShortURL(l *links.CreateRequest) {
-	text := r.word("short_url")
+	text := r.trimmed("short_url")
 	if !strings.Contains(text, "://") { // Bitly
 		text = "https://" + text
 	}
@@ -288,7 +292,7 @@ func (r *row) splitShortURL(l *links.CreateRequest) {
 		return
 	}
 
-	if _, yourls := r.cells["ip"]; yourls { // it has one domain, and may be installed in a folder
+	if _, isYOURLS := r.cells["ip"]; isYOURLS { // YOURLS has one domain, and may be installed in a folder
 		l.Alias = path.Base(u.Path)
 		return
 	}

@@ -34,11 +34,12 @@ func (s *sqlScanner) scan() bool {
 	}
 }
 
+// is reports whether the current token is one of the upper-case words, ignoring the token's case.
 func (s *sqlScanner) is(words ...string) bool {
 	return slices.Contains(words, strings.ToUpper(s.token))
 }
 
-// value returns the text that the token stands for.
+// value returns the current token with quotes, escapes and hex encoding removed. NULL is the empty string.
 func (s *sqlScanner) value() string {
 	switch t := s.token; {
 	case s.is("NULL"):
@@ -54,7 +55,7 @@ func (s *sqlScanner) value() string {
 	return s.token
 }
 
-// list reads a list in parentheses, and returns the first value of each element. It returns nil if the list has no end.
+// list reads a list in parentheses, and returns the first value of each element. It returns nil if the list is unterminated.
 func (s *sqlScanner) list() (values []string) {
 	for depth, first := 1, true; s.scan(); {
 		switch {
@@ -78,7 +79,7 @@ func (s *sqlScanner) list() (values []string) {
 }
 
 // readSQL reads the rows that a dump inserts into the table of YOURLS, whose name is "url" with any prefix.
-func readSQL(data []byte, found emit) {
+func readSQL(data []byte, emit emitFunc) {
 	s := &sqlScanner{data: data}
 	columns := make(map[string][]string) // by table, because plugins add columns
 	rows := 0
@@ -107,19 +108,19 @@ func readSQL(data []byte, found emit) {
 		for s.is("VALUES", ",") {
 			s.scan()
 			at := s.at
-			if rows++; !found(at, recordOf(names, s.list())) {
+			if rows++; !emit(at, recordOf(names, s.list())) {
 				return
 			}
 		}
 
 		if s.token != ";" && !s.is("ON") {
-			if !found(s.at, Record{Err: errors.New("the rest of the INSERT statement is missing or cannot be read")}) {
+			if !emit(s.at, Record{Err: errors.New("the rest of the INSERT statement is missing or cannot be read")}) {
 				return
 			}
 		}
 	}
 
 	if rows == 0 {
-		found(0, Record{Err: errors.New("the SQL dump has no rows for a table such as yourls_url")})
+		emit(0, Record{Err: errors.New("the SQL dump has no rows for a table such as yourls_url")})
 	}
 }
