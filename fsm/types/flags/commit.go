@@ -7,18 +7,18 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// pending is a commit that is being applied, together with the rows that it has read.
-type pending struct {
+// pendingCommit is a commit that is being applied, together with the rows that it has read.
+type pendingCommit struct {
 	*pb.Commit
 	tx     *fsm.Tx
-	all    *pb.CatalogRow
+	all    *pb.CatalogRow // totals over all sets
 	set    *pb.SetRow
 	before []*pb.Version // the current version of each edited item; nil for a new item
 }
 
 // commit implements OpCommit. A conflict is not an error: the result has Stale set, and the node validates the write again.
 func commit(tx *fsm.Tx, req *pb.Commit) (*pb.Receipt, error) {
-	p := &pending{Commit: req, tx: tx}
+	p := &pendingCommit{Commit: req, tx: tx}
 	if err := p.read(); err != nil {
 		return nil, err
 	}
@@ -41,7 +41,7 @@ func commit(tx *fsm.Tx, req *pb.Commit) (*pb.Receipt, error) {
 }
 
 // read loads the rows that the commit depends on, and its staged edits.
-func (p *pending) read() (err error) {
+func (p *pendingCommit) read() (err error) {
 	if p.all, err = Totals(p.tx); err != nil {
 		return err
 	}
@@ -71,7 +71,7 @@ func (p *pending) read() (err error) {
 }
 
 // assemble reads the edits from staged chunks.
-func (p *pending) assemble() error {
+func (p *pendingCommit) assemble() error {
 	var data []byte
 	for i := range p.Chunks {
 		c, err := chunks.Borrow(p.tx, chunkKey(p.Upload, i))
@@ -95,7 +95,7 @@ func (p *pending) assemble() error {
 }
 
 // execute applies the commit, unless it is a duplicate or conflicts with another write.
-func (p *pending) execute() (*pb.Receipt, error) {
+func (p *pendingCommit) execute() (*pb.Receipt, error) {
 	// A retry returns the result of the original request.
 	original, err := receipts.Get(p.tx, keyIn(p.Set, p.Request))
 	if err != nil {
@@ -121,7 +121,7 @@ func (p *pending) execute() (*pb.Receipt, error) {
 	// The commit only stores an idempotency record or releases a reservation.
 	case reservedByOther && p.Isolation != pb.Isolation_ISOLATION_KILL:
 		return &pb.Receipt{Stale: true}, nil
-	case p.stale() || parent.Revision != p.ParentRevision:
+	case p.isStale() || parent.Revision != p.ParentRevision:
 		// Reserve the set for this writer's next attempt. Otherwise faster writers could starve a slow one.
 		if p.Writer != 0 {
 			p.set.Writer = p.Writer
@@ -148,16 +148,17 @@ func (p *pending) execute() (*pb.Receipt, error) {
 }
 
 // releaseReservation releases the reservation of the set, if this writer holds it.
-func (p *pending) releaseReservation() {
+func (p *pendingCommit) releaseReservation() {
 	if p.set.Writer == p.Writer {
 		p.set.Writer = 0
 		p.set.WriterUntil = 0
 	}
 }
 
-// stale reports whether anything that the node's validation depended on has changed after the base revision. That is always
-// the edited items. With ISOLATION_ITEMS it is also any commit with ISOLATION_SET, and with ISOLATION_SET any commit at all.
-func (p *pending) stale() bool {
+// isStale reports whether a conflicting write was committed after the base revision. A write to an edited item always
+// conflicts, and so does a deletion whose tombstone has expired. With ISOLATION_ITEMS, any ISOLATION_SET commit also conflicts
+// (SetRow.Barrier is the revision of the last one). With ISOLATION_SET, every commit to the set conflicts.
+func (p *pendingCommit) isStale() bool {
 	newest := p.set.Forgotten
 	switch p.Isolation {
 	case pb.Isolation_ISOLATION_SET:
@@ -174,12 +175,12 @@ func (p *pending) stale() bool {
 
 // chargeCapacity checks the commit against the caps and adds it to the totals. Only growth is rejected, so kills and deletions
 // still work when the cluster is full.
-func (p *pending) chargeCapacity() error {
+func (p *pendingCommit) chargeCapacity() error {
 	var count, bytes int64
 	for i, e := range p.Edits {
 		before := len(p.before[i].GetDefinition())
 		after := len(e.Definition)
-		count += int64(min(after, 1) - min(before, 1))
+		count += int64(min(after, 1) - min(before, 1)) // +1 for a creation, -1 for a deletion
 		bytes += int64(after - before)
 	}
 
@@ -210,7 +211,7 @@ func (p *pending) chargeCapacity() error {
 }
 
 // grows reports whether any item gets larger.
-func (p *pending) grows() bool {
+func (p *pendingCommit) grows() bool {
 	for i, e := range p.Edits {
 		if len(e.Definition) > len(p.before[i].GetDefinition()) {
 			return true
@@ -220,7 +221,7 @@ func (p *pending) grows() bool {
 }
 
 // write stores the edits as the next revision of the set.
-func (p *pending) write() error {
+func (p *pendingCommit) write() error {
 	// Move the set to the end of the sequence index, where ChangedSets finds it.
 	p.tx.Delete(sequenceKey(p.set.Sequence))
 	p.all.Sequence++
@@ -233,12 +234,12 @@ func (p *pending) write() error {
 	}
 
 	// Once the history has reached half of its cap, keep fewer versions, so that it shrinks long before writes are rejected.
-	keep := maxVersions
-	deletedFor := int64(tombstoneTTL)
+	keepVersions := maxVersions
+	ttl := int64(tombstoneTTL)
 	if p.all.Used.HistoryBytes > p.Capacity.GetHistoryBytes()/2 {
-		keep = minVersions
+		keepVersions = minVersions
 		if p.tx.Level() >= fsm.SharesLevel {
-			deletedFor = shortTombstoneTTL
+			ttl = shortTombstoneTTL
 		}
 	}
 
@@ -267,11 +268,11 @@ func (p *pending) write() error {
 		// A version without a definition is a tombstone. The item expires unless it is written again.
 		row.Until = 0
 		if e.Definition == "" {
-			row.Until = now + deletedFor
+			row.Until = now + ttl
 			p.tx.ExpireAt(fullKey(items.Prefix, key), fsm.Time(row.Until))
 		}
 
-		addHistory(p.tx, p.all, p.set, int64(size)-trim(p.tx, p.Set, e.Item, row, keep))
+		addHistoryBytes(p.tx, p.all, p.set, int64(size)-trimVersions(p.tx, p.Set, e.Item, row, keepVersions))
 		versions.Keep(p.tx, versionKey(p.Set, v.Revision, e.Item), v)
 		items.Keep(p.tx, key, row)
 	}

@@ -40,15 +40,15 @@ const (
 // Changing any of these requires a new feature level. Durations are in milliseconds.
 const (
 	maxVersions       = 100                   // versions kept per item
-	minVersions       = 2                     // versions kept of an item that is written while the history is over half of its cap
+	minVersions       = 2                     // versions kept per written item while the history is over half of its cap
 	tombstoneTTL      = 90 * 24 * 3600 * 1000 // TTL of a tombstone
 	shortTombstoneTTL = 24 * 3600 * 1000      // TTL of a tombstone while the history is over half of its cap
 	chunkTTL          = 60_000                // TTL of a staged chunk
-	maxStaged         = 64 << 20              // total bytes of staged chunks
+	maxStagedBytes    = 64 << 20              // maximum total bytes of staged chunks
 	reservationTTL    = 3000                  // TTL of a writer's reservation of a set
 )
 
-// Names of sets and items contain no NUL, which separates the parts of keys.
+// The tables of the state machine. NUL separates the parts of a key, so names of sets and items must not contain it.
 var (
 	totals   = message.Table[pb.CatalogRow, *pb.CatalogRow]{Prefix: 't'} // one row
 	sets     = message.Table[pb.SetRow, *pb.SetRow]{Prefix: 's'}
@@ -112,7 +112,7 @@ func stage(tx *fsm.Tx, c *pb.Chunk) (*pb.Receipt, error) {
 	if err != nil {
 		return nil, err
 	}
-	if overShare || all.StagedBytes > maxStaged {
+	if overShare || all.StagedBytes > maxStagedBytes {
 		return nil, fsm.Errorf(fsm.Exhausted, "too many large changes of flags are under way: try again in a minute")
 	}
 
@@ -123,6 +123,7 @@ func stage(tx *fsm.Tx, c *pb.Chunk) (*pb.Receipt, error) {
 	return &pb.Receipt{}, nil
 }
 
+// sweep implements fsm.Type.Sweep. It expires staged chunks, tombstones and idempotency records.
 func sweep(tx *fsm.Tx, key []byte) error {
 	switch key[0] {
 	case chunks.Prefix:
@@ -133,7 +134,7 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	return receipts.Sweep(tx, key)
 }
 
-// rewind implements fsm.Type.Rewind. The history keeps the times that it has recorded.
+// rewind implements fsm.Type.Rewind. It moves deadlines only; the timestamps in the history are left unchanged.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	return cmp.Or(
 		sets.Rewind(tx, key, func(s *pb.SetRow) { fsm.Move(r.Deadline, &s.WriterUntil) }),
@@ -143,6 +144,7 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	)
 }
 
+// sweepChunk deletes a staged chunk if its TTL has passed.
 func sweepChunk(tx *fsm.Tx, key string) error {
 	c, err := chunks.Borrow(tx, key)
 	if err != nil {
@@ -186,9 +188,10 @@ func expireItem(tx *fsm.Tx, key string) error {
 	}
 
 	set.Forgotten = max(set.Forgotten, row.Revisions[len(row.Revisions)-1])
-	addHistory(tx, all, set, -trim(tx, name, item, row, 0))
+	addHistoryBytes(tx, all, set, -trimVersions(tx, name, item, row, 0))
 
-	// A set with nothing left no longer counts against the cap on sets. Its row stays, so that its revisions are not reused.
+	// A set without items or history no longer counts against the cap on sets. Its row stays, so that its revisions are not
+	// reused.
 	empty := set.HistoryBytes == 0 && set.Forgotten == set.Revision
 	if tx.Level() >= fsm.SharesLevel && empty && !set.Retired {
 		set.Retired = true
@@ -201,8 +204,8 @@ func expireItem(tx *fsm.Tx, key string) error {
 	return nil
 }
 
-// addHistory adds to the size of the history.
-func addHistory(tx *fsm.Tx, all *pb.CatalogRow, set *pb.SetRow, bytes int64) {
+// addHistoryBytes adds bytes, which may be negative, to the total history size and, from SharesLevel on, to that of the set.
+func addHistoryBytes(tx *fsm.Tx, all *pb.CatalogRow, set *pb.SetRow, bytes int64) {
 	all.Used.HistoryBytes += bytes
 	if tx.Level() >= fsm.SharesLevel {
 		set.HistoryBytes = max(set.HistoryBytes+bytes, 0)
@@ -217,9 +220,10 @@ func EachSet(v *fsm.View, f func(name string, row *pb.SetRow)) error {
 	})
 }
 
-// exceedsShare reports whether the chunk's owner would exceed its fair share: an owner may not stage more bytes than remain free.
+// exceedsShare reports whether the chunk's owner would exceed its fair share: an owner may not stage more bytes than remain
+// free. staged is the total over all owners, including c.
 func exceedsShare(tx *fsm.Tx, c *pb.Chunk, staged int64) (bool, error) {
-	if c.Owner == 0 || staged <= maxStaged/2 {
+	if c.Owner == 0 || staged <= maxStagedBytes/2 {
 		return false, nil
 	}
 
@@ -240,11 +244,11 @@ func exceedsShare(tx *fsm.Tx, c *pb.Chunk, staged int64) (bool, error) {
 		}
 	}
 
-	return own > maxStaged-staged, it.Err()
+	return own > maxStagedBytes-staged, it.Err()
 }
 
-// trim deletes all but the newest versions of an item, and returns the number of bytes that this frees.
-func trim(tx *fsm.Tx, set, item string, row *pb.ItemRow, keep int) (freed int64) {
+// trimVersions deletes all but the newest keep versions of an item, and returns the number of bytes freed.
+func trimVersions(tx *fsm.Tx, set, item string, row *pb.ItemRow, keep int) (freed int64) {
 	for len(row.Revisions) > keep {
 		versions.Delete(tx, versionKey(set, row.Revisions[0], item))
 		freed += int64(row.Sizes[0])

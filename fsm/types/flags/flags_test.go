@@ -26,7 +26,7 @@ func must[T any](v T, err error) T {
 	return v
 }
 
-// group is a catalog with the set "s".
+// group is an in-memory catalog. Tests write to the flag set "s" unless Commit.Set adds a suffix to that name.
 type group struct {
 	*catalogtest.Shard
 	capacity *pb.Capacity
@@ -38,8 +38,9 @@ func newGroup(t catalogtest.Failer) group {
 
 func (g group) rows() *fsm.View { return fsm.NewView(g.View(), TypeID) }
 
-func (g group) do(op uint8, q proto.Message) string {
-	result := g.Do(fsm.Call{Type: TypeID, Op: op, Body: must(proto.Marshal(q))})
+// do applies a command and returns its outcome as text: the revision, "stale" or an error code.
+func (g group) do(op uint8, req proto.Message) string {
+	result := g.Do(fsm.Call{Type: TypeID, Op: op, Body: must(proto.Marshal(req))})
 	var r pb.Receipt
 	switch {
 	case result.Code != fsm.OK || r.UnmarshalVT(result.Body) != nil:
@@ -50,8 +51,8 @@ func (g group) do(op uint8, q proto.Message) string {
 	return fmt.Sprint(r.Revision)
 }
 
-// want commits, and expects a revision, "stale" or an error code.
-func (g group) want(want any, c *pb.Commit) {
+// expectCommit applies c and checks its outcome. want is a revision, "stale" or an error code.
+func (g group) expectCommit(want any, c *pb.Commit) {
 	g.T.Helper()
 	c.Set = "s" + c.Set
 	c.Capacity = g.capacity
@@ -60,6 +61,7 @@ func (g group) want(want any, c *pb.Commit) {
 	}
 }
 
+// stage uploads the edits of c as 5-byte chunks, and makes c refer to the chunks instead.
 func (g group) stage(c *pb.Commit) *pb.Commit {
 	for part := range slices.Chunk(must((&pb.Commit{Edits: c.Edits}).MarshalVT()), 5) {
 		g.do(OpStage, &pb.Chunk{Index: c.Chunks, Data: part})
@@ -69,7 +71,8 @@ func (g group) stage(c *pb.Commit) *pb.Commit {
 	return c
 }
 
-func (g group) wait(d fsm.Time) {
+// advance advances shard time and expires the rows that are due.
+func (g group) advance(d fsm.Time) {
 	g.Now += d
 	g.Sweep()
 }
@@ -78,7 +81,7 @@ func edit(item, definition string) []*pb.Edit {
 	return []*pb.Edit{{Item: item, Definition: definition}}
 }
 
-// model keeps the versions of each item in a list.
+// model is a reference implementation of commits that keeps the versions of each item in a slice.
 type model struct {
 	revision, barrier uint32
 	history           map[string][]*pb.Version
@@ -132,7 +135,7 @@ func (m *model) compare(t *rapid.T, rows *fsm.View) {
 	}
 }
 
-func TestCommitsAgreeWithAModel(t *testing.T) {
+func TestCommitsMatchModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		g := newGroup(t)
 		m := &model{history: make(map[string][]*pb.Version)}
@@ -147,8 +150,8 @@ func TestCommitsAgreeWithAModel(t *testing.T) {
 				g.stage(c)
 			}
 
-			g.want(want, c)
-			g.wait(rapid.SampledFrom([]fsm.Time{0, 1, tombstoneTTL / 2}).Draw(t, "pause"))
+			g.expectCommit(want, c)
+			g.advance(rapid.SampledFrom([]fsm.Time{0, 1, tombstoneTTL / 2}).Draw(t, "pause"))
 
 			maps.DeleteFunc(m.history, func(_ string, h []*pb.Version) bool {
 				last := h[len(h)-1]
@@ -164,48 +167,48 @@ func TestCommitsAgreeWithAModel(t *testing.T) {
 	})
 }
 
-func TestAWriterThatLostGetsAReservationButKillsDoNotWait(t *testing.T) {
+func TestStaleWriterReservationBlocksWritesButNotKills(t *testing.T) {
 	g := newGroup(t)
-	g.want(1, &pb.Commit{Edits: edit("a", "x")})
-	g.want(2, &pb.Commit{Base: 1, Edits: edit("b", "x"), Isolation: wholeSet})
-	g.want("stale", &pb.Commit{Writer: 7, Edits: edit("b", "y")})
-	g.want("stale", &pb.Commit{Base: 2, Writer: 8, Edits: edit("c", "x")})
-	g.want(3, &pb.Commit{Base: 1, Isolation: kill, Edits: edit("a", "")})
-	g.want(4, &pb.Commit{Base: 2, Writer: 7, Edits: edit("b", "y")})
-	g.want(5, &pb.Commit{Base: 2, Edits: edit("c", "x")})
+	g.expectCommit(1, &pb.Commit{Edits: edit("a", "x")})
+	g.expectCommit(2, &pb.Commit{Base: 1, Edits: edit("b", "x"), Isolation: wholeSet})
+	g.expectCommit("stale", &pb.Commit{Writer: 7, Edits: edit("b", "y")})
+	g.expectCommit("stale", &pb.Commit{Base: 2, Writer: 8, Edits: edit("c", "x")})
+	g.expectCommit(3, &pb.Commit{Base: 1, Isolation: kill, Edits: edit("a", "")})
+	g.expectCommit(4, &pb.Commit{Base: 2, Writer: 7, Edits: edit("b", "y")})
+	g.expectCommit(5, &pb.Commit{Base: 2, Edits: edit("c", "x")})
 
-	g.want("stale", &pb.Commit{Writer: 9, Edits: edit("b", "z")}) // and never comes back
-	g.wait(reservationTTL)
-	g.want(6, &pb.Commit{Base: 5, Edits: edit("c", "y")})
+	g.expectCommit("stale", &pb.Commit{Writer: 9, Edits: edit("b", "z")}) // writer 9 never retries, so its reservation must expire
+	g.advance(reservationTTL)
+	g.expectCommit(6, &pb.Commit{Base: 5, Edits: edit("c", "y")})
 }
 
-func TestACommitIsStaleIfItsParentHasChanged(t *testing.T) {
+func TestCommitIsStaleIfParentChanged(t *testing.T) {
 	g := newGroup(t)
 	g.capacity.Sets = 2
-	g.want(1, &pb.Commit{Edits: edit("a", "x")})
-	g.want("stale", &pb.Commit{Set: "2", Parent: "s", Edits: edit("a", "x")})
-	g.want(1, &pb.Commit{Set: "2", Parent: "s", ParentRevision: 1, Edits: edit("a", "x")})
+	g.expectCommit(1, &pb.Commit{Edits: edit("a", "x")})
+	g.expectCommit("stale", &pb.Commit{Set: "2", Parent: "s", Edits: edit("a", "x")})
+	g.expectCommit(1, &pb.Commit{Set: "2", Parent: "s", ParentRevision: 1, Edits: edit("a", "x")})
 }
 
-func TestAFullClusterOnlyRejectsGrowth(t *testing.T) {
+func TestFullClusterRejectsOnlyGrowth(t *testing.T) {
 	g := newGroup(t)
 	g.capacity.Items = 1
 	g.capacity.Bytes = 3
-	g.want(1, &pb.Commit{Edits: edit("a", "x")})
-	g.want(fsm.Exhausted, &pb.Commit{Set: "2", Edits: edit("a", "")})
-	g.want(fsm.Exhausted, &pb.Commit{Edits: edit("b", "x")})
-	g.want(fsm.Exhausted, &pb.Commit{Base: 1, Edits: edit("a", "xxxx")})
+	g.expectCommit(1, &pb.Commit{Edits: edit("a", "x")})
+	g.expectCommit(fsm.Exhausted, &pb.Commit{Set: "2", Edits: edit("a", "")})
+	g.expectCommit(fsm.Exhausted, &pb.Commit{Edits: edit("b", "x")})
+	g.expectCommit(fsm.Exhausted, &pb.Commit{Base: 1, Edits: edit("a", "xxxx")})
 	g.capacity.HistoryBytes = 1
-	g.want(fsm.Exhausted, &pb.Commit{Base: 1, Edits: edit("a", "xx")})
+	g.expectCommit(fsm.Exhausted, &pb.Commit{Base: 1, Edits: edit("a", "xx")})
 	g.capacity.Reset()
-	g.want(2, &pb.Commit{Base: 1, Isolation: kill, Edits: edit("a", "")})
-	g.want(3, &pb.Commit{Base: 2, Edits: edit("a", "")})
+	g.expectCommit(2, &pb.Commit{Base: 1, Isolation: kill, Edits: edit("a", "")})
+	g.expectCommit(3, &pb.Commit{Base: 2, Edits: edit("a", "")})
 }
 
-func TestTheHistoryOfAnItemIsBounded(t *testing.T) {
+func TestItemHistoryIsBounded(t *testing.T) {
 	g := newGroup(t)
 	for base := range uint32(maxVersions + 1) {
-		g.want(base+1, &pb.Commit{Base: base, Edits: edit("a", "x")})
+		g.expectCommit(base+1, &pb.Commit{Base: base, Edits: edit("a", "x")})
 	}
 
 	if first, second := must(VersionAt(g.rows(), "s", "a", 1)), must(VersionAt(g.rows(), "s", "a", 2)); first != nil || second == nil {
@@ -215,17 +218,17 @@ func TestTheHistoryOfAnItemIsBounded(t *testing.T) {
 
 func TestChunksAndIdempotencyRecordsExpire(t *testing.T) {
 	g := newGroup(t)
-	g.want(1, &pb.Commit{Request: "r", Edits: edit("a", "x")})
-	g.want(1, &pb.Commit{Request: "r", Base: 1, Edits: edit("a", "y")})
+	g.expectCommit(1, &pb.Commit{Request: "r", Edits: edit("a", "x")})
+	g.expectCommit(1, &pb.Commit{Request: "r", Base: 1, Edits: edit("a", "y")})
 
 	late := g.stage(&pb.Commit{Edits: edit("b", "x")})
-	g.wait(fsm.MaxRetain)
-	g.want(fsm.Expired, late)
+	g.advance(fsm.MaxRetain)
+	g.expectCommit(fsm.Expired, late)
 	if got := must(Totals(g.rows())).StagedBytes; got != 0 {
 		t.Errorf("got %d staged bytes, want 0", got)
 	}
 
-	g.want(2, &pb.Commit{Request: "r", Base: 1, Edits: edit("a", "y")})
+	g.expectCommit(2, &pb.Commit{Request: "r", Base: 1, Edits: edit("a", "y")})
 }
 
 func TestEncodingsDoNotChange(t *testing.T) {
@@ -233,41 +236,42 @@ func TestEncodingsDoNotChange(t *testing.T) {
 	compareEncodings(t, fsm.SharesLevel, "rows-level6.txt")
 }
 
-func TestASetStopsCountingWhenItsItemsAreForgotten(t *testing.T) {
+func TestEmptySetReleasesCapacityAfterTombstonesExpire(t *testing.T) {
 	g := newGroup(t)
-	g.want(1, &pb.Commit{Edits: edit("a", "x")})
-	g.want(2, &pb.Commit{Base: 1, Edits: edit("a", "")})
-	g.Now += tombstoneTTL
+	g.expectCommit(1, &pb.Commit{Edits: edit("a", "x")})
+	g.expectCommit(2, &pb.Commit{Base: 1, Edits: edit("a", "")})
 
+	g.Now += tombstoneTTL
 	g.Sweep()
 	if used := must(Totals(g.rows())).Used; used.Sets != 0 || used.HistoryBytes != 0 {
-		t.Errorf("in use: %v, want nothing", used)
+		t.Errorf("usage after the tombstone expired = %v, want no sets and no history", used)
 	}
 
-	g.want(3, &pb.Commit{Base: 2, Edits: edit("a", "x")})
+	g.expectCommit(3, &pb.Commit{Base: 2, Edits: edit("a", "x")})
 	if used := must(Totals(g.rows())).Used; used.Sets != 1 {
-		t.Errorf("in use: %v, want the set again", used)
+		t.Errorf("usage after a new write = %v, want 1 set", used)
 	}
 }
 
-func TestAnOwnerStagesAsMuchAsItLeavesFree(t *testing.T) {
+func TestStageEnforcesFairSharePerOwner(t *testing.T) {
 	shard := messagetest.New(t, Definitions())
 	stage := func(owner uint64, index uint32, bytes int) error {
 		_, err := messagetest.Do[pb.Receipt](shard, OpStage, &pb.Chunk{Upload: owner, Owner: owner, Index: index, Data: make([]byte, bytes)})
 		return err
 	}
-	if err := stage(1, 0, maxStaged/2); err != nil {
+	if err := stage(1, 0, maxStagedBytes/2); err != nil {
 		t.Fatal(err)
 	}
 	if stage(1, 1, 1) == nil {
-		t.Error("an owner got more than half")
+		t.Error("staging more than half of maxStagedBytes for one owner succeeded, want an error")
 	}
 
 	if err := stage(2, 0, 1); err != nil {
-		t.Errorf("another owner: %v", err)
+		t.Errorf("staging for a second owner: got %v, want no error", err)
 	}
 }
 
+// compareEncodings compares an encoded commit, and the rows stored at a feature level, with golden files.
 func compareEncodings(t *testing.T, level int, file string) {
 	g := newGroup(t)
 	g.Level = level
@@ -277,8 +281,8 @@ func compareEncodings(t *testing.T, level int, file string) {
 		Edits: append(edit("gone", ""), &pb.Edit{Item: "flag/a", Definition: "{}", KilledVariant: "off", Action: "create"}),
 	}
 
-	g.want(1, c)
-	g.want("stale", &pb.Commit{Writer: 7, Edits: edit("b", "x")})
+	g.expectCommit(1, c)
+	g.expectCommit("stale", &pb.Commit{Writer: 7, Edits: edit("b", "x")})
 	g.do(OpStage, &pb.Chunk{Upload: 1, Index: 2, Data: []byte("x")})
 	c.Base = 1
 	c.Upload = 2

@@ -43,23 +43,23 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) (err error) {
 // check implements fsm.Type.Check. Every version that an item lists must be stored, and every stored version must be listed.
 func check(r kv.Reader, now fsm.Time) error {
 	v := fsm.ViewOf(r, TypeID, now)
-	var broken error
+	var itemErr error
 	orphans := 0 // stored versions minus listed versions
 	err := items.Each(v, "", func(key string, row *pb.ItemRow) bool {
 		name, item, _ := strings.Cut(key, "\x00")
 		set, err := Set(v, name)
-		broken = err
+		itemErr = err
 		for _, revision := range row.Revisions {
 			version, err := versions.Get(v, versionKey(name, revision, item))
 			if err == nil && (version == nil || revision > set.GetRevision()) {
 				err = fmt.Errorf("%w: item %+q has revision %d, which is not stored", fsm.ErrCorrupt, key, revision)
 			}
-			broken = cmp.Or(broken, err)
+			itemErr = cmp.Or(itemErr, err)
 			orphans--
 		}
-		return broken == nil
+		return itemErr == nil
 	})
-	if err = cmp.Or(broken, err); err != nil {
+	if err = cmp.Or(itemErr, err); err != nil {
 		return err
 	}
 

@@ -10,10 +10,10 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 )
 
-// Latest is greater than all revisions.
+// Latest is greater than every revision. Pass it to VersionAt to get the current version.
 const Latest = math.MaxUint32
 
-// Totals returns the row that describes all sets.
+// Totals returns the row with the resource usage of all sets and the sequence number of the last commit.
 func Totals(r message.Reader) (*pb.CatalogRow, error) {
 	row, err := totals.Get(r, "")
 	return cmp.Or(row, &pb.CatalogRow{Used: &pb.Capacity{}}), err
@@ -54,10 +54,11 @@ func VersionAt(r message.Reader, set, item string, revision uint32) (*pb.Version
 // Log calls f for each stored version of a set after a revision, ordered by revision and item, until f returns false. Every
 // item that was written since then occurs at least once, unless after is less than SetRow.Forgotten.
 func Log(r message.Reader, set string, after uint32, f func(revision uint32, item string) bool) error {
-	return scan(r, set, after, func(revision uint32, item string, _ []byte) bool { return f(revision, item) })
+	return scanVersions(r, set, after, func(revision uint32, item string, _ []byte) bool { return f(revision, item) })
 }
 
-// Newest calls f with the newest version of each item that Log names. For many items, it is much faster than VersionAt.
+// Newest calls f with the newest version of each item that was written after the given revision. It scans the log twice, which
+// is much faster than calling VersionAt for many items.
 func Newest(r message.Reader, set string, after uint32, f func(item string, v *pb.Version)) error {
 	newest := make(map[string]uint32)
 	if err := Log(r, set, after, func(revision uint32, item string) bool {
@@ -67,21 +68,22 @@ func Newest(r message.Reader, set string, after uint32, f func(item string, v *p
 		return err
 	}
 
-	var malformed error
-	err := scan(r, set, after, func(revision uint32, item string, value []byte) bool {
+	var decodeErr error
+	err := scanVersions(r, set, after, func(revision uint32, item string, value []byte) bool {
 		if revision == newest[item] {
 			v := new(pb.Version)
-			if malformed = v.UnmarshalVT(value); malformed == nil {
+			if decodeErr = v.UnmarshalVT(value); decodeErr == nil {
 				f(item, v)
 			}
 		}
-		return malformed == nil
+		return decodeErr == nil
 	})
 
-	return cmp.Or(err, malformed)
+	return cmp.Or(err, decodeErr)
 }
 
-func scan(r message.Reader, set string, after uint32, f func(revision uint32, item string, value []byte) bool) error {
+// scanVersions calls f with each encoded version of a set after the given revision, in key order, until f returns false.
+func scanVersions(r message.Reader, set string, after uint32, f func(revision uint32, item string, value []byte) bool) error {
 	first := fullKey(versions.Prefix, versionKey(set, min(after, Latest-1)+1, ""))
 	it, err := r.Iter(first, fullKey(versions.Prefix, set+"\x01"))
 	if err != nil {
@@ -90,6 +92,7 @@ func scan(r message.Reader, set string, after uint32, f func(revision uint32, it
 	defer it.Close()
 
 	for it.Next() {
+		// Like first, every key has the set's prefix and a 4-byte revision. The item name follows.
 		if key := it.Key(); !f(binary.BigEndian.Uint32(key[len(first)-4:]), string(key[len(first):]), it.Value()) {
 			break
 		}

@@ -55,7 +55,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		return nil, err
 	}
 
-	trials, err := experiments.Open(env, s)
+	experimentService, err := experiments.Open(env, s)
 	if err != nil {
 		s.Close()
 		return nil, err
@@ -63,24 +63,24 @@ func open(env serve.Env) (*serve.Service, error) {
 
 	webhooks, err := hooks.Open(env, s)
 	if err != nil {
-		trials.Close()
+		experimentService.Close()
 		s.Close()
 		return nil, err
 	}
 
-	served := usage.Open(env.Node, s)
+	usageService := usage.Open(env.Node, s)
 	return &serve.Service{
-		Ops:      slices.Concat(definitionOps(s), served.Ops(), trials.Ops(), webhooks.Ops(), guard.New(s).Ops(), flagd.Ops(env, s, served.Count)),
-		Protocol: ofrep.New(env.Node, s, served.Count),
-		Metrics:  append(s.Metrics(), served.Metrics()),
-		Caps:     append(s.Caps(), webhooks.Cap(), trials.Cap()),
+		Ops:      slices.Concat(definitionOps(s), usageService.Ops(), experimentService.Ops(), webhooks.Ops(), guard.New(s).Ops(), flagd.Ops(env, s, usageService.Count)),
+		Protocol: ofrep.New(env.Node, s, usageService.Count),
+		Metrics:  append(s.Metrics(), usageService.Metrics()),
+		Caps:     append(s.Caps(), webhooks.Cap(), experimentService.Cap()),
 		Effects:  webhooks.Effects,
 		HeldWork: webhooks.HeldWork,
-		Leave:    served.Leave,
+		Leave:    usageService.Leave,
 		Close: func() {
-			served.Close()
+			usageService.Close()
 			webhooks.Close()
-			trials.Close()
+			experimentService.Close()
 			s.Close()
 		},
 	}, nil
@@ -93,6 +93,7 @@ func definitionOps(s *store.Store) []serve.Op {
 		return s.Revert(ctx, req, kind, "")
 	}
 
+	// Promote is authorized on the target set, so read access to the source set is checked here.
 	promote := func(ctx context.Context, req *pb.PromoteRequest) (*pb.WriteResponse, error) {
 		if err := tenant.From(ctx, access.Read, access.Flags).Allow(store.NameOf(req.Project, req.Env)); err != nil {
 			return nil, err
@@ -101,29 +102,29 @@ func definitionOps(s *store.Store) []serve.Op {
 	}
 
 	return []serve.Op{
-		store.On[pb.PutRequest](serve.Handled("Put", 0, serve.Write, serve.ConfigChange, with(s.Put, eval.Flag))),
-		store.On[pb.GetRequest](serve.Handled("Get", 0, serve.Read, serve.Traffic, with(s.Get, eval.Flag))),
-		store.On[pb.DeleteRequest](serve.Handled("Delete", 0, serve.Write, serve.ConfigChange, with(s.Delete, eval.Flag))),
-		store.On[pb.ListRequest](serve.Handled("List", 0, serve.Read, serve.Traffic, with(s.List, eval.Flag))),
-		store.On[pb.KillRequest](serve.Handled("Kill", 0, serve.Write, serve.ConfigChange, with(s.Kill, ""))),
-		store.On[pb.SwitchRequest](serve.Handled("On", 0, serve.Write, serve.ConfigChange, with(s.Switch, true))),
-		store.On[pb.SwitchRequest](serve.Handled("Off", 0, serve.Write, serve.ConfigChange, with(s.Switch, false))),
-		store.On[pb.HistoryRequest](serve.Handled("History", 0, serve.Read, serve.Traffic, limited(expensive, with(s.History, eval.Flag)))),
-		store.On[pb.RevertRequest](serve.Handled("Revert", 0, serve.Write, serve.ConfigChange, with(revert, eval.Flag))),
-		serve.On(serve.Handled("Promote", 0, serve.Write, serve.ConfigChange, limited(expensive, promote)), promoteTarget),
-		store.On[pb.ExplainRequest](serve.Handled("Explain", 0, serve.Read, serve.Traffic, limited(expensive, s.Explain))),
-		store.On[pb.PutRequest](serve.Handled("PutSegment", 0, serve.Write, serve.ConfigChange, with(s.Put, eval.Segment))),
-		store.On[pb.GetRequest](serve.Handled("GetSegment", 0, serve.Read, serve.Traffic, with(s.Get, eval.Segment))),
-		store.On[pb.DeleteRequest](serve.Handled("DeleteSegment", 0, serve.Write, serve.ConfigChange, with(s.Delete, eval.Segment))),
-		store.On[pb.ListRequest](serve.Handled("ListSegments", 0, serve.Read, serve.Traffic, with(s.List, eval.Segment))),
-		store.On[pb.HistoryRequest](serve.Handled("SegmentHistory", 0, serve.Read, serve.Traffic, limited(expensive, with(s.History, eval.Segment)))),
-		store.On[pb.RevertRequest](serve.Handled("RevertSegment", 0, serve.Write, serve.ConfigChange, with(revert, eval.Segment))),
-		store.On[pb.ApplyRequest](serve.Handled("Apply", 0, serve.Write, serve.ConfigChange, limited(expensive, s.Apply))),
-		store.On[pb.ExportRequest](serve.Handled("Export", 0, serve.Read, serve.DataRead, limited(expensive, s.Export))),
-		store.On[pb.ExplainAllRequest](serve.Handled("ExplainAll", 0, serve.Read, serve.Traffic, limited(expensive, s.ExplainAll))),
+		store.On[pb.PutRequest](serve.Handled("Put", 0, serve.Write, serve.ConfigChange, bindLast(s.Put, eval.Flag))),
+		store.On[pb.GetRequest](serve.Handled("Get", 0, serve.Read, serve.Traffic, bindLast(s.Get, eval.Flag))),
+		store.On[pb.DeleteRequest](serve.Handled("Delete", 0, serve.Write, serve.ConfigChange, bindLast(s.Delete, eval.Flag))),
+		store.On[pb.ListRequest](serve.Handled("List", 0, serve.Read, serve.Traffic, bindLast(s.List, eval.Flag))),
+		store.On[pb.KillRequest](serve.Handled("Kill", 0, serve.Write, serve.ConfigChange, bindLast(s.Kill, ""))),
+		store.On[pb.SwitchRequest](serve.Handled("On", 0, serve.Write, serve.ConfigChange, bindLast(s.Switch, true))),
+		store.On[pb.SwitchRequest](serve.Handled("Off", 0, serve.Write, serve.ConfigChange, bindLast(s.Switch, false))),
+		store.On[pb.HistoryRequest](serve.Handled("History", 0, serve.Read, serve.Traffic, withLimit(expensive, bindLast(s.History, eval.Flag)))),
+		store.On[pb.RevertRequest](serve.Handled("Revert", 0, serve.Write, serve.ConfigChange, bindLast(revert, eval.Flag))),
+		serve.On(serve.Handled("Promote", 0, serve.Write, serve.ConfigChange, withLimit(expensive, promote)), promoteTarget),
+		store.On[pb.ExplainRequest](serve.Handled("Explain", 0, serve.Read, serve.Traffic, withLimit(expensive, s.Explain))),
+		store.On[pb.PutRequest](serve.Handled("PutSegment", 0, serve.Write, serve.ConfigChange, bindLast(s.Put, eval.Segment))),
+		store.On[pb.GetRequest](serve.Handled("GetSegment", 0, serve.Read, serve.Traffic, bindLast(s.Get, eval.Segment))),
+		store.On[pb.DeleteRequest](serve.Handled("DeleteSegment", 0, serve.Write, serve.ConfigChange, bindLast(s.Delete, eval.Segment))),
+		store.On[pb.ListRequest](serve.Handled("ListSegments", 0, serve.Read, serve.Traffic, bindLast(s.List, eval.Segment))),
+		store.On[pb.HistoryRequest](serve.Handled("SegmentHistory", 0, serve.Read, serve.Traffic, withLimit(expensive, bindLast(s.History, eval.Segment)))),
+		store.On[pb.RevertRequest](serve.Handled("RevertSegment", 0, serve.Write, serve.ConfigChange, bindLast(revert, eval.Segment))),
+		store.On[pb.ApplyRequest](serve.Handled("Apply", 0, serve.Write, serve.ConfigChange, withLimit(expensive, s.Apply))),
+		store.On[pb.ExportRequest](serve.Handled("Export", 0, serve.Read, serve.DataRead, withLimit(expensive, s.Export))),
+		store.On[pb.ExplainAllRequest](serve.Handled("ExplainAll", 0, serve.Read, serve.Traffic, withLimit(expensive, s.ExplainAll))),
 		store.On[pb.ListCopiesRequest](serve.Handled("ListCopies", 0, serve.Read, serve.Traffic, s.ListCopies)),
-		store.On[pb.SetHistoryRequest](serve.Handled("SetHistory", 0, serve.Read, serve.Traffic, limited(expensive, s.SetHistory))),
-		store.On[pb.DeleteSetRequest](serve.Handled("DeleteSet", 0, serve.Write, serve.ConfigChange, limited(expensive, s.DeleteSet))),
+		store.On[pb.SetHistoryRequest](serve.Handled("SetHistory", 0, serve.Read, serve.Traffic, withLimit(expensive, s.SetHistory))),
+		store.On[pb.DeleteSetRequest](serve.Handled("DeleteSet", 0, serve.Write, serve.ConfigChange, withLimit(expensive, s.DeleteSet))),
 		serve.Handled("ListSets", 0, serve.Read, serve.Traffic, s.ListSets).Filtered(),
 		serve.On(serve.Handled("SetSplit", 0, serve.Admin, serve.ConfigChange, s.SetSplit), wholeProject),
 		store.On[pb.WatchRequest](serve.Stream("Watch", serve.Read, serve.Traffic, func(stream grpc.BidiStreamingServer[pb.WatchRequest, pb.Update]) error {
@@ -136,12 +137,12 @@ func definitionOps(s *store.Store) []serve.Op {
 	}
 }
 
-// with binds the last argument of f.
-func with[Q, A, R any](f func(context.Context, Q, A) (R, error), last A) func(context.Context, Q) (R, error) {
+// bindLast returns f with its last argument fixed to last.
+func bindLast[Q, A, R any](f func(context.Context, Q, A) (R, error), last A) func(context.Context, Q) (R, error) {
 	return func(ctx context.Context, req Q) (R, error) { return f(ctx, req, last) }
 }
 
 func promoteTarget(req *pb.PromoteRequest) string { return store.NameOf(req.Project, req.ToEnv) }
 
-// wholeProject returns a name that only patterns for all environments of the project match.
+// wholeProject returns the resource name PROJECT/*, so that SetSplit requires a grant for all environments of the project.
 func wholeProject(req *pb.SetSplitRequest) string { return store.NameOf(req.Project, "*") }

@@ -14,30 +14,30 @@ const maxConcurrent, maxConcurrentPerClient = 8, 4
 // limiter bounds the concurrency of requests whose time and memory grow with the size of a set. One client cannot take all
 // concurrency slots.
 type limiter struct {
-	all     chan struct{}
-	clients [64]chan struct{} // by the hash of a principal's name
+	all     chan struct{}     // semaphore shared by all clients
+	clients [64]chan struct{} // per-client semaphores, indexed by the hash of the principal's name
 }
 
 func newLimiter() *limiter {
-	t := &limiter{all: make(chan struct{}, maxConcurrent)}
-	for i := range t.clients {
-		t.clients[i] = make(chan struct{}, maxConcurrentPerClient)
+	l := &limiter{all: make(chan struct{}, maxConcurrent)}
+	for i := range l.clients {
+		l.clients[i] = make(chan struct{}, maxConcurrentPerClient)
 	}
-	return t
+	return l
 }
 
-// limited wraps f so that each call first acquires a concurrency slot. A call that waits too long fails as overloaded.
-func limited[Q, R any](t *limiter, f func(context.Context, Q) (*R, error)) func(context.Context, Q) (*R, error) {
+// withLimit wraps f so that each call first acquires a concurrency slot. A call that waits too long fails as overloaded.
+func withLimit[Q, R any](l *limiter, f func(context.Context, Q) (*R, error)) func(context.Context, Q) (*R, error) {
 	return func(ctx context.Context, req Q) (*R, error) {
-		waiting, cancel := context.WithTimeout(ctx, serve.RequestTimeout/2)
+		waitCtx, cancel := context.WithTimeout(ctx, serve.RequestTimeout/2)
 		defer cancel()
 
-		own := t.clients[int(routing.Slot(access.From(ctx).Share()))%len(t.clients)]
-		for _, taken := range [...]chan struct{}{own, t.all} {
+		clientSem := l.clients[int(routing.Slot(access.From(ctx).Share()))%len(l.clients)]
+		for _, sem := range [...]chan struct{}{clientSem, l.all} {
 			select {
-			case taken <- struct{}{}:
-				defer func() { <-taken }()
-			case <-waiting.Done():
+			case sem <- struct{}{}:
+				defer func() { <-sem }()
+			case <-waitCtx.Done():
 				return nil, serve.Errorf(serve.Overloaded, "too many expensive requests for flags are in progress: try again")
 			}
 		}

@@ -13,7 +13,7 @@ import (
 
 func TestOneClientCannotTakeAllConcurrencySlots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := limited(newLimiter(), func(ctx context.Context, d time.Duration) (*int, error) { return nil, sleep.For(ctx, d) })
+		f := withLimit(newLimiter(), func(ctx context.Context, d time.Duration) (*int, error) { return nil, sleep.For(ctx, d) })
 		try := func(name string, d time.Duration) error {
 			_, err := f(access.With(t.Context(), access.Unrestricted(name)), d)
 			return err
@@ -38,7 +38,7 @@ func TestOneClientCannotTakeAllConcurrencySlots(t *testing.T) {
 
 		time.Sleep(time.Minute)
 		if err := try("bank", 0); err != nil {
-			t.Errorf("got %v afterwards, want a concurrency slot", err)
+			t.Errorf("got %v after the slow requests finished, want a concurrency slot", err)
 		}
 	})
 }

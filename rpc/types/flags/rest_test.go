@@ -26,15 +26,16 @@ func newRESTAPI(t *testing.T) restAPI {
 	return restAPI{t: t, Cluster: c}
 }
 
-// want sends a request, and checks its status and that the compact response contains the parts. It returns the response.
-func (a restAPI) want(status int, request, body string, parts ...string) string {
+// expect sends a request such as "GET flag-sets", and checks its status and that the compacted response contains all parts. It
+// returns the response.
+func (a restAPI) expect(status int, request, body string, parts ...string) string {
 	a.t.Helper()
 	method, path, _ := strings.Cut(request, " ")
-	q := httptest.NewRequest(method, "/api/v1/"+path, strings.NewReader(body))
+	req := httptest.NewRequest(method, "/api/v1/"+path, strings.NewReader(body))
 	w := httptest.NewRecorder()
-	q.Header.Set("Holdfast-Actor", "ann")
-	q.Header.Set("Idempotency-Key", a.idempotencyKey)
-	a.Server.HTTP.ServeHTTP(w, q)
+	req.Header.Set("Holdfast-Actor", "ann")
+	req.Header.Set("Idempotency-Key", a.idempotencyKey)
+	a.Server.HTTP.ServeHTTP(w, req)
 
 	var got bytes.Buffer
 	if err := json.Compact(&got, w.Body.Bytes()); err != nil || w.Code != status {
@@ -49,184 +50,184 @@ func (a restAPI) want(status int, request, body string, parts ...string) string 
 	return got.String()
 }
 
-// switchFlag returns a boolean flag with further fields.
-func switchFlag(variant string, fields ...string) string {
+// booleanFlag returns the definition of a boolean flag with the given default variant and extra JSON fields.
+func booleanFlag(variant string, fields ...string) string {
 	return `{"state":"ENABLED","variants":{"on":true,"off":false},` + strings.Join(append(fields, `"defaultVariant":"`+variant+`"}`), ",")
 }
 
 const forStaff = `"targeting":{"if":[{"$ref":"staff"},"on","off"]}`
 
-func TestAFlagThatWasReadCanBePutBack(t *testing.T) {
+func TestGetResponseIsValidPutBody(t *testing.T) {
 	a := newRESTAPI(t)
-	put := a.want(200, "PUT flags/shop/id?env=prod", `{"reason":"launch","state":"ENABLED","variants":{"big":9007199254740993,"off":0},"revision":0,"defaultVariant":"big"}`,
+	put := a.expect(200, "PUT flags/shop/id?env=prod", `{"reason":"launch","state":"ENABLED","variants":{"big":9007199254740993,"off":0},"revision":0,"defaultVariant":"big"}`,
 		`"key":"id"`, `"default_variant":"big"`, `"big":9007199254740993`, `"revision":1`)
 	_, put, _ = strings.Cut(put, `"],`) // without the warning about the large number
-	a.want(404, "GET flags/shop/id", "")
+	a.expect(404, "GET flags/shop/id", "")
 
-	got := a.want(200, "GET flags/shop/id?env=prod", "", put)
-	a.want(200, "POST flags/shop/id/explain?env=prod", `{"context":{"n":9007199254740993}}`, `"value":9007199254740993`)
-	a.want(200, "PUT flags/shop/id?env=prod", got, put)
+	got := a.expect(200, "GET flags/shop/id?env=prod", "", put)
+	a.expect(200, "POST flags/shop/id/explain?env=prod", `{"context":{"n":9007199254740993}}`, `"value":9007199254740993`)
+	a.expect(200, "PUT flags/shop/id?env=prod", got, put)
 
 	edited := strings.Replace(got, `"default_variant":"big"`, `"default_variant":"off"`, 1)
-	a.want(200, "PUT flags/shop/id?env=prod", edited, `"revision":2`)
-	a.want(409, "PUT flags/shop/id?env=prod", edited, "has revision 2, not 1")
-	a.want(200, "GET flags/shop/id/history?env=prod", "", `[{"path":"/defaultVariant","before":"big","after":"off"}]`, `"reason":"launch"`, `"actor":"ann `)
+	a.expect(200, "PUT flags/shop/id?env=prod", edited, `"revision":2`)
+	a.expect(409, "PUT flags/shop/id?env=prod", edited, "has revision 2, not 1")
+	a.expect(200, "GET flags/shop/id/history?env=prod", "", `[{"path":"/defaultVariant","before":"big","after":"off"}]`, `"reason":"launch"`, `"actor":"ann `)
 }
 
-func TestErrorsHaveTheLineOfTheBody(t *testing.T) {
+func TestErrorsIncludeLineNumberInBody(t *testing.T) {
 	a := newRESTAPI(t)
-	a.want(400, "PUT flags/shop/f", "\n"+switchFlag("on", "\n\"reason\":\"x\"", "\n\"colour\":1"), "line 4", "colour")
-	a.want(400, "PUT flags/shop/f", "{\n\"definition\":"+switchFlag("on", "\n\"colour\":1")+"}", "line 3", "colour")
-	a.want(400, "PUT flags/shop/f", "{\n\n oops}", "line 3, column 2")
-	a.want(400, "PUT flags/shop/f", "[]", "JSON object")
-	a.want(400, "PUT flags/shop/f", switchFlag("on", `"key":"g"`), "in the path")
-	a.want(400, "POST flag-sets/shop/apply", "{\"flags\":{\n\"f\":"+switchFlag("on", "\n"+forStaff)+"}}", "line 3", "staff")
-	a.want(400, "POST flags/shop/f/explain", `{"targetingKey":"u"}`, "targetingKey")
-	a.want(200, "GET flag-sets", "", `"total":0`)
+	a.expect(400, "PUT flags/shop/f", "\n"+booleanFlag("on", "\n\"reason\":\"x\"", "\n\"colour\":1"), "line 4", "colour")
+	a.expect(400, "PUT flags/shop/f", "{\n\"definition\":"+booleanFlag("on", "\n\"colour\":1")+"}", "line 3", "colour")
+	a.expect(400, "PUT flags/shop/f", "{\n\n oops}", "line 3, column 2")
+	a.expect(400, "PUT flags/shop/f", "[]", "JSON object")
+	a.expect(400, "PUT flags/shop/f", booleanFlag("on", `"key":"g"`), "in the path")
+	a.expect(400, "POST flag-sets/shop/apply", "{\"flags\":{\n\"f\":"+booleanFlag("on", "\n"+forStaff)+"}}", "line 3", "staff")
+	a.expect(400, "POST flags/shop/f/explain", `{"targetingKey":"u"}`, "targetingKey")
+	a.expect(200, "GET flag-sets", "", `"total":0`)
 }
 
 // Reported as PostHog/posthog#39528.
-func TestAnImpossibleRolloutIsNotStored(t *testing.T) {
+func TestInvalidRolloutIsRejected(t *testing.T) {
 	a := newRESTAPI(t)
 	rollout := func(year, percent int) string {
-		return switchFlag("off", fmt.Sprintf(`"rollout":{"variant":"on","steps":[{"at":"2030-01-01T00:00:00Z","percent":5},{"at":"%d-01-01T00:00:00Z","percent":%d}]}`, year, percent))
+		return booleanFlag("off", fmt.Sprintf(`"rollout":{"variant":"on","steps":[{"at":"2030-01-01T00:00:00Z","percent":5},{"at":"%d-01-01T00:00:00Z","percent":%d}]}`, year, percent))
 	}
 
-	before := a.want(200, "PUT flags/shop/f", rollout(2031, 50))
-	a.want(400, "PUT flags/shop/f", rollout(2031, 150), "/steps/1/percent")
-	a.want(400, "PUT flags/shop/f", rollout(2031, -10), "/steps/1/percent")
-	a.want(400, "PUT flags/shop/f", rollout(2029, 50), "/steps/1")
-	a.want(200, "GET flags/shop/f", "", before)
+	before := a.expect(200, "PUT flags/shop/f", rollout(2031, 50))
+	a.expect(400, "PUT flags/shop/f", rollout(2031, 150), "/steps/1/percent")
+	a.expect(400, "PUT flags/shop/f", rollout(2031, -10), "/steps/1/percent")
+	a.expect(400, "PUT flags/shop/f", rollout(2029, 50), "/steps/1")
+	a.expect(200, "GET flags/shop/f", "", before)
 }
 
 // Reported as open-feature/flagd#1875.
 func TestReferencesNeverDangle(t *testing.T) {
 	a := newRESTAPI(t)
-	a.want(400, "PUT flags/shop/beta", switchFlag("off", "\n"+forStaff), "staff", "line 2")
-	a.want(404, "GET flags/shop/beta", "")
-	a.want(200, "PUT segments/shop/staff", `{"keys":["ann"]}`)
-	a.want(200, "PUT flags/shop/beta", switchFlag("off", forStaff))
-	a.want(409, "DELETE segments/shop/staff", "", "beta")
-	a.want(200, "DELETE flags/shop/beta", "")
-	a.want(200, "DELETE segments/shop/staff", "", `"action":"delete"`)
-	a.want(400, "POST flags/shop/beta/revert", "", "staff")
-	a.want(200, "POST segments/shop/staff/revert", "", `"keys":["ann"]`)
+	a.expect(400, "PUT flags/shop/beta", booleanFlag("off", "\n"+forStaff), "staff", "line 2")
+	a.expect(404, "GET flags/shop/beta", "")
+	a.expect(200, "PUT segments/shop/staff", `{"keys":["ann"]}`)
+	a.expect(200, "PUT flags/shop/beta", booleanFlag("off", forStaff))
+	a.expect(409, "DELETE segments/shop/staff", "", "beta")
+	a.expect(200, "DELETE flags/shop/beta", "")
+	a.expect(200, "DELETE segments/shop/staff", "", `"action":"delete"`)
+	a.expect(400, "POST flags/shop/beta/revert", "", "staff")
+	a.expect(200, "POST segments/shop/staff/revert", "", `"keys":["ann"]`)
 }
 
-func TestOnlyLiftEndsAKill(t *testing.T) {
+func TestKillPersistsUntilLifted(t *testing.T) {
 	a := newRESTAPI(t)
 	killed := `"killed_variant":"off"`
-	a.want(200, "PUT flags/shop/f", switchFlag("on"))
-	a.want(400, "POST flags/shop/f/kill", `{"variant":"of"}`, "off, on")
-	a.want(200, "POST flags/shop/f/kill", "", killed, `"default_variant":"on"`)
-	a.want(200, "PUT flags/shop/f", switchFlag("off"), killed)
-	a.want(400, "PUT flags/shop/f", `{"state":"ENABLED","variants":{"on":true},"defaultVariant":"on"}`, "kill")
-	a.want(200, "POST flag-sets/shop/apply", `{"flags":{"f":`+switchFlag("on", `"description":"x"`)+`}}`)
-	a.want(200, "POST flags/shop/f/revert", `{"to_revision":1}`, killed)
-	a.want(409, "DELETE flags/shop/f", "")
-	a.want(200, "DELETE flags/shop/f?lift=true", "")
-	a.want(200, "POST flags/shop/f/revert", "", killed)
-	a.want(200, "POST flags/shop/f/explain", "", `"value":false`)
-	a.want(200, "POST flags/shop/f/kill", `{"lift":true}`, `"killed_variant":""`)
+	a.expect(200, "PUT flags/shop/f", booleanFlag("on"))
+	a.expect(400, "POST flags/shop/f/kill", `{"variant":"of"}`, "off, on")
+	a.expect(200, "POST flags/shop/f/kill", "", killed, `"default_variant":"on"`)
+	a.expect(200, "PUT flags/shop/f", booleanFlag("off"), killed)
+	a.expect(400, "PUT flags/shop/f", `{"state":"ENABLED","variants":{"on":true},"defaultVariant":"on"}`, "kill")
+	a.expect(200, "POST flag-sets/shop/apply", `{"flags":{"f":`+booleanFlag("on", `"description":"x"`)+`}}`)
+	a.expect(200, "POST flags/shop/f/revert", `{"to_revision":1}`, killed)
+	a.expect(409, "DELETE flags/shop/f", "")
+	a.expect(200, "DELETE flags/shop/f?lift=true", "")
+	a.expect(200, "POST flags/shop/f/revert", "", killed)
+	a.expect(200, "POST flags/shop/f/explain", "", `"value":false`)
+	a.expect(200, "POST flags/shop/f/kill", `{"lift":true}`, `"killed_variant":""`)
 }
 
-func TestPromoteNamesWhatTheTargetLacks(t *testing.T) {
+func TestPromoteListsMissingDependencies(t *testing.T) {
 	a := newRESTAPI(t)
-	a.want(200, "PUT segments/shop/staff", `{"keys":["ann"]}`)
-	a.want(200, "PUT flags/shop/base", switchFlag("on", forStaff))
-	a.want(200, "PUT flags/shop/top", switchFlag("on", `"prerequisites":[{"flag":"base","variant":"on"}]`))
-	a.want(400, "POST flags/shop/top/promote", `{"to_env":"prod"}`, "base", "staff")
-	a.want(200, "PUT segments/shop/staff?env=prod", `{"keys":["bob"]}`)
-	a.want(200, "POST flags/shop/base/promote", `{"to_env":"prod","dry_run":true}`, `"total":1`)
-	a.want(404, "GET flags/shop/base?env=prod", "")
-	a.want(200, "POST flags/shop/base/promote", `{"to_env":"prod"}`, `"action":"promote"`, `"revision":2,"changes"`)
+	a.expect(200, "PUT segments/shop/staff", `{"keys":["ann"]}`)
+	a.expect(200, "PUT flags/shop/base", booleanFlag("on", forStaff))
+	a.expect(200, "PUT flags/shop/top", booleanFlag("on", `"prerequisites":[{"flag":"base","variant":"on"}]`))
+	a.expect(400, "POST flags/shop/top/promote", `{"to_env":"prod"}`, "base", "staff")
+	a.expect(200, "PUT segments/shop/staff?env=prod", `{"keys":["bob"]}`)
+	a.expect(200, "POST flags/shop/base/promote", `{"to_env":"prod","dry_run":true}`, `"total":1`)
+	a.expect(404, "GET flags/shop/base?env=prod", "")
+	a.expect(200, "POST flags/shop/base/promote", `{"to_env":"prod"}`, `"action":"promote"`, `"revision":2,"changes"`)
 }
 
 func TestApplyWritesOnlyDifferences(t *testing.T) {
 	a := newRESTAPI(t)
-	a.want(200, "POST flag-sets/shop/apply", `{"metadata":{"team":"<a>"},"flags":{"a":`+switchFlag("on")+`,"b":`+switchFlag("on")+`}}`, `"total":3`)
-	exported := a.want(200, "GET flag-sets/shop/export", "", `"document":{`)
-	a.want(200, "POST flag-sets/shop/apply", exported, `{"revision":1,"changes":[],"total":0}`)
+	a.expect(200, "POST flag-sets/shop/apply", `{"metadata":{"team":"<a>"},"flags":{"a":`+booleanFlag("on")+`,"b":`+booleanFlag("on")+`}}`, `"total":3`)
+	exported := a.expect(200, "GET flag-sets/shop/export", "", `"document":{`)
+	a.expect(200, "POST flag-sets/shop/apply", exported, `{"revision":1,"changes":[],"total":0}`)
 
-	onlyA := `"flags":{"a":` + switchFlag("on") + `}}`
-	a.want(200, "POST flag-sets/shop/apply", `{`+onlyA, `"total":0`)
-	a.want(200, "POST flag-sets/shop/apply", `{"prune":true,"dry_run":true,`+onlyA, `{"revision":1`, `"total":2`)
-	a.want(200, "POST flag-sets/shop/apply", `{"prune":true,`+onlyA, `{"revision":2`, `"total":2`)
-	a.want(404, "GET flags/shop/b", "")
-	a.want(409, "POST flag-sets/shop/apply", exported)
+	onlyA := `"flags":{"a":` + booleanFlag("on") + `}}`
+	a.expect(200, "POST flag-sets/shop/apply", `{`+onlyA, `"total":0`)
+	a.expect(200, "POST flag-sets/shop/apply", `{"prune":true,"dry_run":true,`+onlyA, `{"revision":1`, `"total":2`)
+	a.expect(200, "POST flag-sets/shop/apply", `{"prune":true,`+onlyA, `{"revision":2`, `"total":2`)
+	a.expect(404, "GET flags/shop/b", "")
+	a.expect(409, "POST flag-sets/shop/apply", exported)
 }
 
-func TestTheSplitHoldsForAllEnvironments(t *testing.T) {
+func TestSplitAppliesToAllEnvironments(t *testing.T) {
 	a := newRESTAPI(t)
-	a.want(200, "PUT flags/shop/f", switchFlag("on"))
-	a.want(200, "PUT flag-sets/shop/split", `{"split":"flagd-0.15"}`, `"split":"flagd-0.15"`, `"total":1`)
-	a.want(200, "POST flag-sets/shop/apply", `{"prune":true,"metadata":{"a":1},"flags":{"g":`+switchFlag("on")+`}}`)
-	a.want(200, "PUT flags/shop/f?env=later", switchFlag("on"))
+	a.expect(200, "PUT flags/shop/f", booleanFlag("on"))
+	a.expect(200, "PUT flag-sets/shop/split", `{"split":"flagd-0.15"}`, `"split":"flagd-0.15"`, `"total":1`)
+	a.expect(200, "POST flag-sets/shop/apply", `{"prune":true,"metadata":{"a":1},"flags":{"g":`+booleanFlag("on")+`}}`)
+	a.expect(200, "PUT flags/shop/f?env=later", booleanFlag("on"))
 
-	a.want(200, "PUT flags/other/f", switchFlag("on"))
-	if got := a.want(200, "GET flag-sets", "", `"total":3`); strings.Count(got, "flagd-0.15") != 2 {
+	a.expect(200, "PUT flags/other/f", booleanFlag("on"))
+	if got := a.expect(200, "GET flag-sets", "", `"total":3`); strings.Count(got, "flagd-0.15") != 2 {
 		t.Errorf("got %s, want the older split in both environments of shop", got)
 	}
 }
 
-func TestARepeatedRequestGetsItsFirstResponse(t *testing.T) {
+func TestIdempotentRetryReturnsOriginalResponse(t *testing.T) {
 	a := newRESTAPI(t)
 	requests := [][2]string{
-		{"PUT flags/shop/f", switchFlag("on", `"revision":0`)}, {"PUT flags/shop/f", switchFlag("on")}, {"PUT flags/shop/f", switchFlag("off")},
+		{"PUT flags/shop/f", booleanFlag("on", `"revision":0`)}, {"PUT flags/shop/f", booleanFlag("on")}, {"PUT flags/shop/f", booleanFlag("off")},
 		{"POST flags/shop/f/revert", ""}, {"POST flags/shop/f/kill", ""}, {"DELETE flags/shop/f?lift=true", ""},
 	}
 
 	first := make([]string, len(requests))
 	for range 2 {
-		for i, q := range requests {
+		for i, req := range requests {
 			a.idempotencyKey = fmt.Sprint(i)
-			first[i] = a.want(200, q[0], q[1], first[i])
+			first[i] = a.expect(200, req[0], req[1], first[i])
 		}
 	}
 
-	a.want(409, "PUT flags/shop/g", switchFlag("on"), "different request")
-	a.want(200, "GET flags/shop", "", `"revision":5`, `"total":0`)
+	a.expect(409, "PUT flags/shop/g", booleanFlag("on"), "different request")
+	a.expect(200, "GET flags/shop", "", `"revision":5`, `"total":0`)
 }
 
-func TestARejectedRequestCannotTakeEffectLater(t *testing.T) {
+func TestRetryOfRejectedRequestHasNoEffect(t *testing.T) {
 	a := newRESTAPI(t)
 	a.idempotencyKey = "delete"
-	a.want(404, "DELETE flags/shop/f", "")
+	a.expect(404, "DELETE flags/shop/f", "")
 	a.idempotencyKey = "create"
-	a.want(200, "PUT flags/shop/f", switchFlag("on"))
+	a.expect(200, "PUT flags/shop/f", booleanFlag("on"))
 	a.idempotencyKey = "delete"
-	a.want(404, "DELETE flags/shop/f", "")
-	a.want(200, "GET flags/shop/f", "", `"revision":1`)
+	a.expect(404, "DELETE flags/shop/f", "")
+	a.expect(200, "GET flags/shop/f", "", `"revision":1`)
 }
 
-func TestListsHavePagesAndFilters(t *testing.T) {
+func TestListPaginationAndFilters(t *testing.T) {
 	a := newRESTAPI(t)
-	a.want(200, "PUT flags/shop/a", switchFlag("on"))
-	a.want(200, "PUT flags/shop/b", switchFlag("on", `"owners":["web"]`, `"description":"New Cart"`))
-	a.want(200, "POST flags/shop/b/kill", "")
-	a.want(200, "PUT flags/shop/a?env=prod", switchFlag("on"))
+	a.expect(200, "PUT flags/shop/a", booleanFlag("on"))
+	a.expect(200, "PUT flags/shop/b", booleanFlag("on", `"owners":["web"]`, `"description":"New Cart"`))
+	a.expect(200, "POST flags/shop/b/kill", "")
+	a.expect(200, "PUT flags/shop/a?env=prod", booleanFlag("on"))
 
 	for _, filter := range []string{"owner=web", "text=cart", "state=killed"} {
-		a.want(200, "GET flags/shop?"+filter, "", `[{"kind":"flag","key":"b"`)
+		a.expect(200, "GET flags/shop?"+filter, "", `[{"kind":"flag","key":"b"`)
 	}
 
 	for path, second := range map[string]string{"flags/shop": `"key":"b"`, "flags/shop/b/history": `"create"`, "flag-sets": `"prod"`} {
 		_, page := a.REST("GET", "/api/v1/"+path+"?page_size=1", "")
-		a.want(200, fmt.Sprint("GET ", path, "?page_size=1&page_token=", page["next_page_token"]), "", second, `"next_page_token":""`)
-		a.want(400, "GET "+path+"?page_token=!", "")
+		a.expect(200, fmt.Sprint("GET ", path, "?page_size=1&page_token=", page["next_page_token"]), "", second, `"next_page_token":""`)
+		a.expect(400, "GET "+path+"?page_token=!", "")
 	}
 }
 
-func TestOneNewKeyOfALargeSegmentIsOneDifference(t *testing.T) {
+func TestAddingKeyToLargeSegmentYieldsOneDifference(t *testing.T) {
 	a := newRESTAPI(t)
 	var keys strings.Builder
 	for i := range 9999 {
 		fmt.Fprintf(&keys, `,"first.last.%d@department.example.com"`, i)
 	}
 
-	a.want(200, "PUT segments/shop/all", `{"keys":[`+keys.String()[1:]+`]}`)
-	a.want(200, "PUT segments/shop/all", `{"keys":["new"`+keys.String()+`]}`, keys.String())
-	a.want(200, "GET segments/shop/all/history", "", `"differences":[{"path":"/keys/0","after":"new"}]`, ` bytes)"`)
+	a.expect(200, "PUT segments/shop/all", `{"keys":[`+keys.String()[1:]+`]}`)
+	a.expect(200, "PUT segments/shop/all", `{"keys":["new"`+keys.String()+`]}`, keys.String())
+	a.expect(200, "GET segments/shop/all/history", "", `"differences":[{"path":"/keys/0","after":"new"}]`, ` bytes)"`)
 }
 
 func FuzzPutBody(f *testing.F) {
@@ -235,13 +236,13 @@ func FuzzPutBody(f *testing.F) {
 	}
 
 	f.Fuzz(func(t *testing.T, body []byte) {
-		var q pb.PutRequest
+		var req pb.PutRequest
 		var wrapped map[string]json.RawMessage
-		err := flags.Type.JSON.Decoder(&q)(body)
+		err := flags.Type.JSON.Decoder(&req)(body)
 
 		_ = json.Unmarshal(body, &wrapped)
-		if text := wrapped["definition"]; err == nil && (text == nil || text[0] == '{') && !json.Valid([]byte(q.Definition)) {
-			t.Errorf("got the definition %q, want JSON", q.Definition)
+		if text := wrapped["definition"]; err == nil && (text == nil || text[0] == '{') && !json.Valid([]byte(req.Definition)) {
+			t.Errorf("got the definition %q, want JSON", req.Definition)
 		}
 	})
 }

@@ -21,7 +21,7 @@ func newWriter(t *testing.T) writer {
 	return writer{c, t}
 }
 
-// do sends a request such as "GET flag-sets", and checks its status and that its resp has some texts.
+// do sends a request such as "GET flag-sets", and checks its status and that the response contains all texts.
 func (w writer) do(status int, request, body string, texts ...string) map[string]any {
 	w.t.Helper()
 	method, path, _ := strings.Cut(request, " ")
@@ -45,7 +45,7 @@ func booleanWith(fields string) string {
 
 const andForStaff = `,"targeting":{"if":[{"$ref":"staff"},"on","off"]}`
 
-func TestAKillOutlastsPruningAndDeleting(t *testing.T) {
+func TestKilledFlagSurvivesPruneAndDelete(t *testing.T) {
 	w := newWriter(t)
 	release := `{"prune":true,"$segments":{"staff":{"keys":["ann"]}},"flags":{"f":` + booleanWith(andForStaff) + `}}`
 	w.do(200, "POST flag-sets/p/apply", release)
@@ -65,7 +65,7 @@ func TestAKillOutlastsPruningAndDeleting(t *testing.T) {
 	w.do(200, "DELETE flags/p/f?lift=true", "")
 }
 
-func TestPromoteSaysWhatDiffersInTheTarget(t *testing.T) {
+func TestPromoteWarnsAboutDifferencesInTarget(t *testing.T) {
 	w := newWriter(t)
 	w.do(200, "PUT segments/p/staff", `{"keys":["ann"]}`)
 	w.do(200, "PUT flags/p/plain", booleanWith(""))
@@ -77,7 +77,7 @@ func TestPromoteSaysWhatDiffersInTheTarget(t *testing.T) {
 	w.do(409, "POST flags/p/f/promote", `{"to_env":"live"}`, "is killed in p/default")
 }
 
-func TestWritesRejectRulesThatCannotWorkAndWarnOfFlagsThatAreLeftOut(t *testing.T) {
+func TestWritesRejectInvalidRulesAndWarnAboutOmittedFlags(t *testing.T) {
 	w := newWriter(t)
 	w.do(400, "PUT flags/p/f", booleanWith(`,"targeting":{"if":[{"var":"a"},true]}`), "line 1", "not the name of a variant")
 	split := booleanWith(`,"targeting":{"fractional":[["on",50],["off",50]]}`)
@@ -98,11 +98,11 @@ func TestOnAndOffSwitchPlainBooleanFlags(t *testing.T) {
 	w.do(409, "POST flags/p/f/off", "", "with kill")
 }
 
-func TestASetCanBeDeletedAndKeepsItsHistory(t *testing.T) {
+func TestDeleteSetKeepsHistory(t *testing.T) {
 	w := newWriter(t)
 	w.do(200, "POST flag-sets/p/apply", `{"flags":{"a":`+booleanWith("")+`,"b":`+booleanWith("")+`}}`)
 
-	for range 55 { // the history of a flag has 100 versions, so that of the set has gaps
+	for range 55 { // a flag keeps only 100 versions, so 110 writes leave gaps in the set's history
 		w.do(200, "POST flags/p/a/off", "")
 		w.do(200, "POST flags/p/a/on", "")
 	}
@@ -123,6 +123,6 @@ func TestASetCanBeDeletedAndKeepsItsHistory(t *testing.T) {
 	}
 
 	if len(got) != 102 || fmt.Sprint(got[:3], got[101]) != "[delete b delete a update a]create b" {
-		t.Errorf("got the history %v", got)
+		t.Errorf("got the history %v, want 102 changes from the deletion of b back to its creation", got)
 	}
 }

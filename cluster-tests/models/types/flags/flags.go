@@ -1,5 +1,6 @@
-// Package flags is the test model for feature flags. Definitions are stored in the catalog, whose log the checker does not
-// replay. Instead, it orders the acknowledged writes by revision, and compares everything that SDKs and nodes served with them.
+// Package flags is the test model for feature flags. Flag definitions are stored in the catalog, whose log the checker does
+// not replay. Instead, this model orders the acknowledged writes by revision, computes the expected flag values at each
+// revision, and compares them with the values that SDKs and nodes served.
 package flags
 
 import (
@@ -14,17 +15,18 @@ const name = "flags"
 // Type returns the data type.
 func Type() models.Type { return models.Type{Name: name, Sim: newLoad, Chaos: newLoad} }
 
-// state has the value of each flag: the ID of the write that defined it, negated while the flag is killed, or 0 if the
-// flag does not exist.
+// state holds the value of each test flag, indexed by flag number. A value is the ID of the write that defined the flag,
+// negated while the flag is killed, or 0 if the flag does not exist.
 type state [6]int64
 
-// view is what an SDK or a node served at one moment.
-type view struct {
-	by       string
+// observation records the flag values that one SDK or node served at one revision.
+type observation struct {
+	by       string // name of the SDK or node
 	revision uint32
 	state    state
 }
 
+// action is the kind of a write.
 type action string
 
 const (
@@ -33,10 +35,10 @@ const (
 	prune  action = "prune" // an apply that deletes all other flags, unless they are killed
 	remove action = "delete"
 	kill   action = "kill"
-	lift   action = "lift"
+	lift   action = "lift" // undoes a kill
 )
 
-// write is the Input of a change. The Output is its revision, or a models.Rejection.
+// write is the history.Input of an operation that changes flags. Its Output is the new revision, or a models.Rejection.
 type write struct {
 	Action action `json:"action"`
 	Flags  []int  `json:"flags"`
@@ -49,8 +51,8 @@ func (write) DataType() string { return name }
 // Describe implements history.Input.
 func (w write) Describe() string { return fmt.Sprint(w.Action, " of flags ", w.Flags) }
 
-// after returns the value of a flag after the write.
-func (w write) after(flag int, before int64) int64 {
+// valueAfter returns the value that a flag has after the write, given its value before.
+func (w write) valueAfter(flag int, before int64) int64 {
 	named := slices.Contains(w.Flags, flag)
 	switch {
 	case !named && w.Action == prune && before >= 0, named && w.Action == remove:
@@ -62,13 +64,14 @@ func (w write) after(flag int, before int64) int64 {
 	case w.Action == lift:
 		return max(before, -before)
 	case before < 0:
+		// A killed flag stays killed when its definition is replaced.
 		return -w.ID
 	}
 
 	return w.ID
 }
 
-// wait is the Input of WaitFor and an evaluation after it. The Output is the revision that the evaluation used.
+// wait is the history.Input of a WaitFor call followed by an evaluation. Its Output is the revision that the evaluation used.
 type wait struct {
 	Revision uint32 `json:"revision"`
 }

@@ -8,69 +8,72 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// revision is what is known about one revision of the set.
+// revision collects the writes and observations that belong to one revision of the flag set.
 type revision struct {
-	writes []write // acknowledged with this revision; there must not be two
-	// switches are acknowledged kills and lifts that must be in effect. A switch that changes nothing creates no revision.
-	switches []write
-	views    []view
+	writes []write // writes acknowledged with this revision; more than one is a violation
+	// killWrites are the acknowledged kills and lifts that must be in effect at this revision. They are kept apart from writes
+	// because a kill or lift that changes nothing creates no revision.
+	killWrites   []write
+	observations []observation
 }
 
-// ledger sorts writes and views by revision.
-type ledger struct {
+// checker groups writes and observations by revision, and collects the violations among them.
+type checker struct {
 	revisions  []revision
-	unknown    []write
+	unknown    []write // writes whose outcome is unknown
 	violations []models.Violation
 }
 
-func (l *ledger) at(n uint32) *revision {
-	for int(n) >= len(l.revisions) {
-		l.revisions = append(l.revisions, revision{})
+// at returns the record of revision n, growing the slice if necessary.
+func (c *checker) at(n uint32) *revision {
+	for int(n) >= len(c.revisions) {
+		c.revisions = append(c.revisions, revision{})
 	}
-	return &l.revisions[n]
+	return &c.revisions[n]
 }
 
-func (l *ledger) violate(format string, args ...any) {
-	l.violations = append(l.violations, models.Violationf(models.BrokenFlag, format, args...))
+func (c *checker) violate(format string, args ...any) {
+	c.violations = append(c.violations, models.Violationf(models.BrokenFlag, format, args...))
 }
 
-// judge checks operations, in the order of their calls, and views, in the order in which they were served.
-func judge(ops []history.Op, views []view) models.Judged {
-	var l ledger
-	writes, waits := l.addOps(ops)
+// judge checks a history. ops must be sorted by call time, and observations by the time at which they were served.
+func judge(ops []history.Op, observations []observation) models.Judged {
+	var c checker
+	writes, waits := c.addOps(ops)
 
-	last := make(map[string]uint32)
-	for _, v := range views {
-		if v.revision < last[v.by] {
-			l.violate("%s went back from revision %d to %d", v.by, last[v.by], v.revision)
+	// The revision that an SDK or node serves must never decrease.
+	lastRevision := make(map[string]uint32)
+	for _, v := range observations {
+		if v.revision < lastRevision[v.by] {
+			c.violate("%s went back from revision %d to %d", v.by, lastRevision[v.by], v.revision)
 		}
-		last[v.by] = v.revision
-		r := l.at(v.revision)
-		r.views = append(r.views, v)
+		lastRevision[v.by] = v.revision
+		r := c.at(v.revision)
+		r.observations = append(r.observations, v)
 	}
 
-	l.replay()
-	return models.Judged{Violations: l.violations, Looked: map[string]int{
-		"acknowledged writes of flags": writes, "waits for a revision of flags": waits, "states of flags in SDKs and nodes": len(views),
+	c.replay()
+	return models.Judged{Violations: c.violations, Looked: map[string]int{
+		"acknowledged writes of flags": writes, "waits for a revision of flags": waits, "states of flags in SDKs and nodes": len(observations),
 	}}
 }
 
 // addOps adds the writes, and checks that the revisions in all responses are consistent with real-time order.
-func (l *ledger) addOps(ops []history.Op) (writes, waits int) {
-	var called []history.Op
+func (c *checker) addOps(ops []history.Op) (writes, waits int) {
+	var byCallTime []history.Op
 	for _, op := range ops {
 		if w, ok := op.Input.(write); ok && op.Outcome == history.Unknown {
-			l.unknown = append(l.unknown, w)
+			c.unknown = append(c.unknown, w)
 		} else if _, ok := op.Output.(uint32); ok && op.Input.DataType() == name {
-			called = append(called, op)
+			byCallTime = append(byCallTime, op)
 		}
 	}
 
-	returned := slices.SortedFunc(slices.Values(called), func(a, b history.Op) int { return cmp.Compare(a.Return, b.Return) })
-	var known uint32 // the highest revision that was returned before the call
-	for _, op := range called {
-		for ; returned[0].Return < op.Call; returned = returned[1:] {
-			known = max(known, returned[0].Output.(uint32))
+	byReturnTime := slices.SortedFunc(slices.Values(byCallTime), func(a, b history.Op) int { return cmp.Compare(a.Return, b.Return) })
+	var minRevision uint32 // the highest revision that any operation returned before op was called
+	for _, op := range byCallTime {
+		for ; byReturnTime[0].Return < op.Call; byReturnTime = byReturnTime[1:] {
+			minRevision = max(minRevision, byReturnTime[0].Output.(uint32))
 		}
 
 		got := op.Output.(uint32)
@@ -78,15 +81,15 @@ func (l *ledger) addOps(ops []history.Op) (writes, waits int) {
 		case wait:
 			waits++
 			if got < in.Revision {
-				l.violate("%s waited for revision %d and then evaluated revision %d", op.Process, in.Revision, got)
+				c.violate("%s waited for revision %d and then evaluated revision %d", op.Process, in.Revision, got)
 			}
 		case write:
 			writes++
-			switch r := l.at(max(got, known)); {
+			switch r := c.at(max(got, minRevision)); {
 			case in.Action == kill || in.Action == lift:
-				r.switches = append(r.switches, in)
-			case got <= known:
-				l.violate("%v got revision %d, but revision %d existed before its call", in, got, known)
+				r.killWrites = append(r.killWrites, in)
+			case got <= minRevision:
+				c.violate("%v got revision %d, but revision %d existed before its call", in, got, minRevision)
 			default:
 				r.writes = append(r.writes, in)
 			}
@@ -96,46 +99,46 @@ func (l *ledger) addOps(ops []history.Op) (writes, waits int) {
 	return writes, waits
 }
 
-// replay executes the writes by revision. A revision that was not acknowledged may be any write of unknown outcome, so
-// a flag has several possible values until a view shows which one it has.
-func (l *ledger) replay() {
+// replay applies the writes in revision order. Any write with an unknown outcome may have created a revision that was never
+// acknowledged, so replay tracks a set of possible values per flag, which observations narrow down.
+func (c *checker) replay() {
 	var possible [len(state{})][]int64
 	for flag := range possible {
 		possible[flag] = []int64{0}
 	}
 
-	unclaimed := 0
-	for n, r := range l.revisions {
+	unclaimed := 0 // revisions that no acknowledged write explains
+	for n, r := range c.revisions {
 		causes := r.writes
 		if len(causes) > 1 {
-			l.violate("revision %d was acknowledged to several writes: %v", n, causes)
+			c.violate("revision %d was acknowledged to several writes: %v", n, causes)
 		}
 
 		if n > 0 && len(causes) == 0 {
-			causes = slices.Concat(r.switches, l.unknown)
-			if len(r.switches) == 0 {
+			causes = slices.Concat(r.killWrites, c.unknown)
+			if len(r.killWrites) == 0 {
 				unclaimed++
 			}
 		}
 
 		for flag, values := range possible {
 			if len(causes) > 0 {
-				values = outcomes(causes, flag, values)
+				values = possibleValues(causes, flag, values)
 			}
-			possible[flag] = l.compare(n, flag, values)
+			possible[flag] = c.narrow(n, flag, values)
 		}
 	}
 
-	if unclaimed > len(l.unknown) {
-		l.violate("%d revisions belong to no acknowledged write, but only %d writes have an unknown outcome", unclaimed, len(l.unknown))
+	if unclaimed > len(c.unknown) {
+		c.violate("%d revisions belong to no acknowledged write, but only %d writes have an unknown outcome", unclaimed, len(c.unknown))
 	}
 }
 
-// outcomes returns the values that a flag can have after one of the writes.
-func outcomes(writes []write, flag int, before []int64) (after []int64) {
+// possibleValues returns every value that a flag can have if exactly one of writes is applied to one of the values in before.
+func possibleValues(writes []write, flag int, before []int64) (after []int64) {
 	for _, w := range writes {
 		for _, value := range before {
-			after = append(after, w.after(flag, value))
+			after = append(after, w.valueAfter(flag, value))
 		}
 	}
 
@@ -143,19 +146,20 @@ func outcomes(writes []write, flag int, before []int64) (after []int64) {
 	return slices.Compact(after)
 }
 
-// compare checks the possible values of a flag against the views and switches of a revision, and returns those that remain.
-func (l *ledger) compare(n, flag int, values []int64) []int64 {
-	for _, v := range l.revisions[n].views {
+// narrow checks the observations, kills and lifts of revision n against a flag's possible values. It returns the values that
+// are still possible.
+func (c *checker) narrow(n, flag int, values []int64) []int64 {
+	for _, v := range c.revisions[n].observations {
 		if got := v.state[flag]; slices.Contains(values, got) {
 			values = []int64{got}
 		} else {
-			l.violate("%s served %d for flag %d at revision %d, but the writes give %v", v.by, got, flag, n, values)
+			c.violate("%s served %d for flag %d at revision %d, but the writes give %v", v.by, got, flag, n, values)
 		}
 	}
 
-	for _, w := range l.revisions[n].switches {
-		if !slices.ContainsFunc(values, func(value int64) bool { return w.after(flag, value) == value }) {
-			l.violate("%v was acknowledged, but is not in effect at revision %d", w, n)
+	for _, w := range c.revisions[n].killWrites {
+		if !slices.ContainsFunc(values, func(value int64) bool { return w.valueAfter(flag, value) == value }) {
+			c.violate("%v was acknowledged, but is not in effect at revision %d", w, n)
 		}
 	}
 	return values

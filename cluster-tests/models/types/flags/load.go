@@ -24,9 +24,9 @@ import (
 
 const (
 	project = "load"
-	// catchUpTime is how long an SDK or a node may take to get a revision.
-	catchUpTime = 30 * time.Second
-	// minNodes is the size of the smallest cluster at the end of a history.
+	// catchUpTimeout is how long an SDK or a node may take to reach a revision.
+	catchUpTimeout = 30 * time.Second
+	// minNodes is the minimum number of nodes that must respond at the end of a test run.
 	minNodes = 3
 )
 
@@ -34,23 +34,24 @@ const (
 type load struct {
 	ids          atomic.Int64
 	acknowledged atomic.Uint32 // the revision of a recent write
-	sdks         sync.Map      // the name of each *flags.Flags
+	sdks         sync.Map      // maps each *flags.Flags to its name in violation messages
 
-	mu    sync.Mutex
-	views []view // not in the history, where they would count as operations that succeeded
+	mu           sync.Mutex
+	observations []observation // kept out of the history, where they would count as successful operations
 }
 
 func newLoad() models.Load { return &load{} }
 
 // Callers implements models.Load.
 func (l *load) Callers() []models.Caller {
-	return []models.Caller{{Step: l.change}, {Step: l.change}, {Step: l.wait, Reads: true}, {Step: l.askAnyNode, Reads: true}}
+	return []models.Caller{{Step: l.change}, {Step: l.change}, {Step: l.wait, Reads: true}, {Step: l.observeAnyNode, Reads: true}}
 }
 
-func (l *load) record(v view) uint32 {
+// record stores an observation and returns its revision.
+func (l *load) record(v observation) uint32 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.views = append(l.views, v)
+	l.observations = append(l.observations, v)
 	return v.revision
 }
 
@@ -64,10 +65,10 @@ func (l *load) sdk(by *models.Process) *flags.Flags {
 	return f
 }
 
-// evaluate evaluates all flags at one revision.
-func evaluate(ctx context.Context, f *flags.Flags, who string) view {
+// evaluate evaluates all flags. It retries until no update arrives in between, so that all values belong to one revision.
+func evaluate(ctx context.Context, f *flags.Flags, who string) observation {
 	for {
-		v := view{by: who, revision: f.Revision()}
+		v := observation{by: who, revision: f.Revision()}
 		for flag := range v.state {
 			v.state[flag] = f.Int(ctx, strconv.Itoa(flag), 0, nil)
 		}
@@ -77,6 +78,7 @@ func evaluate(ctx context.Context, f *flags.Flags, who string) view {
 	}
 }
 
+// change performs one random write.
 func (l *load) change(by *models.Process) error {
 	actions := []action{put, put, put, apply, apply, prune, remove, kill, lift, lift, lift}
 	w := write{actions[by.Rand.IntN(len(actions))], by.Rand.Perm(len(state{}))[:3], l.ids.Add(1)}
@@ -92,7 +94,7 @@ func (l *load) change(by *models.Process) error {
 		if errors.Is(err, client.ErrNotFound) {
 			return models.Rejection{Code: fsm.NotFound}, nil
 		}
-		if errors.Is(err, client.ErrInvalid) && strings.Contains(err.Error(), "is killed") { // its value must not change
+		if errors.Is(err, client.ErrInvalid) && strings.Contains(err.Error(), "is killed") { // the value that a killed flag serves cannot change
 			return models.Rejection{Code: fsm.Invalid}, nil
 		}
 		if err == nil {
@@ -102,6 +104,8 @@ func (l *load) change(by *models.Process) error {
 	})
 }
 
+// send issues the write through the SDK. The variant "on" has the value w.ID and "off" has -w.ID, so an evaluation shows which
+// write defined the flag and whether the flag is killed.
 func (w write) send(ctx context.Context, f *flags.Flags) (interface{ GetRevision() uint32 }, error) {
 	key := strconv.Itoa(w.Flags[0])
 	definition := fmt.Sprintf(`{"state": "ENABLED", "variants": {"on": %d, "off": %d}, "defaultVariant": "on"}`, w.ID, -w.ID)
@@ -122,10 +126,11 @@ func (w write) send(ctx context.Context, f *flags.Flags) (interface{ GetRevision
 	return f.Apply(ctx, &pb.ApplyRequest{Document: `{"flags": {` + strings.Join(members, ",") + `}}`, Prune: w.Action == prune})
 }
 
+// wait waits until the client's SDK has a recently acknowledged revision, and records what the SDK then serves.
 func (l *load) wait(by *models.Process) error {
 	in := wait{l.acknowledged.Load()}
 	return by.Do(in, func(ctx context.Context) (any, error) {
-		ctx, cancel := context.WithTimeout(ctx, catchUpTime)
+		ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
 		defer cancel()
 		if err := l.sdk(by).WaitFor(ctx, in.Revision); err != nil {
 			return nil, err
@@ -141,17 +146,19 @@ func nodes(c *client.Client) iter.Seq[grpc.ClientConnInterface] {
 	}).Nodes()
 }
 
-func (l *load) askAnyNode(by *models.Process) (err error) {
+// observeAnyNode calls observeNode on the nodes in random order until one responds.
+func (l *load) observeAnyNode(by *models.Process) (err error) {
 	for node := range nodes(by.Client) {
-		if _, err = l.ask(context.Background(), node); err == nil {
+		if _, err = l.observeNode(context.Background(), node); err == nil {
 			break
 		}
 	}
 	return err
 }
 
-// ask records a node's own copy, and returns its revision. Calls must not overlap.
-func (l *load) ask(ctx context.Context, node grpc.ClientConnInterface) (uint32, error) {
+// observeNode records the flag values in a node's local copy, and returns their revision. Calls must not run concurrently,
+// because observations must be recorded in the order in which they were served.
+func (l *load) observeNode(ctx context.Context, node grpc.ClientConnInterface) (uint32, error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 
@@ -165,10 +172,10 @@ func (l *load) ask(ctx context.Context, node grpc.ClientConnInterface) (uint32, 
 		return 0, err
 	}
 
-	v := view{by: "the node at " + node.(*grpc.ClientConn).Target(), revision: u.Revision}
+	v := observation{by: "the node at " + node.(*grpc.ClientConn).Target(), revision: u.Revision}
 	for _, item := range u.Items {
 		var d struct{ Variants struct{ On int64 } }
-		// A flag that cannot be read is missing from the view, which the judge reports.
+		// A flag that cannot be parsed keeps the value 0, which judge reports as a violation.
 		if flag, err := strconv.Atoi(item.Key); err == nil && json.Unmarshal([]byte(item.Definition), &d) == nil {
 			if v.state[flag] = d.Variants.On; item.KilledVariant != "" {
 				v.state[flag] *= -1
@@ -182,19 +189,20 @@ func (l *load) ask(ctx context.Context, node grpc.ClientConnInterface) (uint32, 
 // Finish implements models.Finisher. All SDKs and nodes must reach the leader's revision.
 func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged) {
 	for begin := time.Now(); ; time.Sleep(100 * time.Millisecond) {
-		err := l.converged(ctx, by)
+		err := l.checkConverged(ctx, by)
 		if err == nil {
 			return j
 		}
 
-		if time.Since(begin) > catchUpTime {
+		if time.Since(begin) > catchUpTimeout {
 			j.Violations = append(j.Violations, models.Violationf(models.BrokenFlag, "the flags do not converge: %v", err))
 			return j
 		}
 	}
 }
 
-func (l *load) converged(ctx context.Context, by *models.Process) error {
+// checkConverged returns an error unless every SDK and every responding node has the latest revision.
+func (l *load) checkConverged(ctx context.Context, by *models.Process) error {
 	last, err := l.sdk(by).Export(ctx, nil)
 	if err != nil {
 		return err
@@ -209,7 +217,7 @@ func (l *load) converged(ctx context.Context, by *models.Process) error {
 
 	responded := 0
 	for node := range nodes(by.Client) {
-		if got, err := l.ask(ctx, node); err == nil {
+		if got, err := l.observeNode(ctx, node); err == nil {
 			responded++
 			if got != want {
 				return fmt.Errorf("a node has revision %d, want %d", got, want)
@@ -227,5 +235,5 @@ func (l *load) converged(ctx context.Context, by *models.Process) error {
 func (l *load) Judge(ops []history.Op, _ models.ShardTimes) models.Judged {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return judge(ops, l.views)
+	return judge(ops, l.observations)
 }

@@ -14,22 +14,22 @@ import (
 const (
 	// MaxMetrics is the maximum number of metrics in an experiment. Each takes one bit of UnitRow.Converted.
 	MaxMetrics = 32
-	// sweepUnits is how many units of a dropped run one sweep deletes.
-	sweepUnits = 256
+	// unitsPerSweep is the maximum number of unit rows of a dropped run that one sweep deletes.
+	unitsPerSweep = 256
 )
 
 var (
-	runs  = message.Table[pb.RunRow, *pb.RunRow]{Prefix: 'r'}
-	units = message.Table[pb.UnitRow, *pb.UnitRow]{Prefix: 'u'}
+	runs  = message.Table[pb.RunRow, *pb.RunRow]{Prefix: 'r'}   // this shard's totals, by run
+	units = message.Table[pb.UnitRow, *pb.UnitRow]{Prefix: 'u'} // by run and hashed unit
 )
 
 func runKey(run uint64) string { return string(binary.BigEndian.AppendUint64(nil, run)) }
 
 func unitKey(req *pb.UnitEvent) string { return runKey(req.Run) + string(req.Unit) }
 
-// borrow returns the rows of an event. unit is nil if the unit was not exposed.
-func borrow(tx *fsm.Tx, req *pb.UnitEvent) (run *pb.RunRow, unit *pb.UnitRow, err error) {
-	if req.Slot == nil && tx.Slots() != (fsm.Half{}).Slots() { // the unit may be in the other half
+// borrowRows returns the run and unit rows that an event refers to. unit is nil if the unit has not been exposed.
+func borrowRows(tx *fsm.Tx, req *pb.UnitEvent) (run *pb.RunRow, unit *pb.UnitRow, err error) {
+	if req.Slot == nil && tx.Slots() != (fsm.Half{}).Slots() { // after a split, the unit may belong to another shard
 		return nil, nil, fsm.Errorf(fsm.Moved, "the shard has split, and the call does not name its slot")
 	}
 
@@ -42,8 +42,9 @@ func borrow(tx *fsm.Tx, req *pb.UnitEvent) (run *pb.RunRow, unit *pb.UnitRow, er
 	return run, unit, cmp.Or(runErr, err)
 }
 
-// keep stores the rows of an event.
-func keep(tx *fsm.Tx, req *pb.UnitEvent, run *pb.RunRow, unit *pb.UnitRow) {
+// storeRows writes the run and unit rows. If the event has a slot, the unit stores that slot and the name of its variant
+// instead of an arm index, so that the row can move to a shard whose arms are in a different order.
+func storeRows(tx *fsm.Tx, req *pb.UnitEvent, run *pb.RunRow, unit *pb.UnitRow) {
 	if req.Slot != nil {
 		unit.Variant = new(variantOf(run, unit))
 		unit.Slot = req.Slot
@@ -54,6 +55,8 @@ func keep(tx *fsm.Tx, req *pb.UnitEvent, run *pb.RunRow, unit *pb.UnitRow) {
 	units.Keep(tx, unitKey(req), unit)
 }
 
+// variantOf returns the variant to which a unit was first exposed. A row has either the variant's name or an index into
+// run.Arms.
 func variantOf(run *pb.RunRow, unit *pb.UnitRow) string {
 	if unit.Variant == nil && int(unit.Arm) < len(run.Arms) {
 		return run.Arms[unit.Arm].Variant
@@ -81,8 +84,10 @@ func addConversions(arm *pb.Arm, metric int, n uint32) {
 	arm.Conversions[metric] += n
 }
 
+// expose implements OpExpose. Only a unit's first exposure is counted. A unit that is later exposed to a different variant is
+// counted once as a crossover.
 func expose(tx *fsm.Tx, req *pb.UnitEvent) (*pb.Recorded, error) {
-	run, unit, err := borrow(tx, req)
+	run, unit, err := borrowRows(tx, req)
 	if err != nil || run.DroppedMs != 0 {
 		return &pb.Recorded{}, err
 	}
@@ -102,27 +107,30 @@ func expose(tx *fsm.Tx, req *pb.UnitEvent) (*pb.Recorded, error) {
 		return &pb.Recorded{}, nil
 	}
 
-	keep(tx, req, run, unit)
+	storeRows(tx, req, run, unit)
 	return &pb.Recorded{Counted: first}, nil
 }
 
+// convert implements OpConvert. It counts at most one conversion per unit and metric, and only for a unit that has been
+// exposed.
 func convert(tx *fsm.Tx, req *pb.UnitEvent) (*pb.Recorded, error) {
-	run, unit, err := borrow(tx, req)
+	run, unit, err := borrowRows(tx, req)
 	if err != nil || run.DroppedMs != 0 || unit == nil || unit.Converted&(1<<req.Metric) != 0 {
 		return &pb.Recorded{}, err
 	}
 
 	unit.Converted |= 1 << req.Metric
 	addConversions(ensureArm(run, variantOf(run, unit)), int(req.Metric), 1)
-	keep(tx, req, run, unit)
+	storeRows(tx, req, run, unit)
 	return &pb.Recorded{Counted: true}, nil
 }
 
+// totals implements OpTotals. It returns this shard's totals for a run.
 func totals(v *fsm.View, req *pb.ExperimentRun) (*pb.RunRow, error) {
 	return runs.Get(v, runKey(req.Run))
 }
 
-// drop replaces a run with a tombstone. Its units are deleted in the background, by sweepRun.
+// drop implements OpDrop. It replaces a run with a tombstone, and sweepRun deletes the run's units in the background.
 func drop(tx *fsm.Tx, req *pb.ExperimentRun) (*pb.Acknowledged, error) {
 	key := runKey(req.Run)
 	runs.Keep(tx, key, &pb.RunRow{DroppedMs: int64(tx.Now())})
@@ -144,7 +152,7 @@ func sweepRun(tx *fsm.Tx, key []byte) error {
 			return false
 		}
 		keys = append(keys, k)
-		return len(keys) < sweepUnits
+		return len(keys) < unitsPerSweep
 	})
 	if err != nil {
 		return err
@@ -154,13 +162,13 @@ func sweepRun(tx *fsm.Tx, key []byte) error {
 		units.Delete(tx, k)
 	}
 
-	switch end := fsm.Time(run.DroppedMs + Day); {
-	case len(keys) == sweepUnits:
+	switch tombstoneExpiry := fsm.Time(run.DroppedMs + Day); {
+	case len(keys) == unitsPerSweep:
 		run.Swept = []byte(keys[len(keys)-1])
 		runs.Keep(tx, id, run)
 		tx.ExpireAt(key, tx.Now()+1)
-	case tx.Now() < end:
-		tx.ExpireAt(key, end)
+	case tx.Now() < tombstoneExpiry:
+		tx.ExpireAt(key, tombstoneExpiry)
 	default:
 		runs.Delete(tx, id)
 	}

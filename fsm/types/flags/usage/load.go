@@ -37,8 +37,8 @@ func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	switch {
 	case len(key) > 1 && key[0] == served.Prefix:
 		row, err := served.Decode(value)
-		uneven := func(v *pb.VariantDays) bool { return len(v.Days) != len(v.Counts) }
-		if err != nil || len(row.Variants) == 0 || slices.ContainsFunc(row.Variants, uneven) {
+		lengthsDiffer := func(v *pb.VariantDays) bool { return len(v.Days) != len(v.Counts) }
+		if err != nil || len(row.Variants) == 0 || slices.ContainsFunc(row.Variants, lengthsDiffer) {
 			return cmp.Or(err, fmt.Errorf("%w: usage of a flag", fsm.ErrCorrupt))
 		}
 		served.Keep(tx, string(key[1:]), row)
@@ -52,6 +52,8 @@ func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	return message.ErrKey
 }
 
+// loadRun merges a run's row from a source shard into this shard. Only one target shard (from.Heir) adds the source's totals,
+// so that they are counted once. Every target records the order of the source's arms, which loadUnit needs.
 func loadRun(tx *fsm.Tx, from fsm.Origin, key string, value []byte) error {
 	source, sourceErr := runs.Decode(value)
 	run, err := runs.Get(tx, key)
@@ -88,6 +90,7 @@ func loadRun(tx *fsm.Tx, from fsm.Origin, key string, value []byte) error {
 	return nil
 }
 
+// loadUnit stores a unit's row from a source shard, replacing its arm index with the name of the variant.
 func loadUnit(tx *fsm.Tx, key string, value []byte) error {
 	unit, unitErr := units.Decode(value)
 	run, err := runs.Borrow(tx, key[:runKeyBytes])

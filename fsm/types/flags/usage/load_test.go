@@ -32,32 +32,32 @@ func sumOfTotals(t *testing.T, c messagetest.Cluster) map[string]uint32 {
 	return sum
 }
 
-func TestMovedUnitsAreCountedOnceForTheirVariant(t *testing.T) {
+func TestUnitsAreCountedOnceAfterMovingBetweenShards(t *testing.T) {
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
-		still := messagetest.NewCluster(t, Type(), 1)
+		reference := messagetest.NewCluster(t, Type(), 1) // a single shard whose rows never move
 		random := rand.New(rand.NewPCG(1, 1))
 		return func(c messagetest.Cluster) {
-			both := func(slot uint16, op uint8, q interface{ MarshalVT() ([]byte, error) }) {
-				body, _ := q.MarshalVT()
-				if got, want := c.At(slot).Call(op, body), still[0].Call(op, body); got.Err() != nil || string(got.Body) != string(want.Body) {
-					t.Fatalf("operation %d {%v}: got %v, want %v", op, q, got, want)
+			compareOp := func(slot uint16, op uint8, req interface{ MarshalVT() ([]byte, error) }) {
+				body, _ := req.MarshalVT()
+				if got, want := c.At(slot).Call(op, body), reference[0].Call(op, body); got.Err() != nil || string(got.Body) != string(want.Body) {
+					t.Fatalf("operation %d {%v}: got %v, want %v", op, req, got, want)
 				}
 			}
 
 			for range 150 {
 				n := random.Uint32N(64)
-				q := &pb.UnitEvent{Run: 1, Unit: []byte{byte(n)}, Variant: fmt.Sprint(random.IntN(4)), Metric: random.Uint32N(3)}
+				req := &pb.UnitEvent{Run: 1, Unit: []byte{byte(n)}, Variant: fmt.Sprint(random.IntN(4)), Metric: random.Uint32N(3)}
 				if !c[0].Inherited {
-					q.Slot = new(n << 10)
+					req.Slot = new(n << 10)
 				}
 
-				both(uint16(n<<10), []uint8{OpExpose, OpConvert}[random.IntN(2)], q)
-				report := &pb.UsageReport{Project: fmt.Sprint(n % 8), Served: []*pb.Served{{Key: "a/b", Variant: q.Variant, Count: 1}}}
-				both(routing.Slot(report.RoutingKey()), OpReport, report)
-				both(routing.Slot(report.RoutingKey()), OpUsage, &pb.UsageQuery{Project: report.Project, Keys: []string{"a/b"}})
+				compareOp(uint16(n<<10), []uint8{OpExpose, OpConvert}[random.IntN(2)], req)
+				report := &pb.UsageReport{Project: fmt.Sprint(n % 8), Served: []*pb.Served{{Key: "a/b", Variant: req.Variant, Count: 1}}}
+				compareOp(routing.Slot(report.RoutingKey()), OpReport, report)
+				compareOp(routing.Slot(report.RoutingKey()), OpUsage, &pb.UsageQuery{Project: report.Project, Keys: []string{"a/b"}})
 			}
 
-			if got, want := sumOfTotals(t, c), sumOfTotals(t, still); !maps.Equal(got, want) {
+			if got, want := sumOfTotals(t, c), sumOfTotals(t, reference); !maps.Equal(got, want) {
 				t.Errorf("got totals %v, want %v", got, want)
 			}
 
@@ -69,7 +69,7 @@ func TestMovedUnitsAreCountedOnceForTheirVariant(t *testing.T) {
 			}
 
 			if rows := dropped.Restore(3).Pass(RetentionDays * Day); rows != 0 {
-				t.Errorf("%d rows never expire", rows)
+				t.Errorf("got %d rows after the retention period, want 0", rows)
 			}
 		}
 	})

@@ -30,7 +30,7 @@ const (
 )
 
 const (
-	// Day is the length of a day in shard time.
+	// Day is the length of a day in milliseconds, the unit of shard time.
 	Day = 24 * 3600 * 1000
 	// RetentionDays is how long usage is kept.
 	RetentionDays = 90
@@ -47,7 +47,7 @@ func Type() fsm.Type {
 			message.Command(OpExpose, "expose", expose),
 			message.Command(OpConvert, "convert", convert),
 			message.Command(OpDrop, "drop_run", drop).Essential().WholeShard(),
-			message.Query(OpUsage, "usage", read),
+			message.Query(OpUsage, "usage", readUsage),
 			message.Query(OpTotals, "totals", totals).WholeShard(),
 		},
 		Sweep: func(tx *fsm.Tx, key []byte) error {
@@ -59,11 +59,13 @@ func Type() fsm.Type {
 	}
 }
 
-// served has a row for each flag. A row has at least one variant.
+// served holds the daily evaluation counts of each flag. A row has at least one variant, and its variants are ordered from
+// least to most recently reported. The row expires RetentionDays after the last report.
 var served = message.Table[pb.UsageRow, *pb.UsageRow]{Prefix: 's', Until: func(row *pb.UsageRow) fsm.Time {
 	return fsm.Time(row.Variants[len(row.Variants)-1].LastMs + RetentionDays*Day)
 }}
 
+// report implements OpReport. It adds the reported counts to the current day.
 func report(tx *fsm.Tx, req *pb.UsageReport) (*pb.Acknowledged, error) {
 	for _, s := range req.Served {
 		key := req.RoutingKey() + "/" + s.Key
@@ -72,21 +74,23 @@ func report(tx *fsm.Tx, req *pb.UsageReport) (*pb.Acknowledged, error) {
 			return nil, err
 		}
 
+		// Only a new row needs Put, which also schedules its expiry.
 		save := served.Keep
 		if row == nil {
 			row = &pb.UsageRow{}
 			save = served.Put
 		}
 
-		add(row, s, int64(tx.Now()))
+		addCount(row, s, int64(tx.Now()))
 		save(tx, key, row)
 	}
 
 	return &pb.Acknowledged{}, nil
 }
 
-// add adds a count to a row, and removes old days and variants.
-func add(row *pb.UsageRow, s *pb.Served, now int64) {
+// addCount adds s to today's count of its variant. It evicts variants and days that are older than RetentionDays, and the
+// least recently reported variants beyond MaxVariants.
+func addCount(row *pb.UsageRow, s *pb.Served, now int64) {
 	v := &pb.VariantDays{Variant: s.Variant}
 	if i := slices.IndexFunc(row.Variants, func(v *pb.VariantDays) bool { return v.Variant == s.Variant }); i >= 0 {
 		v = row.Variants[i]
@@ -111,7 +115,7 @@ func add(row *pb.UsageRow, s *pb.Served, now int64) {
 	}
 
 	count := &v.Counts[len(v.Counts)-1]
-	*count += min(s.Count, math.MaxUint64-*count)
+	*count += min(s.Count, math.MaxUint64-*count) // saturate instead of overflowing
 }
 
 // rewind implements fsm.Type.Rewind. Counts from days after the new time are added to that time's day.
@@ -137,7 +141,9 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	return cmp.Or(served.Rewind(tx, key, moveUsage), runs.Rewind(tx, key, func(run *pb.RunRow) { fsm.Move(r.Past, &run.DroppedMs) }))
 }
 
-func read(v *fsm.View, req *pb.UsageQuery) (*pb.UsageRows, error) {
+// readUsage implements OpUsage. With Brief, it returns only the two most recently reported variants of each flag, without
+// daily counts, which is enough to detect a stale flag.
+func readUsage(v *fsm.View, req *pb.UsageQuery) (*pb.UsageRows, error) {
 	resp := &pb.UsageRows{NowMs: int64(v.Now())}
 	for _, key := range req.Keys {
 		row, err := served.Get(v, req.RoutingKey()+"/"+key)

@@ -15,16 +15,17 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
 )
 
-func do[R any, PR message.Of[R], Q any, PQ message.Of[Q]](t *testing.T, s *messagetest.Shard, op uint8, q PQ) PR {
+func do[R any, PR message.Of[R], Q any, PQ message.Of[Q]](t *testing.T, s *messagetest.Shard, op uint8, req PQ) PR {
 	t.Helper()
-	r, err := messagetest.Do[R, PR](s, op, q)
+	resp, err := messagetest.Do[R, PR](s, op, req)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return r
+	return resp
 }
 
-func count(t *testing.T, s *messagetest.Shard, variant string, n uint64) []*pb.VariantDays {
+// reportCount reports n evaluations of a variant of the flag "f", and returns the flag's stored usage.
+func reportCount(t *testing.T, s *messagetest.Shard, variant string, n uint64) []*pb.VariantDays {
 	t.Helper()
 	do[pb.Acknowledged](t, s, OpReport, &pb.UsageReport{Project: "p", Served: []*pb.Served{{Key: "f", Variant: variant, Count: n}}})
 	return do[pb.UsageRows](t, s, OpUsage, &pb.UsageQuery{Project: "p", Env: "default", Keys: []string{"f"}}).Rows[0].Variants
@@ -32,15 +33,15 @@ func count(t *testing.T, s *messagetest.Shard, variant string, n uint64) []*pb.V
 
 func TestUsageExpires(t *testing.T) {
 	s := messagetest.New(t, Type())
-	count(t, s, "old", 1)
+	reportCount(t, s, "old", 1)
 
 	for range RetentionDays + 5 {
 		s.Now += Day
 		s.Sweep()
-		count(t, s, "on", 2)
+		reportCount(t, s, "on", 2)
 	}
 
-	if got := count(t, s, "on", 3); len(got) != 1 || len(got[0].Days) != RetentionDays || got[0].Counts[RetentionDays-1] != 5 {
+	if got := reportCount(t, s, "on", 3); len(got) != 1 || len(got[0].Days) != RetentionDays || got[0].Counts[RetentionDays-1] != 5 {
 		t.Errorf("got %v, want one variant with 90 days and 5 today", got)
 	}
 
@@ -53,15 +54,15 @@ func TestUsageExpires(t *testing.T) {
 func TestUsageIsBounded(t *testing.T) {
 	s := messagetest.New(t, Type())
 	for i := range MaxVariants + 1 {
-		count(t, s, strconv.Itoa(i), 2)
+		reportCount(t, s, strconv.Itoa(i), 2)
 	}
 
-	if got := count(t, s, "7", math.MaxUint64); len(got) != MaxVariants || got[0].Variant != "1" || got[MaxVariants-1].Counts[0] != math.MaxUint64 {
+	if got := reportCount(t, s, "7", math.MaxUint64); len(got) != MaxVariants || got[0].Variant != "1" || got[MaxVariants-1].Counts[0] != math.MaxUint64 {
 		t.Errorf("got %v, want the last 100 variants and no overflow", got)
 	}
 }
 
-func TestAUnitCountsOnceForItsFirstVariant(t *testing.T) {
+func TestUnitIsCountedOnceForFirstVariant(t *testing.T) {
 	s := messagetest.New(t, Type())
 	for i, step := range []struct {
 		op      uint8
@@ -83,7 +84,7 @@ func TestAUnitCountsOnceForItsFirstVariant(t *testing.T) {
 	}
 }
 
-func TestADroppedRunIsDeletedInSteps(t *testing.T) {
+func TestDroppedRunIsDeletedInBatches(t *testing.T) {
 	s := messagetest.New(t, Type())
 	expose := func(run uint64, unit int) {
 		do[pb.Recorded](t, s, OpExpose, &pb.UnitEvent{Run: run, Unit: fmt.Append(nil, unit), Variant: "a"})
@@ -91,9 +92,9 @@ func TestADroppedRunIsDeletedInSteps(t *testing.T) {
 
 	expose(1, 0)
 	expose(3, 0)
-	const others = 4
+	const otherRunRows = 4
 
-	for i := range sweepUnits + 10 {
+	for i := range unitsPerSweep + 10 {
 		expose(2, i)
 	}
 
@@ -102,10 +103,10 @@ func TestADroppedRunIsDeletedInSteps(t *testing.T) {
 		wait fsm.Time
 		want int
 	}{{0, 11}, {1, 1}, {Day, 0}} {
-		expose(2, -1) // too late
+		expose(2, -1) // ignored, because the run has been dropped
 		s.Now += step.wait
-		if s.Sweep(); s.Rows()-others != step.want {
-			t.Errorf("after %d ms: got %d rows of the run, want %d", step.wait, s.Rows()-others, step.want)
+		if s.Sweep(); s.Rows()-otherRunRows != step.want {
+			t.Errorf("after %d ms: got %d rows of the run, want %d", step.wait, s.Rows()-otherRunRows, step.want)
 		}
 	}
 }

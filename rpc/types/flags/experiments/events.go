@@ -16,6 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
+// expose validates an exposure and returns the step that records it. Exposures are not counted while the flag is killed or
+// disabled.
 func (s *Service) expose(req *pb.ExposeRequest, _ serve.Who) (serve.Step, error) {
 	e, set, err := s.find(req.Project, req.Env, req.Key)
 	if err != nil {
@@ -33,7 +35,7 @@ func (s *Service) expose(req *pb.ExposeRequest, _ serve.Who) (serve.Step, error)
 	return step, err
 }
 
-// uncounted returns the step for an event that does not count.
+// uncounted returns a no-op step whose response says that the event was not counted.
 func uncounted(slot uint16) serve.Step {
 	return serve.Step{Slot: slot, Call: fsm.Noop(), Finish: func(serve.Done) (proto.Message, error) { return &pb.Recorded{}, nil }}
 }
@@ -52,7 +54,7 @@ func (s *Service) convert(req *pb.ConvertRequest, _ serve.Who) (serve.Step, erro
 	return s.record(e.Value, state.OpConvert, req.Unit, &pb.UnitEvent{Metric: uint32(i)})
 }
 
-// record completes an event and returns its step.
+// record adds the run, the hashed unit and the slot to event, and returns the step that sends it to the unit's shard.
 func (s *Service) record(e *pb.StoredExperiment, op uint8, unit string, event *pb.UnitEvent) (step serve.Step, err error) {
 	if unit == "" {
 		return step, serve.Invalidf("unit is empty: pass the id of a user, or of whatever the experiment counts")
@@ -66,11 +68,12 @@ func (s *Service) record(e *pb.StoredExperiment, op uint8, unit string, event *p
 		return uncounted(step.Slot), nil
 	}
 
-	// The hash is stored and must not change. The run salts it, so that units cannot be matched between experiments.
+	// The hash is stored, so its input must not change. The run ID is a salt that prevents correlating units across
+	// experiments.
 	hash := sha256.Sum256(append(binary.BigEndian.AppendUint64(nil, e.Run), unit...))
 	event.Run = e.Run
 	event.Unit = hash[:16]
 	event.Slot = new(uint32(step.Slot))
-	step.Call, err = call(op, event)
+	step.Call, err = newCall(op, event)
 	return step, err
 }

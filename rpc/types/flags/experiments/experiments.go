@@ -1,6 +1,10 @@
-// Package experiments implements A/B tests: it counts exposures and conversions, and compares the variants of a flag. The
-// experiments are listed in the catalog. Their units are spread over all shards (fsm/types/flags/usage), and results are
-// the sum of the shards' totals.
+// Package experiments implements A/B tests: it counts exposures and conversions, and compares the variants of a flag.
+//
+// A unit is the subject of an experiment, usually a user. An exposure records that a unit saw a variant, and a conversion that
+// the unit reached a goal (a metric). The counts belong to a run, and restarting an experiment begins a new run.
+//
+// Experiments are defined in the catalog. Their units are spread over all shards (fsm/types/flags/usage), and results are the
+// sum of the shards' totals.
 package experiments
 
 import (
@@ -27,7 +31,7 @@ import (
 
 var metricName = regexp.MustCompile(`^[A-Za-z0-9_.-]{1,64}$`)
 
-// Settings are the experiments in the catalog.
+// Settings is the kind of catalog setting in which experiments are stored.
 var Settings = serve.SettingKind[pb.StoredExperiment, *pb.StoredExperiment]{
 	Name:  "flag experiment",
 	Valid: func(e *pb.StoredExperiment) bool { return e.Experiment != nil },
@@ -68,7 +72,7 @@ func (s *Service) Ops() []serve.Op {
 	}
 }
 
-func nameOf(id store.ID, key string) string { return id.String() + "/" + key }
+func settingName(id store.ID, key string) string { return id.String() + "/" + key }
 
 // find returns an experiment and its flag set.
 func (s *Service) find(project, env, key string) (setting, *eval.Set, error) {
@@ -77,7 +81,7 @@ func (s *Service) find(project, env, key string) (setting, *eval.Set, error) {
 		return setting{}, nil, err
 	}
 
-	e, found := s.settings.Get(nameOf(id, key))
+	e, found := s.settings.Get(settingName(id, key))
 	if !found {
 		return e, nil, fsm.Errorf(fsm.NotFound, "no experiment for the flag %.256q in %s: start one first", key, id)
 	}
@@ -108,6 +112,7 @@ func checkMetrics(metrics []string) error {
 	return nil
 }
 
+// start creates an experiment, restarts it with a new run, or resumes its current run.
 func (s *Service) start(ctx context.Context, req *pb.StartExperimentRequest) (*pb.Experiment, error) {
 	id, set, err := s.flags.Lookup(req.Project, req.Env)
 	if err != nil {
@@ -122,7 +127,7 @@ func (s *Service) start(ctx context.Context, req *pb.StartExperimentRequest) (*p
 	run := rand.Uint64()
 	weights := weightList(set.Get(eval.Name{Kind: eval.Flag, Key: req.Key}), e)
 
-	old, found := s.settings.Get(nameOf(id, req.Key))
+	old, found := s.settings.Get(settingName(id, req.Key))
 	switch {
 	case !found:
 		if err := s.settings.CheckShare(ownedBy(tenant.From(ctx, access.Write, access.Flags))); err != nil {
@@ -135,12 +140,13 @@ func (s *Service) start(ctx context.Context, req *pb.StartExperimentRequest) (*p
 	case !slices.Equal(old.Value.Experiment.Metrics, e.Metrics):
 		return nil, fsm.Errorf(fsm.Conflict, "the experiment has the metrics %s: restart it to change them", strings.Join(old.Value.Experiment.Metrics, ", "))
 	default:
+		// Resume the current run.
 		run = old.Value.Run
 		e.StartedAt = old.Value.Experiment.StartedAt
 		weights = old.Value.FirstWeights
 	}
 
-	_, err = s.settings.Put(ctx, nameOf(id, req.Key), &pb.StoredExperiment{Experiment: e, Run: run, FirstWeights: weights}, old.Revision)
+	_, err = s.settings.Put(ctx, settingName(id, req.Key), &pb.StoredExperiment{Experiment: e, Run: run, FirstWeights: weights}, old.Revision)
 	return e, err
 }
 
@@ -178,8 +184,8 @@ func (s *Service) delete(ctx context.Context, req *pb.ExperimentRequest) (*pb.Ac
 	return &pb.Acknowledged{}, s.settings.Delete(ctx, e.Name)
 }
 
-// discard drops the current run in all shards. It marks the experiment first, so that a failure leaves neither partial
-// results nor rows that no experiment refers to.
+// discard drops the current run in all shards. It first marks the experiment as discarded in the catalog, so that a failure
+// partway exposes no partial results and leaves no orphaned rows.
 func (s *Service) discard(ctx context.Context, e setting) (setting, error) {
 	if s.node.Topology() == nil {
 		return e, serve.ErrNoTopology
@@ -187,7 +193,7 @@ func (s *Service) discard(ctx context.Context, e setting) (setting, error) {
 
 	next := s.stopped(e)
 	next.Discarded = true
-	drop, err := call(state.OpDrop, &pb.ExperimentRun{Run: next.Run})
+	drop, err := newCall(state.OpDrop, &pb.ExperimentRun{Run: next.Run})
 	if err != nil {
 		return e, err
 	}
@@ -210,37 +216,38 @@ func (s *Service) discard(ctx context.Context, e setting) (setting, error) {
 	return e, nil
 }
 
-func call(op uint8, req proto.Message) (fsm.Call, error) {
+func newCall(op uint8, req proto.Message) (fsm.Call, error) {
 	body, err := proto.Marshal(req)
 	return fsm.Call{Type: state.TypeID, Op: op, Body: body}, err
 }
 
 func (s *Service) list(_ context.Context, req *pb.ListExperimentsRequest) (*pb.ListExperimentsResponse, error) {
-	size, badSize := serve.PageSize(req.PageSize)
+	size, sizeErr := serve.PageSize(req.PageSize)
 	id, _, err := s.flags.Lookup(req.Project, req.Env)
-	if err := cmp.Or(badSize, err); err != nil {
+	if err := cmp.Or(sizeErr, err); err != nil {
 		return nil, err
 	}
 
-	r, prefix := &pb.ListExperimentsResponse{}, nameOf(id, "")
+	resp, prefix := &pb.ListExperimentsResponse{}, settingName(id, "")
 	for _, e := range s.settings.All() {
-		key, ours := strings.CutPrefix(e.Name, prefix)
-		if !ours {
+		key, inSet := strings.CutPrefix(e.Name, prefix)
+		if !inSet {
 			continue
 		}
 
-		r.Total++
-		if len(r.Experiments) == size {
-			r.NextPageToken = r.Experiments[size-1].Key
+		resp.Total++
+		if len(resp.Experiments) == size {
+			resp.NextPageToken = resp.Experiments[size-1].Key
 		} else if key > req.PageToken {
-			r.Experiments = append(r.Experiments, e.Value.Experiment)
+			resp.Experiments = append(resp.Experiments, e.Value.Experiment)
 		}
 	}
 
-	return r, nil
+	return resp, nil
 }
 
-// ownedBy returns the predicate with which Settings.CheckShare finds a tenant's experiments.
+// ownedBy returns the predicate with which Settings.CheckShare finds a tenant's experiments, or nil for an unrestricted
+// client.
 func ownedBy(caller tenant.Names) func(setting) bool {
 	if caller.All() {
 		return nil

@@ -18,44 +18,47 @@ type cluster struct {
 	t *testing.T
 }
 
-func start(t *testing.T) cluster {
+// newCluster returns a cluster with the flag "f" and a running experiment for it.
+func newCluster(t *testing.T) cluster {
 	c := cluster{servetest.New(t, nil, flags.Type), t}
 	t.Cleanup(c.Close)
 
-	q := &pb.PutRequest{Project: "p", Key: "f", Definition: `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"off"}`}
-	if _, err := pb.NewFlagsClient(c.Conn).Put(t.Context(), q); err != nil {
+	req := &pb.PutRequest{Project: "p", Key: "f", Definition: `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"off"}`}
+	if _, err := pb.NewFlagsClient(c.Conn).Put(t.Context(), req); err != nil {
 		t.Fatal(err)
 	}
 
-	c.want(200, "PUT", "/f", definition)
+	c.request(200, "PUT", "/f", definition)
 	return c
 }
 
-func (c cluster) want(status int, method, path, body string) map[string]any {
+// request sends a request to the experiments API, checks its status and returns the response.
+func (c cluster) request(status int, method, path, body string) map[string]any {
 	c.t.Helper()
-	got, r := c.REST(method, "/api/v1/experiments/p"+path, body)
+	got, resp := c.REST(method, "/api/v1/experiments/p"+path, body)
 	if got != status {
-		c.t.Fatalf("%s %s %s: got %d %v, want %d", method, path, body, got, r, status)
+		c.t.Fatalf("%s %s %s: got %d %v, want %d", method, path, body, got, resp, status)
 	}
-	return r
+	return resp
 }
 
-func (c cluster) expose(unit, variant string, want bool) {
+// expose records an exposure and checks whether it was counted.
+func (c cluster) expose(unit, variant string, wantCounted bool) {
 	c.t.Helper()
-	if r := c.want(200, "POST", "/f/exposures", fmt.Sprintf(`{"unit":%q,"variant":%q}`, unit, variant)); r["counted"] != want {
-		c.t.Errorf("%s: got %v, want counted %v", unit, r, want)
+	if resp := c.request(200, "POST", "/f/exposures", fmt.Sprintf(`{"unit":%q,"variant":%q}`, unit, variant)); resp["counted"] != wantCounted {
+		c.t.Errorf("%s: got %v, want counted %v", unit, resp, wantCounted)
 	}
 }
 
 func TestResultsAddUpAllShards(t *testing.T) {
-	c := start(t)
+	c := newCluster(t)
 	for variant, n := range map[string][2]int{"on": {70, 56}, "off": {80, 48}} {
 		for i := range n[0] {
 			c.expose(fmt.Sprint(variant, i), variant, true)
 		}
 		c.expose(variant+"0", "on", false)
 		for i := range 2 * n[1] {
-			c.want(200, "POST", "/f/conversions", fmt.Sprintf(`{"unit":"%s%d","metric":"paid"}`, variant, i/2))
+			c.request(200, "POST", "/f/conversions", fmt.Sprintf(`{"unit":"%s%d","metric":"paid"}`, variant, i/2))
 		}
 	}
 
@@ -66,29 +69,29 @@ func TestResultsAddUpAllShards(t *testing.T) {
 	}
 
 	for confidence, verdict := range map[float64]string{0: "higher", 0.999: "inconclusive"} {
-		r, err := pb.NewExperimentsClient(c.Conn).GetResults(t.Context(), &pb.ResultsRequest{Project: "p", Key: "f", Confidence: confidence})
+		resp, err := pb.NewExperimentsClient(c.Conn).GetResults(t.Context(), &pb.ResultsRequest{Project: "p", Key: "f", Confidence: confidence})
 		var got []string
-		for _, v := range r.GetResults() {
+		for _, v := range resp.GetResults() {
 			got = append(got, fmt.Sprintf("%s %s %d/%d %s", v.Metric, v.Variant, v.Conversions, v.Exposures, v.Comparison.GetVerdict()))
 		}
 
 		want := []string{"clicked off 0/80 ", "clicked on 0/70 too_few_units", "paid off 48/80 ", "paid on 56/70 " + verdict}
-		if !slices.Equal(got, want) || r.Crossovers != 1 {
-			t.Errorf("got %v, %v, want %q and one crossover", r, err, want)
+		if !slices.Equal(got, want) || resp.Crossovers != 1 {
+			t.Errorf("got %v, %v, want %q and one crossover", resp, err, want)
 		}
 	}
 }
 
-func TestAStopKeepsUnitsAndARestartForgetsThem(t *testing.T) {
-	c := start(t)
+func TestStopKeepsUnitsAndRestartDiscardsThem(t *testing.T) {
+	c := newCluster(t)
 	c.expose("ann", "on", true)
-	c.want(200, "POST", "/f/stop", "{}")
+	c.request(200, "POST", "/f/stop", "{}")
 	c.expose("bob", "on", false)
-	c.want(200, "PUT", "/f", definition)
+	c.request(200, "PUT", "/f", definition)
 	c.expose("ann", "on", false)
 	c.expose("bob", "on", true)
-	c.want(409, "PUT", "/f", `{"control":"off","metrics":["other"]}`)
-	c.want(200, "PUT", "/f", `{"control":"off","metrics":["other"],"restart":true}`)
+	c.request(409, "PUT", "/f", `{"control":"off","metrics":["other"]}`)
+	c.request(200, "PUT", "/f", `{"control":"off","metrics":["other"],"restart":true}`)
 
 	c.expose("ann", "on", true)
 	if n := c.Of("ann").Done(state.OpDrop); n != 1 {
@@ -96,31 +99,31 @@ func TestAStopKeepsUnitsAndARestartForgetsThem(t *testing.T) {
 	}
 }
 
-func TestAnInterruptedDeletionShowsNoPartialResults(t *testing.T) {
-	c := start(t)
+func TestInterruptedDeleteExposesNoPartialResults(t *testing.T) {
+	c := newCluster(t)
 	c.Of("ann").Fault = servetest.Lost
-	c.want(504, "DELETE", "/f", "")
-	c.want(409, "GET", "/f", "")
+	c.request(504, "DELETE", "/f", "")
+	c.request(409, "GET", "/f", "")
 	c.expose("ann", "on", false)
-	c.want(200, "DELETE", "/f", "")
-	c.want(404, "GET", "/f", "")
+	c.request(200, "DELETE", "/f", "")
+	c.request(404, "GET", "/f", "")
 }
 
 func TestInvalidRequestsAreRejected(t *testing.T) {
-	c := start(t)
-	c.want(404, "PUT", "/g", definition)
-	c.want(400, "PUT", "/f", `{"control":"blue","metrics":["paid"]}`)
-	c.want(400, "PUT", "/f", `{"control":"off"}`)
-	c.want(400, "POST", "/f/exposures", `{"variant":"on"}`)
-	c.want(400, "POST", "/f/exposures", `{"unit":"ann","variant":"blue"}`)
-	c.want(404, "POST", "/f/exposures", `{"env":"other","unit":"ann","variant":"on"}`)
-	c.want(400, "POST", "/f/conversions", `{"unit":"ann","metric":"payed"}`)
-	c.want(400, "GET", "/f?confidence=95", "")
-	c.want(400, "GET", "/f?confidence=NaN", "")
+	c := newCluster(t)
+	c.request(404, "PUT", "/g", definition)
+	c.request(400, "PUT", "/f", `{"control":"blue","metrics":["paid"]}`)
+	c.request(400, "PUT", "/f", `{"control":"off"}`)
+	c.request(400, "POST", "/f/exposures", `{"variant":"on"}`)
+	c.request(400, "POST", "/f/exposures", `{"unit":"ann","variant":"blue"}`)
+	c.request(404, "POST", "/f/exposures", `{"env":"other","unit":"ann","variant":"on"}`)
+	c.request(400, "POST", "/f/conversions", `{"unit":"ann","metric":"payed"}`)
+	c.request(400, "GET", "/f?confidence=95", "")
+	c.request(400, "GET", "/f?confidence=NaN", "")
 }
 
-func TestSplitsNeitherLoseNorDoubleUnits(t *testing.T) {
-	c := start(t)
+func TestShardSplitsPreserveUnitCounts(t *testing.T) {
+	c := newCluster(t)
 	variants := []string{"off", "on"}
 	for i := range 40 {
 		c.expose(fmt.Sprint(i), variants[i%2], true)
@@ -131,23 +134,23 @@ func TestSplitsNeitherLoseNorDoubleUnits(t *testing.T) {
 
 	for i := range 40 {
 		c.expose(fmt.Sprint(i), variants[i%2], false)
-		c.want(200, "POST", "/f/conversions", fmt.Sprintf(`{"unit":"%d","metric":"paid"}`, i))
+		c.request(200, "POST", "/f/conversions", fmt.Sprintf(`{"unit":"%d","metric":"paid"}`, i))
 	}
 
 	c.SplitBefore(2)
-	r, err := pb.NewExperimentsClient(c.Conn).GetResults(t.Context(), &pb.ResultsRequest{Project: "p", Key: "f"})
-	if err != nil || len(r.Results) != 4 || r.Crossovers != 1 {
-		t.Fatalf("got %v, %v; want 4 results and one crossover", r, err)
+	resp, err := pb.NewExperimentsClient(c.Conn).GetResults(t.Context(), &pb.ResultsRequest{Project: "p", Key: "f"})
+	if err != nil || len(resp.Results) != 4 || resp.Crossovers != 1 {
+		t.Fatalf("got %v, %v; want 4 results and one crossover", resp, err)
 	}
 
-	for _, v := range r.Results[2:] {
+	for _, v := range resp.Results[2:] {
 		if v.Exposures != 20 || v.Conversions != 20 {
 			t.Errorf("got %v, want 20 exposures and conversions", v)
 		}
 	}
 
 	c.SplitAll()
-	c.want(200, "DELETE", "/f", "")
+	c.request(200, "DELETE", "/f", "")
 
 	for id, s := range c.Shards {
 		if s.Done(state.OpDrop) == 0 {
@@ -156,8 +159,8 @@ func TestSplitsNeitherLoseNorDoubleUnits(t *testing.T) {
 	}
 }
 
-func TestExposuresDoNotCountWhileNoVariantIsRandom(t *testing.T) {
-	c := start(t)
+func TestExposuresAreIgnoredWhileFlagIsKilledOrDisabled(t *testing.T) {
+	c := newCluster(t)
 	c.REST("POST", "/api/v1/flags/p/f/kill", `{}`)
 	c.expose("ann", "off", false)
 	c.REST("POST", "/api/v1/flags/p/f/kill", `{"lift":true}`)
@@ -166,8 +169,8 @@ func TestExposuresDoNotCountWhileNoVariantIsRandom(t *testing.T) {
 	c.expose("bob", "off", false)
 }
 
-func TestThereIsNoVerdictIfTheExposuresDoNotFitTheWeights(t *testing.T) {
-	c := start(t)
+func TestSampleRatioMismatchOverridesVerdict(t *testing.T) {
+	c := newCluster(t)
 	for i := range 200 {
 		c.expose(fmt.Sprint(i), map[bool]string{true: "on", false: "off"}[i%4 == 0], true)
 	}
@@ -178,16 +181,16 @@ func TestThereIsNoVerdictIfTheExposuresDoNotFitTheWeights(t *testing.T) {
 		`"rollout":{"variant":"on","steps":[{"at":"1999-01-01T00:00:00Z","percent":50}]}`: true,
 	} {
 		c.REST("PUT", "/api/v1/flags/p/f", `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"off",`+rules+`}`)
-		r, err := pb.NewExperimentsClient(c.Conn).GetResults(t.Context(), &pb.ResultsRequest{Project: "p", Key: "f"})
-		if err != nil || r.SampleRatioPValue == nil || r.SampleRatioMismatch != want || (r.Results[1].Comparison.Verdict == "sample_ratio_mismatch") != want {
-			t.Errorf("%s: got %v, %v, want a mismatch: %v", rules, r, err, want)
+		resp, err := pb.NewExperimentsClient(c.Conn).GetResults(t.Context(), &pb.ResultsRequest{Project: "p", Key: "f"})
+		if err != nil || resp.SampleRatioPValue == nil || resp.SampleRatioMismatch != want || (resp.Results[1].Comparison.Verdict == "sample_ratio_mismatch") != want {
+			t.Errorf("%s: got %v, %v, want a mismatch: %v", rules, resp, err, want)
 		}
 	}
 }
 
-func TestLaterWeightsDoNotChangeWhatTheExposuresMustFit(t *testing.T) {
+func TestWeightChangeCausesMismatchOnlyWhileRunning(t *testing.T) {
 	for _, stop := range []bool{false, true} {
-		c := start(t)
+		c := newCluster(t)
 		api := pb.NewExperimentsClient(c.Conn)
 
 		split := func(on int) {
@@ -214,8 +217,8 @@ func TestLaterWeightsDoNotChangeWhatTheExposuresMustFit(t *testing.T) {
 			}
 		}
 
-		if r, err := api.GetResults(t.Context(), &pb.ResultsRequest{Project: "p", Key: "f"}); r.GetSampleRatioMismatch() == stop {
-			t.Errorf("stopped %t: got %v, %v, want a mismatch only if exposures went on", stop, r, err)
+		if resp, err := api.GetResults(t.Context(), &pb.ResultsRequest{Project: "p", Key: "f"}); resp.GetSampleRatioMismatch() == stop {
+			t.Errorf("stopped %t: got %v, %v, want a mismatch only if the experiment kept running", stop, resp, err)
 		}
 	}
 }

@@ -13,8 +13,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/abtest"
 )
 
-// checkSampleRatio tests for a sample ratio mismatch. It compares the exposures with the flag's weights at the start and at the
-// end of the experiment and uses the better fit, so the split may be set up before or after the start. flag may be nil.
+// checkSampleRatio tests for a sample ratio mismatch (SRM): exposure counts that deviate from the configured weights by more
+// than chance explains. It tests against the weights at both the start and the end of the experiment and reports the better
+// fit, so the split may be set up before or after the start. flag may be nil.
 func checkSampleRatio(resp *pb.ExperimentResults, e *pb.StoredExperiment, flag *eval.Item, arms map[string]*arm) {
 	last := e.LastWeights
 	if e.Experiment.StoppedAt == nil {
@@ -35,7 +36,7 @@ func checkSampleRatio(resp *pb.ExperimentResults, e *pb.StoredExperiment, flag *
 	}
 }
 
-// weightList returns the weights above 0, ordered by variant.
+// weightList returns the positive weights from weightsOf, sorted by variant.
 func weightList(flag *eval.Item, e *pb.Experiment) (list []*pb.VariantWeight) {
 	weights := weightsOf(flag, e)
 	for _, variant := range slices.Sorted(maps.Keys(weights)) {
@@ -46,7 +47,8 @@ func weightList(flag *eval.Item, e *pb.Experiment) (list []*pb.VariantWeight) {
 	return list
 }
 
-// weightsOf returns the weights of the variants, if the flag has exactly one split and its weights are constant.
+// weightsOf returns the weight of each variant in the flag's percentage split, which is a "fractional" rule or a completed
+// rollout. It returns nil unless the flag has exactly one split and its weights are constant.
 func weightsOf(flag *eval.Item, e *pb.Experiment) map[string]float64 {
 	var d struct {
 		DefaultVariant string
@@ -79,11 +81,11 @@ func weightsOf(flag *eval.Item, e *pb.Experiment) map[string]float64 {
 	weights := make(map[string]float64)
 	for i, share := range splits[0] {
 		pair, isShare := share.([]any)
-		if !isShare && i == 0 { // the bucketing value
+		if !isShare && i == 0 { // an optional first argument is the expression to hash
 			continue
 		}
 
-		pair = append(pair, 1.0, 1.0) // the default weight
+		pair = append(pair, 1.0, 1.0) // pad, so that a missing weight defaults to 1
 		variant, isName := logic.Name(pair[0])
 		weight, isNumber := pair[1].(float64)
 		if !isName || !isNumber || flag.ValueOf(variant) == "" {
@@ -95,7 +97,7 @@ func weightsOf(flag *eval.Item, e *pb.Experiment) map[string]float64 {
 	return weights
 }
 
-// splitsIn returns the arguments of each fractional in a rule.
+// splitsIn returns the arguments of each "fractional" operation in a targeting rule.
 func splitsIn(rule any) (splits [][]any) {
 	if op, argument, ok := logic.Operation(rule); ok {
 		if args, _ := argument.([]any); op == "fractional" {

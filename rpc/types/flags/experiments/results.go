@@ -15,7 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/abtest"
 )
 
-// arm has the totals of a variant in all shards.
+// arm holds the exposures and conversions of one variant, summed over all shards.
 type arm struct {
 	exposures   uint32
 	conversions [state.MaxMetrics]uint32
@@ -65,7 +65,7 @@ func (s *Service) results(ctx context.Context, req *pb.ResultsRequest) (*pb.Expe
 
 // totals adds up the totals of all shards.
 func (s *Service) totals(ctx context.Context, e *pb.StoredExperiment) (arms map[string]*arm, crossovers uint32, err error) {
-	query, err := call(state.OpTotals, &pb.ExperimentRun{Run: e.Run})
+	query, err := newCall(state.OpTotals, &pb.ExperimentRun{Run: e.Run})
 	if err != nil {
 		return nil, 0, err
 	}

@@ -11,8 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 )
 
-// keepAlive is the interval of events that keep proxies from closing a stream.
-const keepAlive = 20 * time.Second
+// keepAliveInterval is the interval of keep-alive events, which prevent proxies from closing an idle stream.
+const keepAliveInterval = 20 * time.Second
 
 // Types of events.
 const (
@@ -33,24 +33,24 @@ func (s *service) eventStream(st grpc.BidiStreamingServer[evaluationpb.EventStre
 		return err
 	}
 
-	covers, err := s.covered(st.Context())
+	includesSet, err := s.setFilter(st.Context())
 	if err != nil {
 		return err
 	}
 
-	beats := time.NewTicker(keepAlive)
-	defer beats.Stop()
+	ticker := time.NewTicker(keepAliveInterval)
+	defer ticker.Stop()
 
 	events := []*event{{Type: eventReady}, {Type: eventChange}}
-	var next uint64
+	var cursor uint64
 	for {
-		entries, changed, err := s.journal.read(&next)
+		entries, changed, err := s.journal.read(&cursor)
 		if err != nil {
 			return err
 		}
 
 		for _, e := range entries {
-			if covers(e.id.String()) {
+			if includesSet(e.id.String()) {
 				events = append(events, e.event)
 			}
 		}
@@ -64,7 +64,7 @@ func (s *service) eventStream(st grpc.BidiStreamingServer[evaluationpb.EventStre
 		select {
 		case <-changed:
 			events = nil
-		case <-beats.C:
+		case <-ticker.C:
 			events = []*event{{Type: eventKeepAlive}}
 		case <-s.closing:
 			return errStopping
@@ -74,10 +74,10 @@ func (s *service) eventStream(st grpc.BidiStreamingServer[evaluationpb.EventStre
 	}
 }
 
-// covered returns a function that reports whether an event stream covers a set.
-func (s *service) covered(ctx context.Context) (func(name string) bool, error) {
+// setFilter returns a predicate that reports whether an event stream includes the changes of the named set.
+func (s *service) setFilter(ctx context.Context) (func(name string) bool, error) {
 	if selector := selectorOf(ctx); selector != "" {
-		id, err := s.selected(ctx, selector)
+		id, err := s.selectSet(ctx, selector)
 		return func(name string) bool { return name == id.String() }, err
 	}
 

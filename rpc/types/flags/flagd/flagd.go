@@ -1,5 +1,5 @@
 // Package flagd serves the gRPC protocols of flagd from the node's copy of the flags: flagd.evaluation.v2 for providers
-// that ask for each value, and flagd.sync.v1 for providers that evaluate in their own process.
+// that evaluate remotely, and flagd.sync.v1 for providers that evaluate in-process. A provider is an OpenFeature client plugin.
 //
 // The generated messages come from the same module that flagd's Go provider uses. Protobuf names are global, so with a second
 // copy, a binary that links both would panic at startup.
@@ -21,23 +21,24 @@ const (
 	SyncService       protoreflect.FullName = "flagd.sync.v1.FlagSyncService"
 )
 
-// Providers retry after UNAVAILABLE. The one for Node.js does not reconnect if a stream ends without an error.
+// These errors have the code UNAVAILABLE, which makes providers retry. The Node.js provider does not reconnect if a stream
+// ends without an error.
 var (
 	errNoCopy   = serve.Errorf(serve.Unavailable, "the node has no copy of the flags yet")
 	errStopping = serve.Errorf(serve.Unavailable, "the node is stopping")
 )
 
 type service struct {
-	count     func(id store.ID, key, variant string)
-	sets      *store.Store
-	closing   <-chan struct{}
-	journal   journal
-	documents documents
+	countUsage func(id store.ID, key, variant string)
+	sets       *store.Store
+	closing    <-chan struct{}
+	journal    journal
+	documents  documentCache
 }
 
-// Ops returns the operations of both services. They call count for each variant that they serve.
+// Ops returns the operations of both services. They report each evaluation to count, for usage statistics.
 func Ops(env serve.Env, sets *store.Store, count func(id store.ID, key, variant string)) []serve.Op {
-	s := &service{count: count, sets: sets, closing: env.Closing, journal: journal{sets: sets}, documents: documents{log: env.Log}}
+	s := &service{countUsage: count, sets: sets, closing: env.Closing, journal: journal{sets: sets}, documents: documentCache{log: env.Log}}
 	return []serve.Op{
 		serve.Handled("ResolveBoolean", 0, serve.Read, serve.Traffic, s.resolveBoolean).Filtered(),
 		serve.Handled("ResolveString", 0, serve.Read, serve.Traffic, s.resolveString).Filtered(),
@@ -59,8 +60,9 @@ func selectorOf(ctx context.Context) string {
 	return ""
 }
 
-// selected returns the set that a selector names, or an error if the node cannot serve it to the client.
-func (s *service) selected(ctx context.Context, selector string) (store.ID, error) {
+// selectSet returns the ID of the set that a selector names. It fails if the selector is invalid, the client may not read the
+// set, or the node has no copy of the flags yet.
+func (s *service) selectSet(ctx context.Context, selector string) (store.ID, error) {
 	id, err := store.ParseSelector(store.SelectorOf(ctx, selector))
 	if err == nil {
 		err = serve.Allow(ctx, id.String())

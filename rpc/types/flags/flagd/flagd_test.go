@@ -49,7 +49,7 @@ func apply(t *testing.T, c *servetest.Cluster, project, text string) {
 	synctest.Wait()
 }
 
-// stream is the server's end of a call with a stream of responses.
+// stream is a fake server-side gRPC stream that receives one request and buffers the responses in sent.
 type stream struct {
 	grpc.ServerStream
 	ctx     context.Context
@@ -70,9 +70,9 @@ func (s *stream) SendMsg(m any) error {
 	return nil
 }
 
-func open(t *testing.T, c *servetest.Cluster, method, selector string, q proto.Message) *stream {
+func open(t *testing.T, c *servetest.Cluster, method, selector string, req proto.Message) *stream {
 	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs("flagd-selector", selector))
-	s := &stream{ctx: ctx, request: q, sent: make(chan any, 100), ended: make(chan error, 1)}
+	s := &stream{ctx: ctx, request: req, sent: make(chan any, 100), ended: make(chan error, 1)}
 	go func() { s.ended <- c.Conn.Stream(method, s) }()
 	synctest.Wait()
 	return s
@@ -82,7 +82,8 @@ func events(t *testing.T, c *servetest.Cluster, selector string) *stream {
 	return open(t, c, evaluation+"EventStream", selector, &evaluationpb.EventStreamRequest{})
 }
 
-// expectChanges checks the flags in the events since its last call.
+// expectChanges drains the buffered events and checks the changes in them. Each element of want is "TYPE KEY", in sorted
+// order.
 func (s *stream) expectChanges(t *testing.T, want ...string) {
 	t.Helper()
 	var got []string
@@ -104,16 +105,16 @@ func TestIntegersAreExact(t *testing.T) {
 			"9007199254740993": "9007199254740993 OK", "1e3": "1000 OK", "0.5": "0 InvalidArgument", "1e30": "0 InvalidArgument", `"1"`: "0 InvalidArgument",
 		} {
 			apply(t, c, "default", `{"flags": {"n": {"state": "ENABLED", "variants": {"v": `+value+`}, "defaultVariant": "v"}}}`)
-			var r evaluationpb.ResolveIntResponse
-			err := c.Conn.Invoke(t.Context(), evaluation+"ResolveInt", &evaluationpb.ResolveIntRequest{FlagKey: "n"}, &r)
-			if got := fmt.Sprint(r.GetValue(), status.Code(err)); got != want {
+			var resp evaluationpb.ResolveIntResponse
+			err := c.Conn.Invoke(t.Context(), evaluation+"ResolveInt", &evaluationpb.ResolveIntRequest{FlagKey: "n"}, &resp)
+			if got := fmt.Sprint(resp.GetValue(), status.Code(err)); got != want {
 				t.Errorf("%s: got %s, want %s", value, got, want)
 			}
 		}
 	})
 }
 
-func TestEventsNameDependentFlags(t *testing.T) {
+func TestEventsIncludeDependentFlags(t *testing.T) {
 	withCluster(t, func(t *testing.T, c *servetest.Cluster) {
 		s := events(t, c, "flagSetId=shop")
 		apply(t, c, "shop", document)
@@ -140,7 +141,7 @@ func TestEventsWithoutSelectorCoverAllSets(t *testing.T) {
 	})
 }
 
-func TestNewStreamRepeatsOnlyRecentChanges(t *testing.T) {
+func TestNewStreamReplaysOnlyRecentChanges(t *testing.T) {
 	withCluster(t, func(t *testing.T, c *servetest.Cluster) {
 		events(t, c, "")
 		apply(t, c, "shop", document)
@@ -151,7 +152,7 @@ func TestNewStreamRepeatsOnlyRecentChanges(t *testing.T) {
 	})
 }
 
-func TestStreamThatMissedChangesEnds(t *testing.T) {
+func TestSlowStreamIsClosedAfterMissingChanges(t *testing.T) {
 	withCluster(t, func(t *testing.T, c *servetest.Cluster) {
 		slow := events(t, c, "")
 		time.Sleep(time.Hour) // keep-alive events fill its buffer
@@ -166,7 +167,7 @@ func TestStreamThatMissedChangesEnds(t *testing.T) {
 	})
 }
 
-func TestSyncSendsEachChangeAndNamesLeftOutFlags(t *testing.T) {
+func TestSyncSendsEachChangeAndListsOmittedFlags(t *testing.T) {
 	withCluster(t, func(t *testing.T, c *servetest.Cluster) {
 		s := open(t, c, "/flagd.sync.v1.FlagSyncService/SyncFlags", "", &syncpb.SyncFlagsRequest{Selector: "flagSetId=shop"}) //nolint:staticcheck // as older providers do
 		next := func(flags int, leftOut string) {
@@ -191,7 +192,7 @@ func TestSyncSendsEachChangeAndNamesLeftOutFlags(t *testing.T) {
 	})
 }
 
-func TestATenantGetsOnlyItsSets(t *testing.T) {
+func TestTenantReadsOnlyOwnSets(t *testing.T) {
 	withCluster(t, func(t *testing.T, c *servetest.Cluster) {
 		shop := c.As(servetest.Principal(t, "shop", "read:flags:shop/default")).Conn
 		s := &stream{ctx: t.Context(), request: &evaluationpb.EventStreamRequest{}, sent: make(chan any, 100)}

@@ -14,12 +14,12 @@ import (
 )
 
 const (
-	// journalTime is how long changes are kept. It is much longer than providers wait before they reconnect.
-	journalTime = time.Minute
-	// journalKeys limits the flag keys in the journal, not counting the newest changes.
-	journalKeys = 200_000
-	// eventKeys is the maximum number of flag keys in an event. Clients limit the size of messages.
-	eventKeys = 1000
+	// journalTTL is how long changes are kept. It is much longer than the reconnect delay of providers.
+	journalTTL = time.Minute
+	// maxJournalKeys limits the number of flag keys in the journal. The newest update may exceed it.
+	maxJournalKeys = 200_000
+	// maxEventKeys limits the number of flag keys in one event, because clients limit the size of messages.
+	maxEventKeys = 1000
 )
 
 var errBehind = serve.Errorf(serve.Unavailable, "the stream has missed changes because it was read too slowly: connect again")
@@ -30,17 +30,18 @@ type journal struct {
 	sets *store.Store
 
 	mu      sync.Mutex
-	seen    map[store.ID]*eval.Set
-	changed <-chan struct{} // closed when seen is out of date
+	seen    map[store.ID]*eval.Set // each set as of the last update
+	changed <-chan struct{}        // closed when seen is out of date
 	entries []entry
 	dropped uint64 // number of entries before entries[0]
-	keys    int    // in all entries
+	keys    int    // total number of flag keys in entries
 }
 
+// entry is one change event in the journal.
 type entry struct {
 	id    store.ID
 	at    time.Time
-	keys  int
+	keys  int // number of flag keys in event
 	event *event
 }
 
@@ -50,7 +51,7 @@ func (j *journal) read(next *uint64) (entries []entry, changed <-chan struct{}, 
 	j.mu.Lock()
 	defer j.mu.Unlock()
 
-	for len(j.entries) > 0 && time.Since(j.entries[0].at) > journalTime {
+	for len(j.entries) > 0 && time.Since(j.entries[0].at) > journalTTL {
 		j.dropOldest()
 	}
 
@@ -80,8 +81,9 @@ func (j *journal) dropOldest() {
 	j.dropped++
 }
 
+// update appends events for the sets that have changed since the last update. The caller must hold j.mu.
 func (j *journal) update() {
-	for j.keys > journalKeys {
+	for j.keys > maxJournalKeys {
 		j.dropOldest()
 	}
 
@@ -89,7 +91,7 @@ func (j *journal) update() {
 		j.seen = make(map[store.ID]*eval.Set)
 	}
 
-	j.changed = j.sets.Changed() // first, so that no change is missed
+	j.changed = j.sets.Changed() // subscribe before reading the sets, so that no change is missed
 	for _, id := range j.sets.IDs() {
 		set, _ := j.sets.Set(id)
 		if set.Revision() != j.seen[id].Revision() {
@@ -99,8 +101,9 @@ func (j *journal) update() {
 	}
 }
 
+// add appends the changes of one set, split into events of at most maxEventKeys flags.
 func (j *journal) add(id store.ID, changes map[string]*structpb.Value) {
-	for keys := range slices.Chunk(slices.Collect(maps.Keys(changes)), eventKeys) {
+	for keys := range slices.Chunk(slices.Collect(maps.Keys(changes)), maxEventKeys) {
 		flags := &structpb.Struct{Fields: make(map[string]*structpb.Value, len(keys))}
 		for _, key := range keys {
 			flags.Fields[key] = changes[key]
@@ -139,6 +142,7 @@ func changedFlags(before, after *eval.Set) map[string]*structpb.Value {
 		}
 	}
 
+	// Look for deleted flags only if the counts show that there are some.
 	if kept < before.Len(eval.Flag) {
 		for flag := range before.All(eval.Flag, "") {
 			if after.Get(flag.Name) == nil {
@@ -149,13 +153,14 @@ func changedFlags(before, after *eval.Set) map[string]*structpb.Value {
 	return changes
 }
 
-// affected returns the items that were written after the earlier set, and all that use them, directly or not.
+// affected returns the items that were written between before and after, and their direct and indirect dependents. If the
+// settings have changed, it returns all flags and segments.
 func affected(before, after *eval.Set) map[eval.Name]bool {
-	all := settingsOf(before) != settingsOf(after)
+	settingsChanged := settingsOf(before) != settingsOf(after)
 	var queue []eval.Name
 	for _, kind := range []eval.Kind{eval.Flag, eval.Segment} {
 		for item := range after.All(kind, "") {
-			if all || item.Revision > before.Revision() {
+			if settingsChanged || item.Revision > before.Revision() {
 				queue = append(queue, item.Name)
 			}
 		}

@@ -17,8 +17,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// maxRequest is the maximum size of a request in bytes, as over OFREP.
-const maxRequest = 64 << 10
+// maxRequestBytes is the maximum size of a request. OFREP has the same limit.
+const maxRequestBytes = 64 << 10
 
 type resolveRequest interface {
 	proto.Message
@@ -35,46 +35,46 @@ type resolution[T any] struct {
 }
 
 // resolve evaluates a flag whose value must be a T. Errors have the status codes that flagd uses.
-func resolve[T any](ctx context.Context, s *service, req resolveRequest, typeName string) (r resolution[T], err error) {
-	id, err := s.selected(ctx, selectorOf(ctx))
+func resolve[T any](ctx context.Context, s *service, req resolveRequest, typeName string) (res resolution[T], err error) {
+	id, err := s.selectSet(ctx, selectorOf(ctx))
 	if err != nil {
-		return r, err
+		return res, err
 	}
 
-	if size := proto.Size(req); size > maxRequest {
-		return r, serve.Invalidf("the request has %d bytes, the maximum is %d", size, maxRequest)
+	if size := proto.Size(req); size > maxRequestBytes {
+		return res, serve.Invalidf("the request has %d bytes, the maximum is %d", size, maxRequestBytes)
 	}
 
 	set, _ := s.sets.Set(id)
 	result := set.Evaluate(req.GetFlagKey(), req.GetContext().AsMap(), s.sets.Now())
 	if result.ErrorCode != eval.CodeFlagNotFound {
-		s.count(id, req.GetFlagKey(), result.Variant)
+		s.countUsage(id, req.GetFlagKey(), result.Variant)
 	}
 
 	switch result.ErrorCode {
 	case "":
 	case eval.CodeFlagNotFound:
-		return r, serve.Errorf(serve.NotFound, "no flag %.200q in %s; the selector chooses the flag set", req.GetFlagKey(), id)
+		return res, serve.Errorf(serve.NotFound, "no flag %.200q in %s; the selector chooses the flag set", req.GetFlagKey(), id)
 	case eval.CodeParseError:
-		return r, status.Error(codes.DataLoss, result.ErrorDetails)
+		return res, status.Error(codes.DataLoss, result.ErrorDetails)
 	default:
-		return r, status.Error(codes.Unknown, result.ErrorDetails)
+		return res, status.Error(codes.Unknown, result.ErrorDetails)
 	}
 
-	r.reason = result.Reason
-	if r.metadata, err = structpb.NewStruct(result.Metadata); err != nil {
-		return r, fmt.Errorf("encode the metadata of the flag: %w", err)
+	res.reason = result.Reason
+	if res.metadata, err = structpb.NewStruct(result.Metadata); err != nil {
+		return res, fmt.Errorf("encode the metadata of the flag: %w", err)
 	}
 	if result.JSON == "" {
-		return r, nil
+		return res, nil
 	}
 
-	r.value = new(T)
-	r.variant = &result.Variant
-	if json.Unmarshal([]byte(result.JSON), r.value) != nil {
-		return r, serve.Invalidf("the value of flag %q is not %s", req.GetFlagKey(), typeName)
+	res.value = new(T)
+	res.variant = &result.Variant
+	if json.Unmarshal([]byte(result.JSON), res.value) != nil {
+		return res, serve.Invalidf("the value of flag %q is not %s", req.GetFlagKey(), typeName)
 	}
-	return r, nil
+	return res, nil
 }
 
 // integer is an int64 that can also be written as 1.0 or 1e3.

@@ -30,25 +30,25 @@ func (s *service) syncFlags(st grpc.BidiStreamingServer[syncpb.SyncFlagsRequest,
 		return err
 	}
 
-	id, err := s.selected(st.Context(), syncSelector(st.Context(), req))
+	id, err := s.selectSet(st.Context(), syncSelector(st.Context(), req))
 	if err != nil {
 		return err
 	}
 
-	reached, end := s.sets.Track(st.Context(), id, "flagd")
-	defer end()
+	markSent, untrack := s.sets.Track(st.Context(), id, "flagd")
+	defer untrack()
 
-	var sent xxh3.Uint128 // a hash of the last document, so that the stream does not retain its text
+	var sentHash xxh3.Uint128 // a hash of the last document, so that the stream does not retain its text
 	for {
 		set, changed := s.sets.Set(id)
-		if text := s.documents.of(id, set); xxh3.HashString128(text) != sent {
+		if text := s.documents.get(id, set); xxh3.HashString128(text) != sentHash {
 			if err := st.Send(&syncpb.SyncFlagsResponse{FlagConfiguration: text, SyncContext: &structpb.Struct{}}); err != nil {
 				return err
 			}
-			sent = xxh3.HashString128(text)
+			sentHash = xxh3.HashString128(text)
 		}
 
-		reached(set.Revision())
+		markSent(set.Revision())
 		select {
 		case <-changed:
 		case <-s.closing:
@@ -60,12 +60,12 @@ func (s *service) syncFlags(st grpc.BidiStreamingServer[syncpb.SyncFlagsRequest,
 }
 
 func (s *service) fetchAllFlags(ctx context.Context, req *syncpb.FetchAllFlagsRequest) (*syncpb.FetchAllFlagsResponse, error) {
-	id, err := s.selected(ctx, syncSelector(ctx, req))
+	id, err := s.selectSet(ctx, syncSelector(ctx, req))
 	if err != nil {
 		return nil, err
 	}
 	set, _ := s.sets.Set(id)
-	return &syncpb.FetchAllFlagsResponse{FlagConfiguration: s.documents.of(id, set)}, nil
+	return &syncpb.FetchAllFlagsResponse{FlagConfiguration: s.documents.get(id, set)}, nil
 }
 
 // getMetadata returns the attributes that providers add to all evaluation contexts. There are none.
@@ -75,16 +75,16 @@ func getMetadata(context.Context, *syncpb.GetMetadataRequest) (*syncpb.GetMetada
 	return &syncpb.GetMetadataResponse{Metadata: &structpb.Struct{}}, nil
 }
 
-// documents caches the newest flagd document of each requested set, so that all streams of a set share one.
-type documents struct {
+// documentCache holds the newest flagd document of each requested set, so that all streams of a set share one copy.
+type documentCache struct {
 	log       *slog.Logger
-	newest    sync.Map     // of *document, by store.ID
-	bytes     atomic.Int64 // of their texts, roughly
-	rendering sync.Mutex   // held while a large document is built
+	newest    sync.Map     // maps store.ID to *document
+	bytes     atomic.Int64 // approximate total size of the cached documents
+	rendering sync.Mutex   // serializes the rendering of sets with segments, to bound memory
 }
 
-// maxDocuments is the total size in bytes at which the cache is cleared.
-const maxDocuments = 32 << 20
+// maxCacheBytes is the total size at which the cache is cleared.
+const maxCacheBytes = 32 << 20
 
 type document struct {
 	mu       sync.Mutex
@@ -92,9 +92,9 @@ type document struct {
 	text     string
 }
 
-// of returns the document of a set, or that of a later revision.
-func (d *documents) of(id store.ID, set *eval.Set) string {
-	if set.Revision() == 0 { // sets that do not exist must not use memory
+// get returns the flagd document for set, or a cached document for a later revision of it.
+func (d *documentCache) get(id store.ID, set *eval.Set) string {
+	if set.Revision() == 0 { // not cached, so that requests for nonexistent sets cannot fill the cache
 		return d.render(set)
 	}
 
@@ -108,7 +108,7 @@ func (d *documents) of(id store.ID, set *eval.Set) string {
 		before := len(doc.text)
 		doc.revision = set.Revision()
 		doc.text = d.render(set)
-		if d.bytes.Add(int64(len(doc.text)-before)) > maxDocuments {
+		if d.bytes.Add(int64(len(doc.text)-before)) > maxCacheBytes {
 			d.newest.Clear()
 			d.bytes.Store(0)
 		}
@@ -116,9 +116,9 @@ func (d *documents) of(id store.ID, set *eval.Set) string {
 	return doc.text
 }
 
-// render returns a set in flagd's format. The member $leftOut, which providers ignore, names the flags that are missing.
-// It is not in the metadata, because providers copy that into every result.
-func (d *documents) render(set *eval.Set) string {
+// render returns a set in flagd's format. Flags that flagd cannot evaluate identically are omitted, and listed in the member
+// $leftOut, which providers ignore. The list is not in the metadata, because providers copy the metadata into every result.
+func (d *documentCache) render(set *eval.Set) string {
 	if set.Len(eval.Segment) > 0 { // segments are inlined, so the document can be far larger than the set
 		d.rendering.Lock()
 		defer d.rendering.Unlock()

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// alert is what a request says about the state of a service.
+// alert is the parsed body of a request from a monitoring system.
 type alert struct {
 	firing bool
 	name   string
@@ -19,7 +19,7 @@ type alert struct {
 // parseAlert reads the webhook format of Alertmanager, which Grafana also uses. Any other body is a firing alert, unless
 // it is a JSON object whose status or state says otherwise.
 func parseAlert(body []byte) alert {
-	var m struct {
+	var payload struct {
 		Status, State, Title string
 		Alerts               []struct {
 			Status, StartsAt string
@@ -27,22 +27,22 @@ func parseAlert(body []byte) alert {
 		}
 	}
 
-	_ = json.Unmarshal(body, &m) // fields of other types stay empty
-	a := alert{firing: len(m.Alerts) == 0, name: m.Title}
-	for _, one := range m.Alerts {
+	_ = json.Unmarshal(body, &payload) // fields of other types stay empty
+	a := alert{firing: len(payload.Alerts) == 0, name: payload.Title}
+	for _, entry := range payload.Alerts {
 		// Grafana sends alerts with these names when its queries fail, and when a contact point is tested.
-		if notFiring(one.Status) || slices.Contains([]string{"DatasourceNoData", "DatasourceError", "TestAlert"}, one.Labels.Alertname) {
+		if notFiring(entry.Status) || slices.Contains([]string{"DatasourceNoData", "DatasourceError", "TestAlert"}, entry.Labels.Alertname) {
 			continue
 		}
 
 		a.firing = true
-		if since, _ := time.Parse(time.RFC3339, one.StartsAt); !since.Before(a.since) {
+		if since, _ := time.Parse(time.RFC3339, entry.StartsAt); !since.Before(a.since) {
 			a.since = since
-			a.name = one.Labels.Alertname
+			a.name = entry.Labels.Alertname
 		}
 	}
 
-	a.firing = a.firing && !notFiring(m.Status) && !notFiring(m.State)
+	a.firing = a.firing && !notFiring(payload.Status) && !notFiring(payload.State)
 	return a
 }
 
@@ -50,7 +50,7 @@ func notFiring(status string) bool {
 	return slices.Contains([]string{"resolved", "ok", "pending", "paused", "no_data"}, strings.ToLower(status))
 }
 
-// reason returns the reason for the history.
+// reason returns the text that the flag's history records for a rollback. Control characters become spaces.
 func (a alert) reason() string {
 	return strings.TrimSpace(fmt.Sprintf("alert %.100s", strings.Map(func(r rune) rune { return max(r, ' ') }, a.name)))
 }

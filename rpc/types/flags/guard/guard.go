@@ -1,6 +1,8 @@
-// Package guard rolls a flag back when a monitoring system posts an alert. It is stateless: the flag's history shows
-// whether an alert has been handled. A "release" is the last change to what the flag serves. The guard reverts the release if
-// it can prove that this enables the feature for no additional client (reach.go), and otherwise kills the flag.
+// Package guard rolls a flag back when a monitoring system posts an alert. It is stateless: the flag's history shows whether
+// an alert has been handled.
+//
+// A "release" is the last change to what the flag serves. The guard reverts the release if it can prove that reverting enables
+// the feature for no additional client (reach.go). Otherwise it kills the flag, which serves the off variant to all clients.
 package guard
 
 import (
@@ -28,8 +30,8 @@ import (
 // Pattern is the route of the guard.
 const Pattern = "POST /api/v1/flags/{project}/{key}/guard"
 
-// action marks the guard's entries in the history. It is stored and must not change.
-const action = "guard"
+// guardAction marks the guard's entries in the history. It is stored and must not change.
+const guardAction = "guard"
 
 // Guard handles alerts.
 type Guard struct{ flags *store.Store }
@@ -44,6 +46,7 @@ func (g Guard) Ops() []serve.Op {
 	})}
 }
 
+// outcome is the response body. Action is "none", "revert" or "kill".
 type outcome struct {
 	Action   string `json:"action"`
 	Reason   string `json:"reason"`
@@ -83,6 +86,8 @@ func (g Guard) Serve(w http.ResponseWriter, r *http.Request) error {
 	defer cancel()
 
 	req, a := &pb.GetRequest{Project: r.PathValue("project"), Env: query.Get("env"), Key: r.PathValue("key")}, parseAlert(body)
+
+	// Retry if the flag changes between reading it and rolling it back.
 	for {
 		o, err := g.handle(ctx, req, a, wanted == "kill")
 		if err == nil {
@@ -97,7 +102,7 @@ func (g Guard) Serve(w http.ResponseWriter, r *http.Request) error {
 }
 
 // handle acts on an alert. It returns a Conflict error if the flag changes concurrently, so simultaneous alerts act only once.
-func (g Guard) handle(ctx context.Context, req *pb.GetRequest, a alert, kill bool) (outcome, error) {
+func (g Guard) handle(ctx context.Context, req *pb.GetRequest, a alert, forceKill bool) (outcome, error) {
 	flag, err := g.flags.Get(ctx, req, eval.Flag)
 	if err != nil {
 		return outcome{}, err
@@ -113,118 +118,123 @@ func (g Guard) handle(ctx context.Context, req *pb.GetRequest, a alert, kill boo
 		return (isRollback(c.Action) || c.Action == "lift") && !c.At.AsTime().Before(a.since)
 	}
 
-	none := func(reason string) (outcome, error) { return outcome{"none", reason, flag.Revision}, nil }
+	noAction := func(reason string) (outcome, error) { return outcome{"none", reason, flag.Revision}, nil }
 	switch {
 	case !a.firing:
-		return none("no alert is firing")
+		return noAction("no alert is firing")
 	case flag.KilledVariant != "":
-		return none("the flag is killed")
+		return noAction("the flag is killed")
 	case !a.since.IsZero() && slices.ContainsFunc(history, handled):
-		return none("the alert was already handled")
+		return noAction("the alert was already handled")
 	}
 
-	if !kill && release != nil {
-		v, err := g.compare(ctx, req, flag, release)
+	if !forceKill && release != nil {
+		effect, err := g.analyzeRelease(ctx, req, flag, release)
 		switch duringAlert := !a.since.IsZero() && release.At.AsTime().After(a.since); {
 		case err != nil:
 			return outcome{}, err
-		case isRollback(release.Action) && !v.releasedAnyway(release), v.restored:
-			return none("the flag is already rolled back")
-		case v.offForAll:
-			return none("the flag is off for all clients")
-		case isRollback(release.Action), v.idle: // there is nothing to go back to
-		case duringAlert && v.narrowed:
-			return none("the flag was changed after the alert began")
-		case !duringAlert && v.widened:
-			back := &pb.RevertRequest{Project: req.Project, Env: req.Env, Key: req.Key, Revision: &flag.Revision, ToRevision: release.Revision - 1, Reason: a.reason()}
-			item, err := g.flags.Revert(ctx, back, eval.Flag, action)
+		case isRollback(release.Action) && !effect.mayHaveWidened(release), effect.restored:
+			return noAction("the flag is already rolled back")
+		case effect.offForAll:
+			return noAction("the flag is off for all clients")
+		case isRollback(release.Action), effect.noEffect: // reverting would not help, so kill the flag below
+		case duringAlert && effect.narrowed:
+			return noAction("the flag was changed after the alert began")
+		case !duringAlert && effect.widened:
+			revertReq := &pb.RevertRequest{Project: req.Project, Env: req.Env, Key: req.Key, Revision: &flag.Revision, ToRevision: release.Revision - 1, Reason: a.reason()}
+			item, err := g.flags.Revert(ctx, revertReq, eval.Flag, guardAction)
 
-			// The previous definition may have left the history, need a segment that is gone, or no longer fit.
+			// Fall back to a kill if the previous definition is no longer in the history, refers to a deleted segment, or
+			// exceeds a cap.
 			if code := serve.CodeOf(err); code != fsm.NotFound && code != fsm.Invalid && code != fsm.Exhausted {
 				return outcome{"revert", a.reason(), item.GetRevision()}, err
 			}
 		}
 	}
 
-	item, err := g.flags.Kill(ctx, &pb.KillRequest{Project: req.Project, Env: req.Env, Key: req.Key, Revision: &flag.Revision, Reason: a.reason()}, action)
+	item, err := g.flags.Kill(ctx, &pb.KillRequest{Project: req.Project, Env: req.Env, Key: req.Key, Revision: &flag.Revision, Reason: a.reason()}, guardAction)
 	if serve.CodeOf(err) == fsm.Invalid {
 		err = serve.Invalidf("the guard can only kill a flag that has an offVariant: %v", err)
 	}
 	return outcome{"kill", a.reason(), item.GetRevision()}, err
 }
 
-// comparison holds what can be proved about a flag compared with its definition before a release. Without proof, the guard kills.
-type comparison struct {
+// releaseEffect holds what can be proved by comparing a flag with its definition before a release. A false field means "not
+// proved", and without proof the guard kills the flag.
+type releaseEffect struct {
+	// offForAll means that the flag currently serves its off value to every client.
 	offForAll bool
 	// widened means that the release disabled the feature for no client, so reverting it enables the feature for none.
 	// narrowed means that the release enabled the feature for no client. Both are set for a flag without an off variant.
 	widened, narrowed bool
-	// idle means that the release changed nothing for any client.
-	idle bool
-	// usesChanged means that a segment or a prerequisite has changed since the release.
-	usesChanged bool
-	// restored means that the release of a flag without an off variant has undone the one before it.
+	// noEffect means that the release changed nothing for any client.
+	noEffect bool
+	// dependencyChanged means that a segment or a prerequisite has changed since the release.
+	dependencyChanged bool
+	// restored means that the release undid the change before it. It is set only for a flag without an off variant.
 	restored bool
 }
 
-// releasedAnyway reports whether a rollback enabled the feature for more clients, or a dependency may have done so since.
-func (v comparison) releasedAnyway(rollback *pb.Change) bool {
-	return v.usesChanged || (rollback.Action != action && v.widened && !v.narrowed)
+// mayHaveWidened reports whether the feature may have reached more clients despite a rollback: either the rollback was a
+// manual revert that enabled the feature for more clients, or a dependency has changed since.
+func (e releaseEffect) mayHaveWidened(rollback *pb.Change) bool {
+	return e.dependencyChanged || (rollback.Action != guardAction && e.widened && !e.narrowed)
 }
 
-func (g Guard) compare(ctx context.Context, req *pb.GetRequest, flag *pb.Item, release *pb.Change) (v comparison, _ error) {
+// analyzeRelease compares the current definition of a flag with its definition before release.
+func (g Guard) analyzeRelease(ctx context.Context, req *pb.GetRequest, flag *pb.Item, release *pb.Change) (effect releaseEffect, _ error) {
 	name := eval.Name{Kind: eval.Flag, Key: req.Key}
 	_, set, err := g.flags.Lookup(req.Project, req.Env)
 	if err != nil {
-		return v, err
+		return effect, err
 	}
 
 	current, err := eval.Parse(name, []byte(flag.Definition))
 	if err != nil {
-		return v, nil //nolint:nilerr // a kill also works for a definition of a newer version
+		return effect, nil //nolint:nilerr // a kill also works for a definition of a newer version
 	}
 
 	off := current.ValueOf(current.OffVariant())
 	now := g.flags.Now()
 	served := reachOf(current, off, now)
-	v.offForAll = off != "" && within(served, offForAll)
+	effect.offForAll = off != "" && isSubset(served, offForAll)
 
 	if release.Revision == 1 {
-		return v, nil
+		return effect, nil
 	}
 
 	before, err := g.flags.Get(ctx, &pb.GetRequest{Project: req.Project, Env: req.Env, Key: req.Key, AtRevision: release.Revision - 1}, eval.Flag)
 	if serve.CodeOf(err) == fsm.NotFound {
-		return v, nil
+		return effect, nil
 	} else if err != nil {
-		return v, err
+		return effect, err
 	}
 
 	earlier, err := eval.Parse(name, []byte(before.Definition))
 	if err != nil {
-		return v, nil //nolint:nilerr // as above
+		return effect, nil //nolint:nilerr // as above
 	}
 
 	if off == "" {
-		restored, err := g.restores(ctx, req, flag, before)
-		return comparison{widened: true, narrowed: true, restored: restored}, err
+		restored, err := g.undoesChange(ctx, req, flag, before)
+		return releaseEffect{widened: true, narrowed: true, restored: restored}, err
 	}
 
 	for used := range set.Needed(current.Uses()...) {
-		if set.Get(used).Revision >= release.Revision { // that may have been the release
-			v.usesChanged = set.Get(used).Revision > release.Revision
-			return v, nil
+		if set.Get(used).Revision >= release.Revision { // the change to this dependency may be what caused the alert
+			effect.dependencyChanged = set.Get(used).Revision > release.Revision
+			return effect, nil
 		}
 	}
 
 	servedBefore := reachOf(earlier, off, now)
-	v.widened, v.narrowed = within(servedBefore, served), within(served, servedBefore)
-	v.idle = v.widened && v.narrowed && len(features(off, current, earlier)) == 1
-	return v, nil
+	effect.widened, effect.narrowed = isSubset(servedBefore, served), isSubset(served, servedBefore)
+	effect.noEffect = effect.widened && effect.narrowed && len(featureValues(off, current, earlier)) == 1
+	return effect, nil
 }
 
-// restores reports whether a flag has the definition that it had before an earlier one.
-func (g Guard) restores(ctx context.Context, req *pb.GetRequest, flag, earlier *pb.Item) (bool, error) {
+// undoesChange reports whether flag has the same definition as the version that preceded earlier.
+func (g Guard) undoesChange(ctx context.Context, req *pb.GetRequest, flag, earlier *pb.Item) (bool, error) {
 	if earlier.Revision == 1 {
 		return false, nil
 	}
@@ -236,8 +246,8 @@ func (g Guard) restores(ctx context.Context, req *pb.GetRequest, flag, earlier *
 	return older.GetDefinition() == flag.Definition, err
 }
 
-// features returns the set of variant values in the definitions, except for off.
-func features(off string, definitions ...*eval.Item) map[string]bool {
+// featureValues returns the set of variant values in the definitions, except for the off value.
+func featureValues(off string, definitions ...*eval.Item) map[string]bool {
 	values := make(map[string]bool)
 	for _, d := range definitions {
 		for _, variant := range d.Variants() {
@@ -249,8 +259,8 @@ func features(off string, definitions ...*eval.Item) map[string]bool {
 	return values
 }
 
-// history returns the newest changes, back to the last release and to since, if that is set.
-// It reads no further, because comparing all versions of a large flag can take longer than a request may.
+// history returns the flag's changes, newest first, until they include the last release and, if since is set, a change before
+// since. It reads no further, because diffing all versions of a large flag can exceed the request timeout.
 func (g Guard) history(ctx context.Context, req *pb.GetRequest, since time.Time) (changes []*pb.Change, _ error) {
 	next := &pb.HistoryRequest{Project: req.Project, Env: req.Env, Key: req.Key, PageSize: 1}
 	for {
@@ -267,17 +277,17 @@ func (g Guard) history(ctx context.Context, req *pb.GetRequest, since time.Time)
 	}
 }
 
-func isRollback(a string) bool { return a == action || a == "revert" }
+func isRollback(a string) bool { return a == guardAction || a == "revert" }
 
 // lastRelease returns the newest change that affects what the definition serves, or nil if the history has none.
 func lastRelease(history []*pb.Change) *pb.Change {
-	serves := func(d *pb.Difference) bool {
+	affectsEvaluation := func(d *pb.Difference) bool {
 		field, _, _ := strings.Cut(strings.TrimPrefix(d.Path, "/"), "/")
 		return !slices.Contains([]string{"killed_variant", "description", "owners", "metadata"}, field)
 	}
 
 	for _, c := range history {
-		if slices.ContainsFunc(c.Differences, serves) {
+		if slices.ContainsFunc(c.Differences, affectsEvaluation) {
 			return c
 		}
 	}

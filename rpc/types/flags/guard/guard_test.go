@@ -28,6 +28,7 @@ func run(t *testing.T, test func(cluster)) {
 	})
 }
 
+// put writes one version of the flag for each string, with that string as the value of the variant "on".
 func (c cluster) put(versions ...string) {
 	c.t.Helper()
 	for _, v := range versions {
@@ -36,33 +37,36 @@ func (c cluster) put(versions ...string) {
 	}
 }
 
+// write puts a definition and then advances the clock, so that changes and alerts have distinct times.
 func (c cluster) write(path, definition string) {
 	c.t.Helper()
-	if status, r := c.REST("PUT", path, definition); status != 200 {
-		c.t.Fatalf("%s: got %d %v", definition, status, r)
+	if status, resp := c.REST("PUT", path, definition); status != 200 {
+		c.t.Fatalf("%s: got %d %v", definition, status, resp)
 	}
 	time.Sleep(time.Second)
 }
 
 func (c cluster) post(suffix, body string) map[string]any {
 	c.t.Helper()
-	status, r := c.REST("POST", path+suffix, body)
+	status, resp := c.REST("POST", path+suffix, body)
 	if status != 200 {
-		c.t.Errorf("%s: got %d %v, want 200", suffix, status, r)
+		c.t.Errorf("%s: got %d %v, want 200", suffix, status, resp)
 	}
-	return r
+	return resp
 }
 
-func (c cluster) alert(query, body, action, version string) {
+// expectAlert posts an alert, and checks the guard's action and that the flag's definition then contains wantText.
+func (c cluster) expectAlert(query, body, wantAction, wantText string) {
 	c.t.Helper()
-	r := c.post("/guard"+query, body)
+	resp := c.post("/guard"+query, body)
 	flag, err := pb.NewFlagsClient(c.Conn).Get(c.t.Context(), &pb.GetRequest{Project: "p", Key: "f"})
-	if r["action"] != action || !strings.Contains(flag.GetDefinition(), version) || (action == "kill" && flag.KilledVariant != "off") {
-		c.t.Errorf("%s: got %v and %v, %v, want %s and %s", body, r, flag, err, action, version)
+	if resp["action"] != wantAction || !strings.Contains(flag.GetDefinition(), wantText) || (wantAction == "kill" && flag.KilledVariant != "off") {
+		c.t.Errorf("%s: got %v and %v, %v, want %s and %s", body, resp, flag, err, wantAction, wantText)
 	}
 }
 
-func firing(name string) string {
+// firingAlert returns an Alertmanager payload for an alert that starts now.
+func firingAlert(name string) string {
 	return fmt.Sprintf(`{"status":"firing","alerts":[{"status":"firing","labels":{"alertname":%q},"startsAt":%q}]}`, name, time.Now().Format(time.RFC3339))
 }
 
@@ -71,63 +75,63 @@ func TestRepeatedAlertsRollBackOnce(t *testing.T) {
 		c.put("v1", "v2", "v3")
 		var alerts sync.WaitGroup
 		for range 8 {
-			alerts.Go(func() { c.post("/guard", firing("Errors")) })
+			alerts.Go(func() { c.post("/guard", firingAlert("Errors")) })
 		}
 		alerts.Wait()
 
-		c.alert("", "", "none", "v2")
+		c.expectAlert("", "", "none", "v2")
 		h, err := pb.NewFlagsClient(c.Conn).History(c.t.Context(), &pb.HistoryRequest{Project: "p", Key: "f"})
 		if len(h.GetChanges()) != 4 || h.Changes[0].Action != "guard" || h.Changes[0].Reason != "alert Errors" {
-			c.t.Errorf("got %v, %v, want one entry of the guard", h, err)
+			c.t.Errorf("got %v, %v, want 4 changes, the newest by the guard", h, err)
 		}
 
 		c.post("/kill", `{}`)
 		c.post("/kill", `{"lift":true}`)
-		c.alert("", "", "none", "v2")
+		c.expectAlert("", "", "none", "v2")
 	})
 }
 
-func TestAnAlertUndoesNeitherAFixNorARevert(t *testing.T) {
+func TestAlertDoesNotUndoLaterFixOrManualRevert(t *testing.T) {
 	run(t, func(c cluster) {
 		c.put("v1", "v2")
-		old := firing("Errors")
-		c.alert("", old, "revert", "v1")
+		old := firingAlert("Errors")
+		c.expectAlert("", old, "revert", "v1")
 		c.put("fix")
-		c.alert("", old, "none", "fix")
-		c.alert("", firing("Errors"), "revert", "v1")
+		c.expectAlert("", old, "none", "fix")
+		c.expectAlert("", firingAlert("Errors"), "revert", "v1")
 		c.put("v4")
 		c.post("/revert", `{}`)
-		c.alert("", "", "none", "v1")
+		c.expectAlert("", "", "none", "v1")
 	})
 }
 
-func TestOnlyFiringAlertsAct(t *testing.T) {
+func TestOnlyFiringAlertsTriggerRollback(t *testing.T) {
 	run(t, func(c cluster) {
 		c.put("v1", "v2")
-		for _, body := range []string{`{"title":1,"status":"resolved"}`, `{"state":"OK"}`, `{"alerts":[{"status":"resolved"}]}`, firing("TestAlert")} {
-			c.alert("", body, "none", "v2")
+		for _, body := range []string{`{"title":1,"status":"resolved"}`, `{"state":"OK"}`, `{"alerts":[{"status":"resolved"}]}`, firingAlert("TestAlert")} {
+			c.expectAlert("", body, "none", "v2")
 		}
 
 		for query, want := range map[string]int{"environment=test": 400, "action=undo": 400, "env=%zz": 400, "env=test": 404} {
-			if got, r := c.REST("POST", path+"/guard?"+query, ""); got != want {
-				c.t.Errorf("%s: got %d %v, want %d", query, got, r, want)
+			if got, resp := c.REST("POST", path+"/guard?"+query, ""); got != want {
+				c.t.Errorf("%s: got %d %v, want %d", query, got, resp, want)
 			}
 		}
 
-		c.alert("", "the shop is down", "revert", "v1")
+		c.expectAlert("", "the shop is down", "revert", "v1")
 	})
 }
 
-func TestTheGuardKillsOnRequestOrWithoutAPreviousDefinition(t *testing.T) {
+func TestGuardKillsOnRequestOrWithoutPreviousDefinition(t *testing.T) {
 	run(t, func(c cluster) {
 		c.put("v1")
-		old := firing("Errors")
-		c.alert("", old, "kill", "v1")
-		c.alert("", "", "none", "v1")
+		old := firingAlert("Errors")
+		c.expectAlert("", old, "kill", "v1")
+		c.expectAlert("", "", "none", "v1")
 		c.post("/kill", `{"lift":true}`)
-		c.alert("", old, "none", "v1")
+		c.expectAlert("", old, "none", "v1")
 		c.put("v2")
-		c.alert("?action=kill", firing("Errors"), "kill", "v2")
+		c.expectAlert("?action=kill", firingAlert("Errors"), "kill", "v2")
 	})
 }
 
@@ -139,12 +143,13 @@ const (
 	half    = staff + `,"rollout":{"variant":"on","steps":[{"at":"1999-01-01T00:00:00Z","percent":50}]}`
 	growing = staff + `,"rollout":{"variant":"on","steps":[{"at":"1999-01-01T00:00:00Z","percent":50},{"at":"2030-01-01T00:00:00Z","percent":100}]}`
 	on      = `"defaultVariant":"on"`
-	// These reach other callers.
+	// The reach of these two is neither a subset nor a superset of that of half.
 	lastTenth = off + `,"targeting":{"if":[{"$ref":"staff"},"on",{"fractional":[["off",9],["on",1]]}]}`
 	paying    = off + `,"targeting":{"if":[{"var":"paying"},"on"]}`
 )
 
-func (c cluster) boolean(fields ...string) {
+// putBoolean writes the segment "staff", and then one version of a boolean flag for each string of JSON fields.
+func (c cluster) putBoolean(fields ...string) {
 	c.t.Helper()
 	c.write("/api/v1/segments/p/staff", `{"keys":["ann"]}`)
 	for _, f := range fields {
@@ -152,7 +157,7 @@ func (c cluster) boolean(fields ...string) {
 	}
 }
 
-func TestARollbackNeverGivesTheFeatureToMoreClients(t *testing.T) {
+func TestRollbackNeverEnablesFeatureForMoreClients(t *testing.T) {
 	growth := []string{off, staff, tenth, half, growing, on}
 	for i, before := range growth {
 		for j, after := range growth {
@@ -167,84 +172,84 @@ func TestARollbackNeverGivesTheFeatureToMoreClients(t *testing.T) {
 			}
 
 			run(t, func(c cluster) {
-				c.boolean(before, after)
-				c.alert("", "", want, "")
+				c.putBoolean(before, after)
+				c.expectAlert("", "", want, "")
 			})
 		}
 	}
 
 	for _, other := range []string{lastTenth, paying} {
 		run(t, func(c cluster) {
-			c.boolean(other, half)
-			c.alert("", "", "kill", "")
+			c.putBoolean(other, half)
+			c.expectAlert("", "", "kill", "")
 		})
 	}
 }
 
-func TestTheGuardLooksPastChangesThatServeTheSame(t *testing.T) {
+func TestGuardSkipsMetadataOnlyChanges(t *testing.T) {
 	run(t, func(c cluster) {
-		c.boolean(off, on, on+`,"description":"checkout"`, on+`,"owners":["ann"],"metadata":{"team":"web"}`)
-		c.alert("", firing("Errors"), "revert", off)
+		c.putBoolean(off, on, on+`,"description":"checkout"`, on+`,"owners":["ann"],"metadata":{"team":"web"}`)
+		c.expectAlert("", firingAlert("Errors"), "revert", off)
 	})
 }
 
-func TestTheGuardKillsIfTheReleaseMayHaveBeenAChangeOfASegment(t *testing.T) {
+func TestGuardKillsIfSegmentChangedAfterRelease(t *testing.T) {
 	run(t, func(c cluster) {
-		c.boolean(staff, tenth)
+		c.putBoolean(staff, tenth)
 		c.write("/api/v1/segments/p/staff", `{"rule":true}`)
-		c.alert("", "", "kill", "")
+		c.expectAlert("", "", "kill", "")
 	})
 }
 
-func TestAChangeDuringAnAlertIsKeptOnlyIfItNarrows(t *testing.T) {
+func TestChangeDuringAlertIsKeptOnlyIfItNarrowsReach(t *testing.T) {
 	for change, want := range map[string]string{off: "none", tenth: "none", on: "kill", paying: "kill"} {
 		run(t, func(c cluster) {
-			c.boolean(off, half)
-			began := firing("Errors")
+			c.putBoolean(off, half)
+			began := firingAlert("Errors")
 			time.Sleep(time.Second)
-			c.boolean(change)
-			c.alert("", began, want, "")
+			c.putBoolean(change)
+			c.expectAlert("", began, want, "")
 		})
 	}
 }
 
 const onOff = `{"state":"ENABLED","variants":{"on":true,"off":false},`
 
-func TestAChangeWithoutEffectIsNotWhatTheGuardUndoes(t *testing.T) {
+func TestGuardKillsIfLastChangeHadNoEffect(t *testing.T) {
 	run(t, func(c cluster) {
 		c.write(path, onOff+`"defaultVariant":"on"}`)
 		c.write(path, onOff+`"defaultVariant":"on","offVariant":"off"}`)
-		c.alert("", "", "kill", "")
+		c.expectAlert("", "", "kill", "")
 	})
 }
 
-func TestARevertThatReleasesTheFeatureStaysGuarded(t *testing.T) {
+func TestGuardKillsAfterManualRevertEnablesFeature(t *testing.T) {
 	run(t, func(c cluster) {
 		c.write(path, onOff+`"defaultVariant":"on"}`)
 		c.write(path, onOff+`"defaultVariant":"off"}`)
 		c.post("/revert", `{}`)
 		time.Sleep(time.Second)
-		c.alert("", firing("Errors"), "kill", "")
+		c.expectAlert("", firingAlert("Errors"), "kill", "")
 	})
 }
 
-func TestASegmentThatGrowsAfterARollbackIsARelease(t *testing.T) {
+func TestGuardKillsIfSegmentGrowsAfterRollback(t *testing.T) {
 	run(t, func(c cluster) {
 		c.write("/api/v1/segments/p/s", `{"keys":["ann"]}`)
 		c.write(path, onOff+`"defaultVariant":"off","targeting":{"if":[{"$ref":"s"},"on"]}}`)
 		c.write(path, onOff+`"defaultVariant":"on"}`)
-		c.alert("", "", "revert", "$ref")
-		c.alert("", "", "none", "$ref")
+		c.expectAlert("", "", "revert", "$ref")
+		c.expectAlert("", "", "none", "$ref")
 		c.write("/api/v1/segments/p/s", `{"keys":["ann","bob"]}`)
-		c.alert("", "", "kill", "$ref")
+		c.expectAlert("", "", "kill", "$ref")
 	})
 }
 
-func TestAFixByHandIsNotUndoneWithoutAnOffVariant(t *testing.T) {
+func TestGuardKeepsManualRollbackOfFlagWithoutOffVariant(t *testing.T) {
 	run(t, func(c cluster) {
 		for _, variant := range []string{"old", "new", "old"} {
 			c.write(path, `{"state":"ENABLED","variants":{"old":"v1","new":"v2"},"defaultVariant":"`+variant+`"}`)
 		}
-		c.alert("", "", "none", `"defaultVariant":"old"`)
+		c.expectAlert("", "", "none", `"defaultVariant":"old"`)
 	})
 }

@@ -17,17 +17,17 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
 )
 
-// fullNode has no room for definitions that the guard writes.
+// fullNode simulates a full cluster: it rejects the guard's reverts, but not its kills.
 type fullNode struct{ serve.Node }
 
 func (n fullNode) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
-	if body := calls[0].Body; bytes.Contains(body, []byte(action)) && bytes.Contains(body, []byte("variants")) {
+	if body := calls[0].Body; bytes.Contains(body, []byte(guardAction)) && bytes.Contains(body, []byte("variants")) {
 		return fsm.FrameOutcome{}, fsm.Errorf(fsm.Exhausted, "full")
 	}
 	return n.Node.Do(ctx, group, calls)
 }
 
-func TestTheGuardReadsLittleHistoryAndKillsIfTheClusterIsFull(t *testing.T) {
+func TestGuardBoundsHistoryReadsAndKillsIfClusterIsFull(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := servetest.New(t, nil, serve.Type{Catalog: flags.Definitions(), Open: func(serve.Env) (*serve.Service, error) { return &serve.Service{}, nil }})
 		defer c.Close()
@@ -39,19 +39,19 @@ func TestTheGuardReadsLittleHistoryAndKillsIfTheClusterIsFull(t *testing.T) {
 		defer s.Close()
 
 		for _, value := range []string{"1", "2", "3"} {
-			q := &pb.PutRequest{Project: "p", Key: "f", Definition: `{"state":"ENABLED","variants":{"off":` + value + `}}`}
-			if _, err := s.Put(t.Context(), q, eval.Flag); err != nil {
+			req := &pb.PutRequest{Project: "p", Key: "f", Definition: `{"state":"ENABLED","variants":{"off":` + value + `}}`}
+			if _, err := s.Put(t.Context(), req, eval.Flag); err != nil {
 				t.Fatal(err)
 			}
 		}
 
 		g := New(s)
-		q := &pb.GetRequest{Project: "p", Key: "f"}
-		if changes, err := g.history(t.Context(), q, time.Time{}); len(changes) != 1 {
+		req := &pb.GetRequest{Project: "p", Key: "f"}
+		if changes, err := g.history(t.Context(), req, time.Time{}); len(changes) != 1 {
 			t.Errorf("got %v, %v, want the last change", changes, err)
 		}
 
-		if o, err := g.handle(t.Context(), q, alert{firing: true}, false); err != nil || o.Action != "kill" {
+		if o, err := g.handle(t.Context(), req, alert{firing: true}, false); err != nil || o.Action != "kill" {
 			t.Errorf("got %v, %v, want a kill", o, err)
 		}
 	})

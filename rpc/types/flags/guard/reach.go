@@ -11,22 +11,25 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/logic"
 )
 
-// reach describes which clients get a feature, meaning any value other than that of the off variant. It is a decision
-// tree whose conditions are opaque: two conditions are equal only if their text is.
+// reach describes which clients get a feature, meaning any value other than that of the off variant. It is a decision tree.
+// Each node is a condition, a percentage split, or one of the leaves offForAll and onForAll. Conditions are not interpreted:
+// two conditions are equal only if their text is.
 type reach struct {
-	// condition decides between then and otherwise. It is empty in a leaf.
+	// condition selects then if it holds, and otherwise if not. It is empty in a split and in a leaf.
 	condition string
 	then      *reach
-	// hashed identifies the bucketing value of a split. Within the hash's range from 0 to 1, certain are the spans that are sure
-	// to get the feature now, and possible those that may get it now or later. For clients without that value, otherwise applies.
-	hashed            string
+	// bucketBy identifies the expression that a split hashes to the range from 0 to 1. It is empty unless the node is a split.
+	bucketBy string
+	// certain lists the hash ranges that definitely get the feature now, and possible those that may get it now or later.
 	certain, possible []span
-	otherwise         *reach
+	// otherwise applies if the condition is false or, in a split, if the client has no value to hash.
+	otherwise *reach
 }
 
+// span is a range of hash values between 0 and 1.
 type span struct{ from, to float64 }
 
-// The leaves.
+// The two leaves of the tree. They are compared by pointer.
 var offForAll, onForAll = &reach{}, &reach{}
 
 // opaque returns a reach about which nothing is known, except that it equals any other with the same text.
@@ -60,11 +63,13 @@ func reachOf(flag *eval.Item, off string, now time.Time) *reach {
 	return r
 }
 
+// builder converts the parts of one flag's definition to reach trees.
 type builder struct {
 	flag *eval.Item
-	off  string
+	off  string // JSON value of the off variant
 }
 
+// variant returns the reach of serving the named variant to all clients.
 func (b builder) variant(name string) *reach {
 	switch b.flag.ValueOf(name) {
 	case "":
@@ -75,28 +80,29 @@ func (b builder) variant(name string) *reach {
 	return onForAll
 }
 
-// rule returns the reach of targeting. undecided applies where it gives null.
-func (b builder) rule(rule any, undecided *reach) *reach {
+// rule returns the reach of a targeting rule. fallback applies where the rule evaluates to null.
+func (b builder) rule(rule any, fallback *reach) *reach {
 	op, argument, _ := logic.Operation(rule)
 	args, _ := argument.([]any)
 	name, isName := logic.Name(rule)
 	switch {
 	case rule == nil:
-		return undecided
+		return fallback
 	case isName:
 		return b.variant(name)
 	case op == "if" || op == "?:":
-		r := undecided
+		// The arguments are pairs of condition and result, with an optional final else value. Build the tree from the end.
+		r := fallback
 		if len(args)%2 == 1 {
-			r = b.rule(args[len(args)-1], undecided)
+			r = b.rule(args[len(args)-1], fallback)
 		}
 
 		for i := len(args)/2*2 - 2; i >= 0; i -= 2 {
-			r = &reach{condition: textOf(args[i]), then: b.rule(args[i+1], undecided), otherwise: r}
+			r = &reach{condition: textOf(args[i]), then: b.rule(args[i+1], fallback), otherwise: r}
 		}
 		return r
 	case op == "fractional" && len(args) > 0:
-		if r := b.split(args, undecided); r != nil {
+		if r := b.split(args, fallback); r != nil {
 			return r
 		}
 	}
@@ -104,11 +110,11 @@ func (b builder) rule(rule any, undecided *reach) *reach {
 	return opaque(b.flag.JSON)
 }
 
-// split returns the reach of a fractional, or nil if its shares are not constant.
-func (b builder) split(shares []any, undecided *reach) *reach {
-	r := &reach{hashed: logic.TargetingKey, otherwise: undecided}
+// split returns the reach of a "fractional" operation, or nil if its variants and weights are not constant.
+func (b builder) split(shares []any, fallback *reach) *reach {
+	r := &reach{bucketBy: logic.TargetingKey, otherwise: fallback}
 	if _, isShare := shares[0].([]any); !isShare {
-		r.hashed = textOf(shares[0])
+		r.bucketBy = textOf(shares[0])
 		shares = shares[1:]
 	}
 
@@ -122,7 +128,7 @@ func (b builder) split(shares []any, undecided *reach) *reach {
 		number, _ := pair[1].(json.Number)
 		weight, err := number.Float64()
 
-		served := b.rule(pair[0], undecided)
+		served := b.rule(pair[0], fallback)
 		if err != nil || weight < 0 || (served != onForAll && served != offForAll) {
 			return nil
 		}
@@ -133,7 +139,7 @@ func (b builder) split(shares []any, undecided *reach) *reach {
 	}
 
 	if total == 0 {
-		return undecided
+		return fallback
 	}
 
 	for i, s := range r.certain {
@@ -145,7 +151,7 @@ func (b builder) split(shares []any, undecided *reach) *reach {
 }
 
 func textOf(rule any) string {
-	text, _ := json.Marshal(rule) // it was JSON before
+	text, _ := json.Marshal(rule) // cannot fail: rule was decoded from JSON
 	return string(text)
 }
 
@@ -167,63 +173,64 @@ func (ro *rollout) reach(to, from *reach, now time.Time) *reach {
 		return opaque(textOf(ro) + strconv.FormatBool(to == onForAll))
 	}
 
-	// The share is between those of the last step that has begun and the next one.
-	var least, most float64
-	begun := true
+	// The current share lies between those of the last step that has begun and the next step. maxShare also covers all later
+	// steps.
+	var minShare, maxShare float64
+	awaitingNextStep := true
 	for _, step := range ro.Steps {
 		switch share := step.Percent / 100; {
 		case !step.At.After(now):
-			least = share
-			most = share
-		case begun:
-			least = min(least, share)
-			most = max(most, share)
-			begun = false
+			minShare = share
+			maxShare = share
+		case awaitingNextStep:
+			minShare = min(minShare, share)
+			maxShare = max(maxShare, share)
+			awaitingNextStep = false
 		default:
-			most = max(most, share)
+			maxShare = max(maxShare, share)
 		}
 	}
 
-	r := &reach{hashed: logic.TargetingKey, certain: []span{{0, least}}, possible: []span{{0, most}}, otherwise: from}
+	r := &reach{bucketBy: logic.TargetingKey, certain: []span{{0, minShare}}, possible: []span{{0, maxShare}}, otherwise: from}
 	if attribute, isName := ro.BucketBy.(string); isName && attribute != "" && attribute != logic.TargetingKey {
-		r.hashed = textOf(map[string]string{"var": attribute})
+		r.bucketBy = textOf(map[string]string{"var": attribute})
 	} else if !isName && ro.BucketBy != nil {
-		r.hashed = textOf(ro.BucketBy)
+		r.bucketBy = textOf(ro.BucketBy)
 	}
 
 	switch { // at 100%, a rollout includes even clients without a bucketing value
-	case least == 1:
+	case minShare == 1:
 		r.otherwise = onForAll
-	case most == 1:
+	case maxShare == 1:
 		r.otherwise = opaque(textOf(ro))
 	}
 	return r
 }
 
-// within reports whether a is provably a subset of b: every client that gets the feature under a also gets it under b.
-func within(a, b *reach) bool {
-	steps := 100_000 // comparing different conditions can take exponential time
-	var is func(a, b *reach) bool
-	is = func(a, b *reach) bool {
-		switch steps--; {
+// isSubset reports whether a is provably a subset of b: every client that gets the feature under a also gets it under b.
+func isSubset(a, b *reach) bool {
+	stepsLeft := 100_000 // comparing different conditions can take exponential time
+	var subset func(a, b *reach) bool
+	subset = func(a, b *reach) bool {
+		switch stepsLeft--; {
 		case a == offForAll || b == onForAll:
 			return true
-		case steps < 0:
+		case stepsLeft < 0:
 			return false
 		case a.condition != "" && a.condition == b.condition:
-			return is(a.then, b.then) && is(a.otherwise, b.otherwise)
-		case a.hashed != "" && a.hashed == b.hashed:
-			return covers(b.certain, a.possible) && is(a.otherwise, b.otherwise)
-		case a.hashed != "" && covers(nil, a.possible):
-			return is(a.otherwise, b)
-		case b.hashed != "" && covers(b.certain, []span{{0, 1}}):
-			return is(a, b.otherwise)
+			return subset(a.then, b.then) && subset(a.otherwise, b.otherwise)
+		case a.bucketBy != "" && a.bucketBy == b.bucketBy:
+			return covers(b.certain, a.possible) && subset(a.otherwise, b.otherwise)
+		case a.bucketBy != "" && covers(nil, a.possible):
+			return subset(a.otherwise, b)
+		case b.bucketBy != "" && covers(b.certain, []span{{0, 1}}):
+			return subset(a, b.otherwise)
 		}
 
-		return (b.condition != "" && is(a, b.then) && is(a, b.otherwise)) || (a.condition != "" && is(a.then, b) && is(a.otherwise, b))
+		return (b.condition != "" && subset(a, b.then) && subset(a, b.otherwise)) || (a.condition != "" && subset(a.then, b) && subset(a.otherwise, b))
 	}
 
-	return is(a, b)
+	return subset(a, b)
 }
 
 // covers reports whether spans, which must be in ascending order, fully include each of others.

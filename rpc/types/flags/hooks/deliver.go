@@ -21,21 +21,21 @@ import (
 )
 
 const (
-	// poll is how often a node checks whether it has something to deliver.
-	poll       = time.Second
-	maxBackoff = 5 * time.Minute
-	// batch is the approximate number of changes that are delivered before the position is checkpointed.
-	batch = 64
-	// eventBytes is the encoded size at which an event is full.
+	// pollInterval is how often a node checks for changes to deliver. It is also the initial backoff after a failure.
+	pollInterval = time.Second
+	maxBackoff   = 5 * time.Minute
+	// batchSize is the approximate number of changes that are delivered between checkpoints.
+	batchSize = 64
+	// eventBytes is the encoded size at which a revision's changes continue in another event.
 	eventBytes = 32 << 10
 )
 
 var errDeleted = errors.New("the webhook was deleted")
 
-// supervise is the leader job of the catalog's leader. It runs one goroutine per webhook.
+// supervise is a leader job that runs on the catalog's leader. It keeps one worker goroutine running per webhook.
 func (s *Service) supervise(ctx context.Context, _ uint32, _ serve.Replica) {
 	workers := make(map[uint64]context.CancelFunc)
-	for sleep.For(ctx, sleep.UntilTick(poll)) == nil {
+	for sleep.For(ctx, sleep.UntilTick(pollInterval)) == nil {
 		all := s.settings.All()
 		if len(all) > 0 && !s.flags.Ready() {
 			all = nil
@@ -52,21 +52,21 @@ func (s *Service) supervise(ctx context.Context, _ uint32, _ serve.Replica) {
 			if workers[w.Value.Id] == nil {
 				ctx, stop := context.WithCancel(ctx)
 				workers[w.Value.Id] = stop
-				s.running.Go(func() { s.work(ctx, w.Name, w.Value.Id) })
+				s.running.Go(func() { s.runWorker(ctx, w.Name, w.Value.Id) })
 			}
 		}
 	}
 }
 
-// work delivers to one webhook until ctx ends or the webhook is deleted.
-func (s *Service) work(ctx context.Context, name string, id uint64) {
+// runWorker delivers changes to one webhook, with exponential backoff, until ctx is canceled or the webhook is deleted.
+func (s *Service) runWorker(ctx context.Context, name string, id uint64) {
 	dropBefore, err := serve.AwaitDeliveries(ctx, s.env.Node, flags.TypeID)
 	if err != nil {
 		return
 	}
 
 	var retryAt time.Time
-	for backoff := poll; ; {
+	for backoff := pollInterval; ; {
 		stored, found := s.settings.Get(name)
 		if !found || stored.Value.Id != id {
 			return
@@ -75,29 +75,30 @@ func (s *Service) work(ctx context.Context, name string, id uint64) {
 		// Replacing a webhook clears its error, which ends the backoff.
 		due := stored.Value.Webhook.Error == "" || !time.Now().Before(retryAt)
 		if due && !stored.Value.Webhook.Paused {
-			if s.round(ctx, name, stored.Value, dropBefore) {
-				backoff = poll
+			if s.deliverRound(ctx, name, stored.Value, dropBefore) {
+				backoff = pollInterval
 			} else {
 				retryAt = time.Now().Add(backoff)
 				backoff = min(2*backoff, maxBackoff)
 			}
 		}
 
-		if sleep.For(ctx, poll) != nil {
+		if sleep.For(ctx, pollInterval) != nil {
 			return
 		}
 	}
 }
 
-// round delivers one batch for each environment, stores the new positions and the error, and reports whether it all succeeded.
-func (s *Service) round(ctx context.Context, name string, w *pb.StoredWebhook, dropBefore fsm.Time) bool {
-	var moved []backlog
+// deliverRound delivers one batch per environment, and then checkpoints the delivered revisions and any error in the webhook's
+// record. It reports whether the deliveries and the checkpoint succeeded.
+func (s *Service) deliverRound(ctx context.Context, name string, w *pb.StoredWebhook, dropBefore fsm.Time) bool {
+	var advanced []backlog
 	var failure string
 	for _, b := range s.backlogs(w) {
 		before := b.delivered
 		err := s.deliver(ctx, w, &b, dropBefore)
 		if b.delivered > before {
-			moved = append(moved, b)
+			advanced = append(advanced, b)
 		}
 
 		if err != nil {
@@ -107,7 +108,7 @@ func (s *Service) round(ctx context.Context, name string, w *pb.StoredWebhook, d
 	}
 
 	// Write to the catalog only after progress or a change of state, so that a dead receiver causes a single write.
-	unchanged := len(moved) == 0 && (failure == "") == (w.Webhook.Error == "")
+	unchanged := len(advanced) == 0 && (failure == "") == (w.Webhook.Error == "")
 	if ctx.Err() != nil || unchanged {
 		return failure == ""
 	}
@@ -115,15 +116,16 @@ func (s *Service) round(ctx context.Context, name string, w *pb.StoredWebhook, d
 		s.env.Log.Warn("cannot deliver to a flag webhook; retrying", "webhook", name, "error", failure)
 	}
 
-	err := s.change(ctx, name, func(current *pb.StoredWebhook) error {
+	err := s.updateRecord(ctx, name, func(current *pb.StoredWebhook) error {
 		if current.Id != w.Id {
 			return errDeleted
 		}
 
-		for _, b := range moved {
+		for _, b := range advanced {
 			advance(current, b.id.Env, b.delivered)
 		}
 
+		// The error says nothing about a URL that was set in the meantime.
 		if current.Webhook.Url == w.Webhook.Url {
 			current.Webhook.Error = failure
 		}
@@ -133,18 +135,20 @@ func (s *Service) round(ctx context.Context, name string, w *pb.StoredWebhook, d
 	return err == nil && failure == ""
 }
 
-// deliver sends a batch of a backlog, and advances b.delivered past each revision that has arrived completely.
-// It skips the revisions from before dropBefore.
+// deliver sends one batch of a backlog, and advances b.delivered past each revision that was delivered completely. It skips
+// the revisions that were written before dropBefore.
 func (s *Service) deliver(ctx context.Context, w *pb.StoredWebhook, b *backlog, dropBefore fsm.Time) error {
-	key, err := s.env.Cipher.Decrypt(w.SealedSecret, secretPlace(w))
+	key, err := s.env.Cipher.Decrypt(w.SealedSecret, secretContext(w))
 	if err != nil {
 		return fmt.Errorf("read the secret: %w", err)
 	}
-	changes, err := s.flags.Changes(b.id, b.delivered, batch)
+
+	changes, err := s.flags.Changes(b.id, b.delivered, batchSize)
 	if err != nil {
 		return fmt.Errorf("read the history: %w", err)
 	}
-	if len(changes) == 0 { // the history no longer has them
+
+	if len(changes) == 0 { // the undelivered revisions have been trimmed from the history
 		b.delivered = b.latest
 	}
 	for len(changes) > 0 && changes[0].At.AsTime().UnixMilli() < int64(dropBefore) {
@@ -159,6 +163,7 @@ func (s *Service) deliver(ctx context.Context, w *pb.StoredWebhook, b *backlog, 
 			return err
 		}
 
+		// The message ID is deterministic, so that receivers can deduplicate redeliveries.
 		first := changes[0]
 		id := sha256.Sum256(fmt.Appendln(nil, w.Id, b.id.Env, first.Revision, first.Kind, first.Key))
 		if err := s.client.Send(ctx, w.Webhook.Url, key, fmt.Sprintf("msg_%x", id[:16]), body); err != nil {
@@ -172,7 +177,8 @@ func (s *Service) deliver(ctx context.Context, w *pb.StoredWebhook, b *backlog, 
 	return nil
 }
 
-// nextEvent returns an event with the first revision of changes, or with the first part of it.
+// nextEvent returns an event with the leading changes that share a revision. If they exceed eventBytes, it includes only a
+// prefix of them and sets More.
 func nextEvent(id store.ID, changes []*pb.Change) *pb.WebhookEvent {
 	data := &pb.ChangedFlags{Project: id.Project, Env: id.Env, Revision: changes[0].Revision}
 	size := 0

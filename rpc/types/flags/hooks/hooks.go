@@ -28,7 +28,7 @@ const (
 
 var validName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,64}$`)
 
-// Settings are the webhooks in the catalog.
+// Settings is the kind of catalog setting in which webhooks are stored.
 var Settings = serve.SettingKind[pb.StoredWebhook, *pb.StoredWebhook]{
 	Name:     "flag webhook",
 	Valid:    func(w *pb.StoredWebhook) bool { return w.Webhook != nil },
@@ -55,7 +55,7 @@ func Open(env serve.Env, flags *store.Store) (*Service, error) {
 	ctx, stop := context.WithCancel(context.Background())
 	s := &Service{env: env, flags: flags, settings: settings, client: webhook.NewClient(env.Dial), stop: stop}
 	s.running.Go(func() {
-		leaderjob.WhileLeading(ctx, env.Node, leaderjob.Options{Catalog: true, Interval: poll}, s.supervise)
+		leaderjob.WhileLeading(ctx, env.Node, leaderjob.Options{Catalog: true, Interval: pollInterval}, s.supervise)
 	})
 	return s, nil
 }
@@ -77,13 +77,15 @@ func (s *Service) Ops() []serve.Op {
 	}
 }
 
-// secretPlace returns the context to which package fieldcrypt binds a webhook's encrypted secret. It must not change.
-func secretPlace(w *pb.StoredWebhook) []byte {
+// secretContext returns the associated data to which package fieldcrypt binds a webhook's encrypted secret. It must not
+// change.
+func secretContext(w *pb.StoredWebhook) []byte {
 	return []byte("flag webhook " + w.Project + "/" + w.Webhook.Name)
 }
 
-// change edits the record of a webhook, which is empty if there is none. After a concurrent change, it calls edit again.
-func (s *Service) change(ctx context.Context, name string, edit func(*pb.StoredWebhook) error) error {
+// updateRecord applies edit to a webhook's record with compare-and-set, and calls edit again after a conflict. If the webhook
+// does not exist, edit gets an empty record.
+func (s *Service) updateRecord(ctx context.Context, name string, edit func(*pb.StoredWebhook) error) error {
 	_, err := s.settings.Update(ctx, name, func(old *pb.StoredWebhook) (*pb.StoredWebhook, error) {
 		w := cmp.Or(proto.CloneOf(old), &pb.StoredWebhook{})
 		return w, edit(w)
@@ -91,7 +93,7 @@ func (s *Service) change(ctx context.Context, name string, edit func(*pb.StoredW
 	return err
 }
 
-func (s *Service) check(req *pb.PutWebhookRequest) error {
+func (s *Service) validatePut(req *pb.PutWebhookRequest) error {
 	if !validName.MatchString(req.Name) {
 		return serve.Invalidf("name %.64q: use 1 to 64 letters, digits, _ and -", req.Name)
 	}
@@ -111,12 +113,12 @@ func (s *Service) check(req *pb.PutWebhookRequest) error {
 }
 
 func (s *Service) put(ctx context.Context, req *pb.PutWebhookRequest) (*pb.PutWebhookResponse, error) {
-	if err := s.check(req); err != nil {
+	if err := s.validatePut(req); err != nil {
 		return nil, err
 	}
 
 	resp := &pb.PutWebhookResponse{Name: req.Name}
-	return resp, s.change(ctx, req.Project+"/"+req.Name, func(w *pb.StoredWebhook) error {
+	return resp, s.updateRecord(ctx, req.Project+"/"+req.Name, func(w *pb.StoredWebhook) error {
 		old := w.Webhook
 		w.Project, w.Webhook, resp.Secret = req.Project, &pb.Webhook{Name: req.Name, Url: req.Url, Envs: req.Envs, Author: serve.Author(ctx, s.env.Node)}, ""
 
@@ -128,11 +130,13 @@ func (s *Service) put(ctx context.Context, req *pb.PutWebhookRequest) (*pb.PutWe
 		}
 
 		for _, b := range s.backlogs(w) {
+			// A newly subscribed environment starts at its current revision, so past changes are not delivered.
 			if old == nil || !follows(old, b.id.Env) {
 				advance(w, b.id.Env, b.latest)
 			}
 		}
 
+		// Without a secret in the request, keep the existing secret or generate one.
 		if req.Secret == "" {
 			if old != nil {
 				return nil
@@ -145,7 +149,7 @@ func (s *Service) put(ctx context.Context, req *pb.PutWebhookRequest) (*pb.PutWe
 			return serve.Invalidf("%v", err)
 		}
 
-		w.SealedSecret, err = s.env.Cipher.Encrypt(key, secretPlace(w))
+		w.SealedSecret, err = s.env.Cipher.Encrypt(key, secretContext(w))
 		return err
 	})
 }
@@ -175,6 +179,7 @@ func (s *Service) delete(ctx context.Context, req *pb.DeleteWebhookRequest) (*pb
 	return &pb.Acknowledged{}, s.settings.Delete(ctx, req.Project+"/"+req.Name)
 }
 
+// follows reports whether a webhook receives the changes of an environment. An empty Envs means all environments.
 func follows(w *pb.Webhook, env string) bool { return len(w.Envs) == 0 || slices.Contains(w.Envs, env) }
 
 // backlog is the range of revisions of a set that a webhook has not received.
@@ -183,7 +188,7 @@ type backlog struct {
 	delivered, latest uint32
 }
 
-// backlogs returns the backlogs that are not empty.
+// backlogs returns a webhook's backlog for each subscribed environment that has undelivered revisions.
 func (s *Service) backlogs(w *pb.StoredWebhook) (list []backlog) {
 	for _, id := range s.flags.IDs() {
 		if id.Project != w.Project || !follows(w.Webhook, id.Env) {
@@ -197,7 +202,7 @@ func (s *Service) backlogs(w *pb.StoredWebhook) (list []backlog) {
 	return list
 }
 
-// position returns nil for an environment of which nothing was delivered.
+// position returns a webhook's checkpoint for an environment, or nil if it has none.
 func position(w *pb.StoredWebhook, env string) *pb.WebhookPosition {
 	for _, p := range w.Positions {
 		if p.Env == env {
@@ -207,6 +212,7 @@ func position(w *pb.StoredWebhook, env string) *pb.WebhookPosition {
 	return nil
 }
 
+// advance moves a webhook's checkpoint for an environment forward to revision. It never moves it back.
 func advance(w *pb.StoredWebhook, env string, revision uint32) {
 	if p := position(w, env); p != nil {
 		p.Revision = max(p.Revision, revision)
@@ -244,7 +250,7 @@ func (s *Service) HeldWork(context.Context) (held []serve.HeldWork, _ error) {
 }
 
 func (s *Service) pause(ctx context.Context, name string) error {
-	return s.change(ctx, name, func(w *pb.StoredWebhook) error {
+	return s.updateRecord(ctx, name, func(w *pb.StoredWebhook) error {
 		if w.Webhook == nil {
 			return fsm.Errorf(fsm.NotFound, "no webhook %q", name)
 		}

@@ -32,8 +32,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
 )
 
-// member is a node that may lead the catalog.
-type member struct {
+// fakeNode is a node whose leadership of the catalog the test controls. It counts its catalog writes.
+type fakeNode struct {
 	serve.Node
 	leads  atomic.Bool
 	writes atomic.Int32
@@ -49,52 +49,52 @@ func (r replica) IsLeader() bool { return r.leads }
 // Applied is never behind, because the nodes share their catalog.
 func (replica) Applied() fsm.Applied { return fsm.Applied{Index: math.MaxUint64} }
 
-func (m *member) Replica(uint32) (serve.Replica, bool) { return replica{leads: m.leads.Load()}, true }
+func (m *fakeNode) Replica(uint32) (serve.Replica, bool) { return replica{leads: m.leads.Load()}, true }
 
-func (m *member) Catalog(ctx context.Context, call fsm.Call) ([]byte, error) {
+func (m *fakeNode) Catalog(ctx context.Context, call fsm.Call) ([]byte, error) {
 	m.writes.Add(1)
 	return m.Node.Catalog(ctx, call)
 }
 
-// masking stands in for encryption.
-type masking struct{}
+// encoder is a fake cipher that only encodes.
+type encoder struct{}
 
-func (masking) Encrypt(b, _ []byte) ([]byte, error) {
+func (encoder) Encrypt(b, _ []byte) ([]byte, error) {
 	return base64.StdEncoding.AppendEncode(nil, b), nil
 }
-func (masking) Decrypt(b, _ []byte) ([]byte, error) { return base64.StdEncoding.AppendDecode(nil, b) }
+func (encoder) Decrypt(b, _ []byte) ([]byte, error) { return base64.StdEncoding.AppendDecode(nil, b) }
 
 const key = "0123456789abcdef0123456789abcdef"
 
-// scene has two nodes with one catalog, and the receivers.
-type scene struct {
+// fixture has two nodes that share one catalog, and fake webhook receivers.
+type fixture struct {
 	*Service
 	t     *testing.T
-	nodes [2]member
+	nodes [2]fakeNode
 	down  atomic.Bool // the receiver "flaky" does not respond
 
 	mu     sync.Mutex
-	events map[string][]*pb.ChangedFlags
-	ids    map[string]bool
+	events map[string][]*pb.ChangedFlags // accepted events, by receiver
+	ids    map[string]bool               // the Webhook-Id of every attempted delivery
 }
 
-func run(t *testing.T, test func(*scene)) {
+func run(t *testing.T, test func(*fixture)) {
 	synctest.Test(t, func(t *testing.T) {
 		var env serve.Env
-		c := servetest.New(t, masking{}, serve.Type{Area: access.Flags, State: state.Type(), Catalog: flags.Definitions(), Open: func(e serve.Env) (*serve.Service, error) {
+		c := servetest.New(t, encoder{}, serve.Type{Area: access.Flags, State: state.Type(), Catalog: flags.Definitions(), Open: func(e serve.Env) (*serve.Service, error) {
 			env = e
 			env.Types = serve.Types{{Settings: []serve.AnySettingKind{Settings}}}
 			return &serve.Service{}, nil
 		}})
-
 		defer c.Close()
+
 		sets, err := store.Open(env)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer sets.Close()
 
-		s := &scene{t: t, events: make(map[string][]*pb.ChangedFlags), ids: make(map[string]bool)}
+		s := &fixture{t: t, events: make(map[string][]*pb.ChangedFlags), ids: make(map[string]bool)}
 		for i := range s.nodes {
 			s.nodes[i].Node, env.Node = c, &s.nodes[i]
 			env.Dial = s.dial
@@ -109,19 +109,20 @@ func run(t *testing.T, test func(*scene)) {
 	})
 }
 
-func (s *scene) dial(context.Context, string, string) (net.Conn, error) {
-	near, far := net.Pipe()
+func (s *fixture) dial(context.Context, string, string) (net.Conn, error) {
+	clientConn, serverConn := net.Pipe()
 	go func() {
-		defer far.Close()
-		if r, err := http.ReadRequest(bufio.NewReader(far)); err == nil && s.receive(r) {
-			_, _ = io.WriteString(far, "HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n")
+		defer serverConn.Close()
+		if r, err := http.ReadRequest(bufio.NewReader(serverConn)); err == nil && s.receive(r) {
+			_, _ = io.WriteString(serverConn, "HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n")
 		}
-		_, _ = io.Copy(io.Discard, far)
+		_, _ = io.Copy(io.Discard, serverConn)
 	}()
-	return near, nil
+	return clientConn, nil
 }
 
-func (s *scene) receive(r *http.Request) bool {
+// receive verifies the signature of a delivery and records its event. It reports whether the receiver responds.
+func (s *fixture) receive(r *http.Request) bool {
 	body, _ := io.ReadAll(r.Body)
 	mac := hmac.New(sha256.New, []byte(key))
 	id := r.Header.Get("Webhook-Id")
@@ -144,16 +145,17 @@ func (s *scene) receive(r *http.Request) bool {
 	return true
 }
 
-func (s *scene) add(name string, envs ...string) {
+// addWebhook creates or replaces a webhook whose receiver has the host name name.
+func (s *fixture) addWebhook(name string, envs ...string) {
 	s.t.Helper()
-	q := &pb.PutWebhookRequest{Project: "p", Name: name, Url: "http://" + name, Envs: envs, Secret: "whsec_" + base64.StdEncoding.EncodeToString([]byte(key))}
-	if _, err := s.put(s.t.Context(), q); err != nil {
+	req := &pb.PutWebhookRequest{Project: "p", Name: name, Url: "http://" + name, Envs: envs, Secret: "whsec_" + base64.StdEncoding.EncodeToString([]byte(key))}
+	if _, err := s.put(s.t.Context(), req); err != nil {
 		s.t.Fatal(err)
 	}
 }
 
 // write creates n flags in one revision.
-func (s *scene) write(project, env string, n int) {
+func (s *fixture) write(project, env string, n int) {
 	s.t.Helper()
 	list := make([]string, n)
 	for i := range list {
@@ -165,10 +167,11 @@ func (s *scene) write(project, env string, n int) {
 	}
 }
 
-// want checks the environments and revisions that a receiver has after three seconds.
-func (s *scene) want(name string, want ...string) []*pb.ChangedFlags {
+// expectEvents waits three poll intervals, and checks all events that a receiver has accepted. Each element of want is an
+// environment followed by a revision, such as "a1".
+func (s *fixture) expectEvents(name string, want ...string) []*pb.ChangedFlags {
 	s.t.Helper()
-	time.Sleep(3 * poll)
+	time.Sleep(3 * pollInterval)
 	synctest.Wait()
 
 	s.mu.Lock()
@@ -185,40 +188,40 @@ func (s *scene) want(name string, want ...string) []*pb.ChangedFlags {
 	return s.events[name]
 }
 
-func TestAWebhookGetsLaterChangesOfItsEnvironments(t *testing.T) {
-	run(t, func(s *scene) {
+func TestWebhookReceivesOnlyNewChangesOfSubscribedEnvironments(t *testing.T) {
+	run(t, func(s *fixture) {
 		s.write("p", "a", 1)
-		s.add("all")
-		s.add("some", "b")
+		s.addWebhook("all")
+		s.addWebhook("some", "b")
 		s.write("p", "a", 2)
 		s.write("p", "b", 1)
 		s.write("other", "a", 1)
-		s.want("some", "b1")
+		s.expectEvents("some", "b1")
 
-		s.add("some", "a", "b")
+		s.addWebhook("some", "a", "b")
 		if _, err := s.delete(s.t.Context(), &pb.DeleteWebhookRequest{Project: "p", Name: "all"}); err != nil {
 			s.t.Fatal(err)
 		}
 
 		s.write("p", "a", 1)
-		s.want("some", "b1", "a3")
-		s.want("all", "a2", "b1")
+		s.expectEvents("some", "b1", "a3")
+		s.expectEvents("all", "a2", "b1")
 		if strings.Contains(s.settings.All()[0].Value.String(), key) {
 			s.t.Error("the secret is stored unencrypted")
 		}
 	})
 }
 
-func TestADeadReceiverDelaysNoOtherAndCatchesUpUnderANewLeader(t *testing.T) {
-	run(t, func(s *scene) {
-		s.add("flaky")
-		s.add("good")
+func TestFailingReceiverIsIsolatedAndCatchesUpAfterLeaderChange(t *testing.T) {
+	run(t, func(s *fixture) {
+		s.addWebhook("flaky")
+		s.addWebhook("good")
 		s.write("p", "a", 1)
-		s.want("flaky", "a1")
+		s.expectEvents("flaky", "a1")
 		s.down.Store(true)
 		s.write("p", "a", 1)
 		s.write("p", "a", 1)
-		s.want("good", "a1", "a2", "a3")
+		s.expectEvents("good", "a1", "a2", "a3")
 
 		before := s.nodes[0].writes.Load()
 		time.Sleep(time.Hour)
@@ -229,23 +232,23 @@ func TestADeadReceiverDelaysNoOtherAndCatchesUpUnderANewLeader(t *testing.T) {
 		}
 
 		s.nodes[0].leads.Store(false)
-		s.want("flaky", "a1")
+		s.expectEvents("flaky", "a1")
 		s.down.Store(false)
 		s.nodes[1].leads.Store(true)
-		s.want("flaky", "a1", "a2", "a3")
+		s.expectEvents("flaky", "a1", "a2", "a3")
 
-		s.want("good", "a1", "a2", "a3")
+		s.expectEvents("good", "a1", "a2", "a3")
 		if len(s.ids) != 6 {
 			s.t.Errorf("got %d ids, want one for each of the 6 events", len(s.ids))
 		}
 	})
 }
 
-func TestALargeRevisionArrivesInParts(t *testing.T) {
-	run(t, func(s *scene) {
-		s.add("good")
+func TestLargeRevisionIsSplitIntoSeveralEvents(t *testing.T) {
+	run(t, func(s *fixture) {
+		s.addWebhook("good")
 		s.write("p", "a", 400)
-		if e := s.want("good", "a1", "a1"); !e[0].More || e[1].More || len(e[0].Changes)+len(e[1].Changes) != 400 {
+		if e := s.expectEvents("good", "a1", "a1"); !e[0].More || e[1].More || len(e[0].Changes)+len(e[1].Changes) != 400 {
 			s.t.Errorf("got %d and %d changes, more %v and %v, want 400 in all", len(e[0].Changes), len(e[1].Changes), e[0].More, e[1].More)
 		}
 	})

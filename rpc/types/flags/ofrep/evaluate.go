@@ -35,14 +35,16 @@ func evaluationOf(key string, r eval.Result) evaluation {
 	return evaluation{Key: key, Value: json.RawMessage(r.JSON), Variant: r.Variant, Reason: r.Reason, Metadata: r.Metadata}
 }
 
-func write(w http.ResponseWriter, status int, e evaluation) {
+// writeEvaluation writes e as a JSON response.
+func writeEvaluation(w http.ResponseWriter, status int, e evaluation) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(status)
 	_ = json.NewEncoder(w).Encode(e) // an error means that the client has disconnected
 }
 
-func fail(w http.ResponseWriter, status int, key, code, details string) {
-	write(w, status, evaluation{Key: key, ErrorCode: code, ErrorDetails: details})
+// writeError writes an OFREP error response.
+func writeError(w http.ResponseWriter, status int, key, code, details string) {
+	writeEvaluation(w, status, evaluation{Key: key, ErrorCode: code, ErrorDetails: details})
 }
 
 // parseBody returns the evaluation context in a body. Like flagd, it accepts an empty body.
@@ -60,13 +62,13 @@ func parseBody(body []byte) (map[string]any, error) {
 func (h *Handler) respond(ctx context.Context, w http.ResponseWriter, req *request) {
 	id, err := store.ParseSelector(req.Selector)
 	if err != nil {
-		fail(w, http.StatusBadRequest, req.Key, eval.CodeGeneral, err.Error())
+		writeError(w, http.StatusBadRequest, req.Key, eval.CodeGeneral, err.Error())
 		return
 	}
 
 	attributes, err := parseBody(req.Body)
 	if err != nil {
-		fail(w, http.StatusBadRequest, req.Key, eval.CodeInvalidContext, err.Error())
+		writeError(w, http.StatusBadRequest, req.Key, eval.CodeInvalidContext, err.Error())
 		return
 	}
 
@@ -78,17 +80,17 @@ func (h *Handler) respond(ctx context.Context, w http.ResponseWriter, req *reque
 
 	result := set.Evaluate(req.Key, attributes, h.sets.Now())
 	if result.ErrorCode != eval.CodeFlagNotFound {
-		h.count(id, req.Key, result.Variant)
+		h.countUsage(id, req.Key, result.Variant)
 	}
 
 	switch e := evaluationOf(req.Key, result); e.ErrorCode {
 	case "":
-		write(w, http.StatusOK, e)
+		writeEvaluation(w, http.StatusOK, e)
 	case eval.CodeFlagNotFound:
 		e.ErrorDetails = fmt.Sprintf("no such flag in %s; the header %s chooses the flag set", id, store.SelectorHeader)
-		write(w, http.StatusNotFound, e)
+		writeEvaluation(w, http.StatusNotFound, e)
 	default:
-		write(w, http.StatusBadRequest, e)
+		writeEvaluation(w, http.StatusBadRequest, e)
 	}
 }
 
@@ -120,7 +122,7 @@ func (h *Handler) respondBulk(ctx context.Context, w http.ResponseWriter, id sto
 		if encoder.Encode(evaluationOf(key, r)) != nil {
 			return
 		}
-		h.count(id, key, r.Variant)
+		h.countUsage(id, key, r.Variant)
 		separator = ","
 	}
 
@@ -132,8 +134,8 @@ func (h *Handler) respondBulk(ctx context.Context, w http.ResponseWriter, id sto
 		id, set.Revision(), eventsPath+"?selector="+url.QueryEscape(id.Selector()))
 }
 
-// etag hashes everything that determines the results, in the same way on all nodes. If flags depend on time, it hashes
-// the results too, so that the tag changes only when one of them does.
+// etag returns the ETag of a bulk response: a hash of all inputs of the evaluation, which is the same on all nodes. If any
+// flag depends on time, the results are hashed too, so that the tag changes when a result does.
 func (h *Handler) etag(id store.ID, set *eval.Set, attributes map[string]any, results iter.Seq2[string, eval.Result]) string {
 	hash := sha256.New()
 	if t := h.node.Topology(); t != nil { // a new cluster uses the same revisions again

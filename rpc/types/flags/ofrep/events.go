@@ -10,28 +10,28 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
 )
 
-// serveEvents tells the client to fetch its flags again after each change. It also does so at the start, because the
-// client may have missed a change, and with each heartbeat while flags depend on time.
+// serveEvents serves a stream of server-sent events that tell the client to refetch its flags. It sends one at the start,
+// because the client may have missed a change, one after each change, and one per heartbeat while any flag depends on time.
 func (h *Handler) serveEvents(w http.ResponseWriter, r *http.Request) {
-	// The EventSource of browsers cannot send headers.
-	id, ok := admit(w, r, cmp.Or(r.Header.Get(store.SelectorHeader), r.URL.Query().Get("selector")))
+	// The selector may be in the query, because a browser's EventSource cannot send headers.
+	id, ok := authorizeSet(w, r, cmp.Or(r.Header.Get(store.SelectorHeader), r.URL.Query().Get("selector")))
 	if !ok {
 		return
 	}
 
 	events := sse.Start(w)
-	beats := time.NewTicker(sse.Heartbeat)
-	defer beats.Stop()
+	ticker := time.NewTicker(sse.Heartbeat)
+	defer ticker.Stop()
 
-	sent := int64(-1)
-	beat := false
+	sentRevision := int64(-1)
+	heartbeatDue := false
 	for h.sets.Ready() { // without a copy, the stream ends and the client connects again
 		set, changed := h.sets.Set(id)
 		switch revision := int64(set.Revision()); {
-		case revision != sent || (beat && set.DependsOnTime()):
+		case revision != sentRevision || (heartbeatDue && set.DependsOnTime()):
 			events.Send(uint64(revision), fmt.Sprintf(`{"type":"refetchEvaluation","etag":"%d"}`, revision))
-			sent = revision
-		case beat:
+			sentRevision = revision
+		case heartbeatDue:
 			events.Beat()
 		}
 
@@ -41,9 +41,9 @@ func (h *Handler) serveEvents(w http.ResponseWriter, r *http.Request) {
 
 		select {
 		case <-changed:
-			beat = false
-		case <-beats.C:
-			beat = true
+			heartbeatDue = false
+		case <-ticker.C:
+			heartbeatDue = true
 		case <-r.Context().Done():
 			return
 		}

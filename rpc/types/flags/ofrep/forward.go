@@ -13,11 +13,13 @@ import (
 
 const (
 	forwardTopic = "flags/ofrep"
-	// forwardTimeout is how long a node without a copy tries to get a response. forwardRetry is the delay between attempts.
+	// forwardTimeout is how long a node without a copy tries to get a response.
 	forwardTimeout = 5 * time.Second
-	forwardRetry   = 100 * time.Millisecond
-	// maxForwarded is the maximum size of a forwarded response in bytes. In base64, it must fit into a message between nodes.
-	maxForwarded = 16 << 20
+	// forwardRetryInterval is the delay between attempts.
+	forwardRetryInterval = 100 * time.Millisecond
+	// maxForwardedBytes is the maximum size of a forwarded response. Its base64 encoding must fit into a message between
+	// nodes.
+	maxForwardedBytes = 16 << 20
 )
 
 var (
@@ -36,7 +38,7 @@ func (r *response) Header() http.Header    { return r.Headers }
 func (r *response) WriteHeader(status int) { r.Status = status }
 
 func (r *response) Write(p []byte) (int, error) {
-	if len(r.Body) > maxForwarded {
+	if len(r.Body) > maxForwardedBytes {
 		return 0, errTooLarge
 	}
 	r.Body = append(r.Body, p...)
@@ -45,23 +47,23 @@ func (r *response) Write(p []byte) (int, error) {
 
 // forward retries a request on other nodes until one of them responds, this node has a copy, or forwardTimeout has passed.
 func (h *Handler) forward(ctx context.Context, w http.ResponseWriter, req *request) {
-	attempts, cancel := context.WithTimeout(ctx, forwardTimeout)
+	forwardCtx, cancel := context.WithTimeout(ctx, forwardTimeout)
 	defer cancel()
 
 	encoded, _ := json.Marshal(req) // cannot fail for this type
 	for !h.sets.Ready() {
-		var r response
-		if body, ok := h.node.AskAny(attempts, forwardTopic, encoded); ok && json.Unmarshal(body, &r) == nil {
-			maps.Copy(w.Header(), r.Headers)
-			w.WriteHeader(r.Status)
-			_, _ = w.Write(r.Body)
+		var resp response
+		if body, ok := h.node.AskAny(forwardCtx, forwardTopic, encoded); ok && json.Unmarshal(body, &resp) == nil {
+			maps.Copy(w.Header(), resp.Headers)
+			w.WriteHeader(resp.Status)
+			_, _ = w.Write(resp.Body)
 			return
 		}
 
 		select {
-		case <-time.After(forwardRetry):
-		case <-attempts.Done():
-			fail(w, http.StatusBadRequest, req.Key, eval.CodeGeneral, errNoCopy.Error()+", and reaches no node that has one: try again")
+		case <-time.After(forwardRetryInterval):
+		case <-forwardCtx.Done():
+			writeError(w, http.StatusBadRequest, req.Key, eval.CodeGeneral, errNoCopy.Error()+", and reaches no node that has one: try again")
 			return
 		}
 	}
@@ -83,15 +85,15 @@ func (h *Handler) serveForwarded(encoded []byte) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), forwardTimeout)
 	defer cancel()
 
-	r := &response{Status: http.StatusOK, Headers: make(http.Header)}
-	h.respond(ctx, r, &req)
+	resp := &response{Status: http.StatusOK, Headers: make(http.Header)}
+	h.respond(ctx, resp, &req)
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
 
-	if len(r.Body) > maxForwarded {
-		r = &response{Headers: make(http.Header)}
-		fail(r, http.StatusBadRequest, req.Key, eval.CodeGeneral, errTooLarge.Error())
+	if len(resp.Body) > maxForwardedBytes {
+		resp = &response{Headers: make(http.Header)}
+		writeError(resp, http.StatusBadRequest, req.Key, eval.CodeGeneral, errTooLarge.Error())
 	}
-	return json.Marshal(r)
+	return json.Marshal(resp)
 }

@@ -1,4 +1,4 @@
-// Package ofrep serves the OpenFeature Remote Evaluation Protocol from the node's copy of the flags.
+// Package ofrep serves the OpenFeature Remote Evaluation Protocol (OFREP) from the node's copy of the flags.
 //
 // It avoids the statuses 429 and 5xx, because after a single 429, some providers return the defaults of all flags for a
 // while. The exception is a large request body for which the memory budget is exhausted.
@@ -26,12 +26,13 @@ const (
 	flagsPath  = "/ofrep/v1/evaluate/flags"
 	eventsPath = "/ofrep/v1/sse"
 
-	// maxBody is the maximum size of a request in bytes. It is small enough for every connection to buffer one.
-	maxBody = 64 << 10
-	// A body larger than usualBody must reserve memory from the budget: parsed, it takes up to contextCopies times its size.
-	usualBody, contextCopies = 2 << 10, 40
-	// revisionWait is how long a refetch waits for a revision that another node has announced.
-	revisionWait = time.Second
+	// maxBodyBytes is the maximum size of a request. It is small enough for every connection to buffer one.
+	maxBodyBytes = 64 << 10
+	// A body larger than smallBodyBytes must reserve memory from the budget, because its parsed form takes up to
+	// parseExpansion times its size.
+	smallBodyBytes, parseExpansion = 2 << 10, 40
+	// revisionTimeout is how long a refetch waits for a revision that another node has announced.
+	revisionTimeout = time.Second
 )
 
 // Protocol declares OFREP to the node's HTTP server.
@@ -44,26 +45,28 @@ var Protocol = &serve.Protocol{
 			return
 		}
 		key, _ := keyOf(r)
-		fail(w, http.StatusBadRequest, key, eval.CodeGeneral, err.Error())
+		writeError(w, http.StatusBadRequest, key, eval.CodeGeneral, err.Error())
 	},
 	Deny: deny,
 }
 
+// deny writes an authentication error (401) or an authorization error (403).
 func deny(w http.ResponseWriter, r *http.Request, err error) {
 	status := http.StatusForbidden
 	if serve.KindOf(err) == serve.Unauthenticated {
 		status = http.StatusUnauthorized
 	}
 	key, _ := keyOf(r)
-	fail(w, status, key, eval.CodeGeneral, err.Error())
+	writeError(w, status, key, eval.CodeGeneral, err.Error())
 }
 
-// admit returns the set that a selector names. If the selector is invalid or access is denied, it writes an error and returns false.
-func admit(w http.ResponseWriter, r *http.Request, selector string) (store.ID, bool) {
+// authorizeSet returns the ID of the set that a selector names. If the selector is invalid or access is denied, it writes an
+// error response and returns false.
+func authorizeSet(w http.ResponseWriter, r *http.Request, selector string) (store.ID, bool) {
 	id, err := store.ParseSelector(store.SelectorOf(r.Context(), selector))
 	if err != nil {
 		key, _ := keyOf(r)
-		fail(w, http.StatusBadRequest, key, eval.CodeGeneral, err.Error())
+		writeError(w, http.StatusBadRequest, key, eval.CodeGeneral, err.Error())
 	} else if err = serve.Allow(r.Context(), id.String()); err != nil {
 		deny(w, r, err)
 	}
@@ -86,15 +89,15 @@ type Node interface {
 
 // Handler serves the paths of Protocol.
 type Handler struct {
-	node  Node
-	sets  Sets
-	count func(id store.ID, key, variant string)
+	node       Node
+	sets       Sets
+	countUsage func(id store.ID, key, variant string)
 }
 
 // New returns a handler, and registers it for the requests that other nodes forward.
-// The handler calls count for each variant that it serves.
+// The handler reports each evaluation to count, for usage statistics.
 func New(node Node, sets Sets, count func(id store.ID, key, variant string)) *Handler {
-	h := &Handler{node: node, sets: sets, count: count}
+	h := &Handler{node: node, sets: sets, countUsage: count}
 	node.HandleGather(forwardTopic, h.serveForwarded)
 	return h
 }
@@ -102,7 +105,7 @@ func New(node Node, sets Sets, count func(id store.ID, key, variant string)) *Ha
 // request is an evaluation request. Nodes forward it as JSON.
 type request struct {
 	Selector string
-	// Key is empty for all flags.
+	// Key is the flag to evaluate. It is empty in a bulk evaluation of all flags.
 	Key         string
 	Body        []byte
 	IfNoneMatch string
@@ -119,19 +122,19 @@ func keyOf(r *http.Request) (key string, ok bool) {
 }
 
 func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	key, evaluation := keyOf(r)
+	key, isEvaluation := keyOf(r)
 	method := http.MethodGet
-	if evaluation {
+	if isEvaluation {
 		method = http.MethodPost
 	}
 
 	switch {
-	case !evaluation && r.URL.Path != eventsPath:
-		fail(w, http.StatusNotFound, "", eval.CodeGeneral, "unknown path: use "+flagsPath)
+	case !isEvaluation && r.URL.Path != eventsPath:
+		writeError(w, http.StatusNotFound, "", eval.CodeGeneral, "unknown path: use "+flagsPath)
 	case r.Method != method:
 		w.Header().Set("Allow", method)
-		fail(w, http.StatusMethodNotAllowed, key, eval.CodeGeneral, "wrong method: use "+method)
-	case evaluation:
+		writeError(w, http.StatusMethodNotAllowed, key, eval.CodeGeneral, "wrong method: use "+method)
+	case isEvaluation:
 		h.serveEvaluation(w, r, key)
 	default:
 		h.serveEvents(w, r)
@@ -139,18 +142,17 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 func (h *Handler) serveEvaluation(w http.ResponseWriter, r *http.Request, key string) {
-	id, ok := admit(w, r, r.Header.Get(store.SelectorHeader))
+	id, ok := authorizeSet(w, r, r.Header.Get(store.SelectorHeader))
 	if !ok {
 		return
 	}
 
-	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBody))
+	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBodyBytes))
 	if errors.As(err, new(*http.MaxBytesError)) {
-		err = fmt.Errorf("it has more than %d bytes", maxBody)
+		err = fmt.Errorf("it has more than %d bytes", maxBodyBytes)
 	}
-
 	if err != nil {
-		fail(w, http.StatusBadRequest, key, eval.CodeInvalidContext, "cannot read the body: "+err.Error())
+		writeError(w, http.StatusBadRequest, key, eval.CodeInvalidContext, "cannot read the body: "+err.Error())
 		return
 	}
 
@@ -159,10 +161,10 @@ func (h *Handler) serveEvaluation(w http.ResponseWriter, r *http.Request, key st
 		return
 	}
 
-	if len(body) > usualBody {
-		if err := budget.From(r.Context()).Reserve(r.Context(), contextCopies*int64(len(body))); err != nil {
+	if len(body) > smallBodyBytes {
+		if err := budget.From(r.Context()).Reserve(r.Context(), parseExpansion*int64(len(body))); err != nil {
 			w.Header().Set("Retry-After", "1")
-			fail(w, http.StatusTooManyRequests, key, eval.CodeGeneral, err.Error())
+			writeError(w, http.StatusTooManyRequests, key, eval.CodeGeneral, err.Error())
 			return
 		}
 	}
@@ -184,7 +186,7 @@ func (h *Handler) serveEvaluation(w http.ResponseWriter, r *http.Request, key st
 	h.forward(r.Context(), w, req)
 }
 
-// setAt waits up to revisionWait for a set to reach a revision, and returns the set. Behind a load balancer, a refetch can
+// setAt waits up to revisionTimeout for a set to reach a revision, and returns the set. Behind a load balancer, a refetch can
 // reach a different node than the one that sent the event.
 func (h *Handler) setAt(ctx context.Context, id store.ID, revision uint32) *eval.Set {
 	set, changed := h.sets.Set(id)
@@ -192,7 +194,7 @@ func (h *Handler) setAt(ctx context.Context, id store.ID, revision uint32) *eval
 		return set
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, revisionWait)
+	ctx, cancel := context.WithTimeout(ctx, revisionTimeout)
 	defer cancel()
 
 	for set.Revision() < revision && ctx.Err() == nil {

@@ -25,15 +25,15 @@ const (
 		"off": {"state": "DISABLED", ` + onOff + `},
 		"ok": {"state": "ENABLED", ` + onOff + `},
 		"pro": {"state": "ENABLED", ` + onOff + `, "targeting": {"if": [{"==": [{"var": "plan"}, "pro"]}, "on", "off"]}}}}`
-	// timed changes an hour after the start of a synctest bubble.
+	// timed has a flag that turns on an hour after the start of a synctest bubble.
 	timed = `{"flags": {"f": {"state": "ENABLED", ` + onOff + `, "targeting": {"if": [{">=": [{"var": "$flagd.timestamp"}, 946688400]}, "on", "off"]}}}}`
 )
 
-// fakeNode has the set default/default. It has no copy before the first write.
+// fakeNode implements Node and Sets with the single set default/default. It is not ready before the first write.
 type fakeNode struct {
 	handler   http.Handler
-	other     *fakeNode
-	forwarded func([]byte) ([]byte, error)
+	other     *fakeNode                    // the node to which requests are forwarded
+	forwarded func([]byte) ([]byte, error) // handles requests that other nodes forward
 
 	mu      sync.Mutex
 	set     *eval.Set
@@ -83,8 +83,8 @@ func (*fakeNode) Topology() *catalog.Topology { return nil }
 
 func (n *fakeNode) HandleGather(_ string, f func([]byte) ([]byte, error)) { n.forwarded = f }
 
-func (n *fakeNode) AskAny(_ context.Context, _ string, q []byte) ([]byte, bool) {
-	resp, err := n.other.forwarded(q)
+func (n *fakeNode) AskAny(_ context.Context, _ string, req []byte) ([]byte, bool) {
+	resp, err := n.other.forwarded(req)
 	return resp, err == nil
 }
 
@@ -99,6 +99,7 @@ func (n *fakeNode) post(path, body string, header ...string) *httptest.ResponseR
 	return w
 }
 
+// expect checks that a response has the given status, is JSON, and contains all parts.
 func expect(t *testing.T, w *httptest.ResponseRecorder, status int, parts ...string) {
 	t.Helper()
 	if w.Code != status {
@@ -116,20 +117,20 @@ func expect(t *testing.T, w *httptest.ResponseRecorder, status int, parts ...str
 }
 
 // From open-feature/java-sdk-contrib#1850.
-func TestDisabledFlagIsAResultWithoutValue(t *testing.T) {
+func TestDisabledFlagReturnsResultWithoutValue(t *testing.T) {
 	expect(t, newNode(t, document).post("/off", `{"context":{}}`), 200, `{"key":"off","reason":"DISABLED"}`)
 }
 
-func TestErrorsHaveTheKeyAndACode(t *testing.T) {
+func TestErrorsIncludeKeyAndCode(t *testing.T) {
 	n := newNode(t, document)
 	expect(t, n.post("/none", ""), 404, `"key":"none","errorCode":"FLAG_NOT_FOUND"`)
 	expect(t, n.post("/bad", `{"context":{"tier":"gold"}}`), 400, `"key":"bad","errorCode":"GENERAL"`)
-	for _, body := range []string{"{", "[]", `{"context":1}`, "{}" + strings.Repeat(" ", maxBody)} {
+	for _, body := range []string{"{", "[]", `{"context":1}`, "{}" + strings.Repeat(" ", maxBodyBytes)} {
 		expect(t, n.post("/ok", body), 400, `"key":"ok","errorCode":"INVALID_CONTEXT"`)
 	}
 }
 
-func TestSelectorChoosesTheSet(t *testing.T) {
+func TestSelectorChoosesFlagSet(t *testing.T) {
 	n := newNode(t, document)
 	for selector, status := range map[string]int{
 		"": 200, "flagSetId=default": 200, "flagSetId=default/default": 200, "flagSetId=default/prod": 404,
@@ -142,7 +143,7 @@ func TestSelectorChoosesTheSet(t *testing.T) {
 }
 
 // From flipt-io/flipt#3412.
-func TestBrokenFlagSpoilsOnlyItsOwnEntry(t *testing.T) {
+func TestBulkEvaluationIsolatesFailingFlag(t *testing.T) {
 	n := newNode(t, document)
 	expect(t, n.post("", `{"context":{"targetingKey":"u1","tier":"gold"}}`), 200,
 		`{"key":"ok","value":false,"variant":"off","reason":"STATIC"}`, `{"key":"bad","errorCode":"GENERAL"`, `{"key":"off","reason":"DISABLED"}`)
@@ -163,7 +164,7 @@ func TestETagCoversContextAndRevision(t *testing.T) {
 	expect(t, n.post("", free, "If-None-Match", tag), 200, `"key":"pro","value":false`)
 }
 
-func TestETagChangesWhenTimeChangesAResult(t *testing.T) {
+func TestETagChangesWithTimeDependentResult(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNode(t, timed)
 		tag := n.post("", "").Header().Get("ETag")
@@ -174,16 +175,16 @@ func TestETagChangesWhenTimeChangesAResult(t *testing.T) {
 	})
 }
 
-func TestRefetchWaitsBrieflyForTheRevisionOfItsEvent(t *testing.T) {
+func TestRefetchWaitsBrieflyForAnnouncedRevision(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNode(t, document)
-		time.AfterFunc(revisionWait/2, func() { n.write(t, document) })
+		time.AfterFunc(revisionTimeout/2, func() { n.write(t, document) })
 		expect(t, n.post("?flagConfigEtag=2", ""), 200, `"revision":2`)
 		expect(t, n.post("?flagConfigEtag=99", ""), 200, `"revision":2`)
 	})
 }
 
-func TestNodeWithoutCopyPassesTheCallOn(t *testing.T) {
+func TestNodeWithoutCopyForwardsRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNode(t)
 		n.other = newNode(t)

@@ -24,7 +24,7 @@ import (
 
 const allowedOrigin = "https://app.example"
 
-// behindServer puts the handler of n behind the node's server, which is starting until open is called.
+// behindServer routes the requests of n through an rpc.Server, which is not ready until open is called.
 func behindServer(t *testing.T, n *fakeNode) (s *rpc.Server, open func()) {
 	service := &serve.Service{Protocol: n.handler}
 	s = rpc.New(rpc.Options{
@@ -44,7 +44,8 @@ func behindServer(t *testing.T, n *fakeNode) (s *rpc.Server, open func()) {
 	}
 }
 
-// listen serves n with timeouts and a limit of busy connections. send makes a request on a new connection.
+// listen serves n over HTTP, with read and write timeouts and a limit on active connections. send makes a request on a new
+// connection.
 func listen(t *testing.T, n *fakeNode, connections int) (s *rpc.Server, send func(method, path string) *http.Response) {
 	s, open := behindServer(t, n)
 	open()
@@ -55,16 +56,16 @@ func listen(t *testing.T, n *fakeNode, connections int) (s *rpc.Server, send fun
 
 	transport := &http.Transport{DisableKeepAlives: true, DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) { return l.DialContext(ctx) }}
 	return s, func(method, path string) *http.Response {
-		r, err := transport.RoundTrip(httptest.NewRequest(method, "http://localhost"+path, nil))
+		resp, err := transport.RoundTrip(httptest.NewRequest(method, "http://localhost"+path, nil))
 		if err != nil {
 			t.Fatal(err)
 		}
-		t.Cleanup(func() { _ = r.Body.Close() })
-		return r
+		t.Cleanup(func() { _ = resp.Body.Close() })
+		return resp
 	}
 }
 
-func TestRequestsWaitForAStartingNode(t *testing.T) {
+func TestRequestsWaitForNodeStartup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNode(t, document)
 		_, open := behindServer(t, n)
@@ -74,7 +75,7 @@ func TestRequestsWaitForAStartingNode(t *testing.T) {
 	})
 }
 
-func TestEvaluationsAreServedBeyondTheConnectionLimit(t *testing.T) {
+func TestEvaluationsBypassConnectionLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, send := listen(t, newNode(t, document), 0)
 		if rest, ofrep := send("GET", "/openapi.json").StatusCode, send("POST", flagsPath).StatusCode; rest != 429 || ofrep != 200 {

@@ -35,61 +35,63 @@ func (Codec) Decoder(m proto.Message) func([]byte) error {
 	return nil
 }
 
-// envelope is a request with one field that holds JSON.
+// envelope decodes a request that has one string field containing JSON.
 type envelope struct {
-	request proto.Message
-	field   string
-	content *string
-	bare    bool     // the content's members may appear at the top level, next to the request's own fields
-	ignored []string // response-only fields, so that a client can send a response back as a request
+	request     proto.Message
+	field       string   // name of the field that contains JSON
+	content     *string  // points to that field in request
+	allowInline bool     // the content's members may appear at the top level, next to the request's own fields
+	ignored     []string // response-only fields, so that a client can send a response back as a request
 }
 
+// decode fills the request from a REST body. The JSON content is either the value of e.field or, if e.allowInline is set and
+// that member is absent, all the top-level members that are not fields of the request.
 func (e envelope) decode(body []byte) error {
 	if len(bytes.TrimSpace(body)) == 0 {
 		body = []byte("{}")
 	}
 
-	all, err := members(body)
+	all, err := parseMembers(body)
 	if err != nil {
 		return err
 	}
 
 	fields := e.request.ProtoReflect().Descriptor().Fields()
-	wrapped := slices.IndexFunc(all, func(m member) bool { return m.name == e.field })
-	var own, content []member
+	fieldIndex := slices.IndexFunc(all, func(m member) bool { return m.name == e.field })
+	var requestFields, content []member
 	for i, m := range all {
 		switch {
 		case slices.Contains(e.ignored, m.name):
-		case i == wrapped && m.value[0] == '{':
-		case wrapped >= 0 || !e.bare || cmp.Or(fields.ByTextName(m.name), fields.ByJSONName(m.name)) != nil:
-			own = append(own, m)
+		case i == fieldIndex && m.value[0] == '{':
+		case fieldIndex >= 0 || !e.allowInline || cmp.Or(fields.ByTextName(m.name), fields.ByJSONName(m.name)) != nil:
+			requestFields = append(requestFields, m)
 		default:
 			content = append(content, m)
 		}
 	}
 
-	if err := protojson.Unmarshal(only(body, own), e.request); err != nil {
+	if err := protojson.Unmarshal(keepMembers(body, requestFields), e.request); err != nil {
 		return err
 	}
 
-	if wrapped < 0 {
-		*e.content = string(only(body, content))
-	} else if m := all[wrapped]; m.value[0] == '{' {
+	if fieldIndex < 0 {
+		*e.content = string(keepMembers(body, content))
+	} else if m := all[fieldIndex]; m.value[0] == '{' {
 		*e.content = string(blank(body[:m.end-len(m.value)])) + string(m.value)
 	}
 	return nil
 }
 
-// member is a name and a value of a JSON object. Its text lies between start and end, with the comma before it.
+// member is a name and a value of a JSON object. start and end are its byte offsets, including the preceding comma.
 type member struct {
 	name       string
 	value      json.RawMessage
 	start, end int
 }
 
-// members splits a JSON object.
-func members(text []byte) ([]member, error) {
-	const most = 100 // no message or definition has as many fields
+// parseMembers returns the members of a JSON object, in order.
+func parseMembers(text []byte) ([]member, error) {
+	const maxMembers = 100 // no message or definition has this many fields
 	var syntax *json.SyntaxError
 	if err := json.Unmarshal(text, new(struct{})); errors.As(err, &syntax) {
 		before := text[:max(syntax.Offset-1, 0)]
@@ -112,21 +114,22 @@ func members(text []byte) ([]member, error) {
 
 		m.name, _ = name.(string)
 		m.end = int(d.InputOffset())
-		if all = append(all, m); len(all) > most {
-			return nil, fmt.Errorf("the body has more than %d fields", most)
+		if all = append(all, m); len(all) > maxMembers {
+			return nil, fmt.Errorf("the body has more than %d fields", maxMembers)
 		}
 	}
 
 	return all, nil
 }
 
-// only returns an object with some of its members, each in its original line and column.
-func only(object []byte, keep []member) []byte {
+// keepMembers returns a copy of a JSON object in which all members but keep are blanked, so that lines and columns are
+// preserved.
+func keepMembers(object []byte, keep []member) []byte {
 	text := blank(object)
 	text[bytes.IndexByte(object, '{')], text[bytes.LastIndexByte(object, '}')] = '{', '}'
 
 	for i, m := range keep {
-		if i == 0 { // without the comma
+		if i == 0 { // the first member must not have a leading comma
 			m.start += bytes.IndexByte(object[m.start:], '"')
 		}
 		copy(text[m.start:], object[m.start:m.end])
@@ -150,6 +153,8 @@ func (Codec) Rewrite(m proto.Message, text []byte) ([]byte, error) {
 	return rewrite(m.ProtoReflect().Descriptor(), text)
 }
 
+// rewrite converts the protojson encoding of a flags message, or of a list of them, to the REST form. Other values are
+// unchanged.
 func rewrite(d protoreflect.MessageDescriptor, text []byte) ([]byte, error) {
 	if d == nil || d.FullName().Parent() != "holdfast.flags.v1" || string(text) == "null" {
 		return text, nil
@@ -158,7 +163,7 @@ func rewrite(d protoreflect.MessageDescriptor, text []byte) ([]byte, error) {
 		return rewriteList(d, text)
 	}
 
-	all, err := members(text)
+	all, err := parseMembers(text)
 	if err != nil {
 		return nil, err
 	}
@@ -171,7 +176,7 @@ func rewrite(d protoreflect.MessageDescriptor, text []byte) ([]byte, error) {
 		}
 		out = append(out, more...)
 	}
-	return object(out), nil
+	return encodeObject(out), nil
 }
 
 func rewriteList(d protoreflect.MessageDescriptor, text []byte) ([]byte, error) {
@@ -184,7 +189,8 @@ func rewriteList(d protoreflect.MessageDescriptor, text []byte) ([]byte, error) 
 	return fmt.Appendf(nil, "[%s]", bytes.Join(parts, []byte(","))), err
 }
 
-// rewriteField returns the JSON members that represent a field. Empty JSON is omitted, because null would be a value.
+// rewriteField returns the REST members for one field. A string that contains JSON becomes that JSON, and a definition's
+// members are inlined into the parent. An empty string is omitted, because null is a valid flag value.
 func rewriteField(f protoreflect.FieldDescriptor, m member) (_ []member, err error) {
 	switch f.Parent().Name() + "." + f.Name() {
 	case "Item.definition", "ExportResponse.document", "ExplainResponse.value", "Difference.before", "Difference.after":
@@ -203,7 +209,7 @@ func rewriteField(f protoreflect.FieldDescriptor, m member) (_ []member, err err
 
 // snakeCase returns the fields of a definition with the names that REST uses.
 func snakeCase(definition []byte) ([]member, error) {
-	all, err := members(definition)
+	all, err := parseMembers(definition)
 	for i := range all {
 		switch m := &all[i]; m.name {
 		case "defaultVariant":
@@ -214,7 +220,7 @@ func snakeCase(definition []byte) ([]member, error) {
 			m.name = "bucket_by"
 		case "rollout":
 			if inner, err := snakeCase(m.value); err == nil {
-				m.value = object(inner)
+				m.value = encodeObject(inner)
 			}
 		}
 	}
@@ -222,8 +228,8 @@ func snakeCase(definition []byte) ([]member, error) {
 	return all, err
 }
 
-// object encodes members whose names need no escapes.
-func object(all []member) []byte {
+// encodeObject encodes members as a JSON object. Their names must not need escaping.
+func encodeObject(all []member) []byte {
 	text := []byte{'{'}
 	for i, m := range all {
 		if i > 0 {

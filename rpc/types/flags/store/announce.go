@@ -23,10 +23,11 @@ func (d *draft) describe() (*change.Plan, error) {
 		add := func(before, after string) {
 			p.Edits = append(p.Edits, change.Edit{
 				Noun: string(name.Kind), Name: d.commit.Set + "/" + name.Key, Revision: uint64(old.Revision), Before: before, After: after,
-				Schema: definitions{},
+				Schema: auditSchema{},
 			})
 		}
 
+		// A kill that turns the feature off lists no affected flags, which exempts it from approval.
 		if d.commit.Isolation != pb.Isolation_ISOLATION_KILL {
 			add(old.JSON, e.Definition)
 		} else if switchesOff(old, e.KilledVariant) {
@@ -47,6 +48,7 @@ func switchesOff(flag *eval.Item, variant string) bool {
 	return variant != "" && (variant == flag.OffVariant() || (flag.OffVariant() == "" && flag.Killed == ""))
 }
 
+// killState encodes a kill state as JSON, so that it can be diffed like a definition.
 func killState(variant string) string { return change.JSON(&pb.Item{KilledVariant: variant}) }
 
 // affected returns the edited flags, and those that depend on an edited item.
@@ -67,8 +69,8 @@ func (d *draft) affected() (flags []string) {
 	return flags
 }
 
-// basis lists the revisions of the items that the new definitions depend on. These items may not be protected by an
-// approval policy yet, so they could change while an approval is pending.
+// basis implements change.Plan.Basis. It lists the revisions of the items that the new definitions depend on. These items may
+// not be protected by an approval policy yet, so they could change while an approval is pending.
 func (d *draft) basis() string {
 	var used []eval.Name
 	for _, item := range d.written {
@@ -117,11 +119,11 @@ func (s *Store) describeSplit(ctx context.Context, req *pb.SetSplitRequest) (*ch
 	var flags []string
 	p := &change.Plan{Kind: change.Flag, Affects: func() []string { return flags }}
 	for _, id := range append([]ID{template}, s.IDs()...) {
-		if set := s.replica(id).set; id.Project == req.Project && splitOf(set) != req.Split {
+		if set := s.published(id).set; id.Project == req.Project && splitOf(set) != req.Split {
 			flags = appendFlags(flags, id.String(), set)
 			p.Edits = append(p.Edits, change.Edit{
 				Noun: string(eval.Settings), Name: id.String(),
-				Before: change.JSON(settings{Split: splitOf(set)}), After: change.JSON(settings{Split: req.Split}), Schema: definitions{},
+				Before: change.JSON(settings{Split: splitOf(set)}), After: change.JSON(settings{Split: req.Split}), Schema: auditSchema{},
 			})
 		}
 	}

@@ -14,13 +14,14 @@ import (
 
 // Limits on the total over all sets. Every node keeps all definitions in memory and their history on disk.
 const (
+	// maxSets counts only sets that have a flag or a segment.
 	maxSets = 10_000
-	// maxSetsEver also counts empty sets, until the tombstones of their items expire.
-	maxSetsEver     = 100_000
-	maxItems        = 250_000
-	maxBytes        = 128 << 20
-	maxHistoryBytes = 4 << 30
-	maxMemory       = 1 << 30 // see memoryCap
+	// maxSetsWithHistory also counts empty sets, until the tombstones of their items expire.
+	maxSetsWithHistory = 100_000
+	maxItems           = 250_000
+	maxBytes           = 128 << 20
+	maxHistoryBytes    = 4 << 30
+	maxMemory          = 1 << 30 // see memoryCap
 )
 
 // memoryCap returns the cap on the memory for flags on a node with the given value of --memory, which is 0 in tests.
@@ -39,9 +40,11 @@ type setCap struct {
 	measure    func(*eval.Set) int64
 }
 
-func itemsOf(set *eval.Set) int64 { return int64(set.Len(eval.Flag) + set.Len(eval.Segment)) }
+// countItems returns the number of flags and segments in a set.
+func countItems(set *eval.Set) int64 { return int64(set.Len(eval.Flag) + set.Len(eval.Segment)) }
 
-func bytesOf(set *eval.Set) (n int64) {
+// definitionBytes returns the total size of the flag and segment definitions in a set.
+func definitionBytes(set *eval.Set) (n int64) {
 	for _, kind := range []eval.Kind{eval.Flag, eval.Segment} {
 		for item := range set.All(kind, "") {
 			n += int64(len(item.JSON))
@@ -66,10 +69,10 @@ func (s *Store) checkCaps(ctx context.Context, base, next *eval.Set, written int
 	for _, c := range []setCap{
 		{
 			tenant.Cap{Max: maxSets, Unit: "flag sets that are not empty", Advice: "delete all flags and segments of one"},
-			int64(len(s.sets)) + 1, func(set *eval.Set) int64 { return min(itemsOf(set), 1) },
+			int64(len(s.sets)) + 1, func(set *eval.Set) int64 { return min(countItems(set), 1) },
 		},
-		{tenant.Cap{Max: maxItems, Unit: "flags and segments", Advice: deleteSome}, used.GetItems() + itemsOf(next), itemsOf},
-		{tenant.Cap{Max: maxBytes, Unit: "bytes of flags and segments", Advice: deleteSome}, used.GetBytes() + written, bytesOf},
+		{tenant.Cap{Max: maxItems, Unit: "flags and segments", Advice: deleteSome}, used.GetItems() + countItems(next), countItems},
+		{tenant.Cap{Max: maxBytes, Unit: "bytes of flags and segments", Advice: deleteSome}, used.GetBytes() + written, definitionBytes},
 		{tenant.Cap{Max: s.memoryCap, Unit: "bytes of memory for flags", Advice: deleteSome + ", or raise --memory"}, s.memory + next.Memory(), (*eval.Set).Memory},
 	} {
 		// While at most half of a cap is in use, no tenant can be over its share.
@@ -96,16 +99,16 @@ func (s *Store) checkCaps(ctx context.Context, base, next *eval.Set, written int
 
 // checkStoredCaps checks the caps that need the catalog's rows: the number of sets with a history, and the history's size.
 func (s *Store) checkStoredCaps(ctx context.Context, base, next *eval.Set, written int64) error {
-	totals, _ := s.position()
-	if used := totals.GetUsed(); used.GetSets() < maxSetsEver/2 && used.GetHistoryBytes()+written <= maxHistoryBytes/2 {
+	totals, _ := s.currentTotals()
+	if used := totals.GetUsed(); used.GetSets() < maxSetsWithHistory/2 && used.GetHistoryBytes()+written <= maxHistoryBytes/2 {
 		return nil
 	}
 
 	var sets, history tenant.Use
-	if itemsOf(base) == 0 && itemsOf(next) > 0 {
+	if countItems(base) == 0 && countItems(next) > 0 {
 		sets.More = 1
 	}
-	if bytesOf(next) > bytesOf(base) { // kills and deletions are always allowed
+	if definitionBytes(next) > definitionBytes(base) { // kills and deletions are always allowed
 		history.More = written
 	}
 	if sets.More+history.More == 0 {
@@ -124,36 +127,36 @@ func (s *Store) checkStoredCaps(ctx context.Context, base, next *eval.Set, writt
 	})
 
 	return cmp.Or(err,
-		tenant.Cap{Max: maxSetsEver, Unit: "flag sets", Advice: "use a project and environment that has flags"}.Check(caller, sets),
+		tenant.Cap{Max: maxSetsWithHistory, Unit: "flag sets", Advice: "use a project and environment that has flags"}.Check(caller, sets),
 		tenant.Cap{Max: maxHistoryBytes, Unit: "bytes of flag history", Advice: "delete some flags, which are then forgotten after a day"}.Check(caller, history))
 }
 
 // Caps returns the caps of flags, for metrics.
 func (s *Store) Caps() []serve.Cap {
-	stored := func(name string, most int64, used func(*pb.Capacity) int64) serve.Cap {
-		return serve.Cap{Name: name, Max: most, Used: func() int64 {
+	stored := func(name string, limit int64, used func(*pb.Capacity) int64) serve.Cap {
+		return serve.Cap{Name: name, Max: limit, Used: func() int64 {
 			rows, done := s.view()
 			defer done()
-			totals, _ := flags.Totals(rows) // refresh logs a catalog that cannot be read
+			totals, _ := flags.Totals(rows) // refresh already logs read errors
 			return used(totals.GetUsed())
 		}}
 	}
 
-	inMemory := func(name string, most int64, of func(*eval.Set) int64) serve.Cap {
-		return serve.Cap{Name: name, Max: most, Used: func() (sum int64) {
+	inMemory := func(name string, limit int64, measure func(*eval.Set) int64) serve.Cap {
+		return serve.Cap{Name: name, Max: limit, Used: func() (sum int64) {
 			s.mu.RLock()
 			defer s.mu.RUnlock()
 			for _, r := range s.sets {
-				sum += of(r.set)
+				sum += measure(r.set)
 			}
 			return sum
 		}}
 	}
 
 	return []serve.Cap{
-		inMemory("flag_sets", maxSets, func(set *eval.Set) int64 { return min(itemsOf(set), 1) }),
+		inMemory("flag_sets", maxSets, func(set *eval.Set) int64 { return min(countItems(set), 1) }),
 		inMemory("flag_memory_bytes", s.memoryCap, (*eval.Set).Memory),
-		stored("flag_sets_with_history", maxSetsEver, (*pb.Capacity).GetSets),
+		stored("flag_sets_with_history", maxSetsWithHistory, (*pb.Capacity).GetSets),
 		stored("flag_items", maxItems, (*pb.Capacity).GetItems),
 		stored("flag_bytes", maxBytes, (*pb.Capacity).GetBytes),
 		stored("flag_history_bytes", maxHistoryBytes, (*pb.Capacity).GetHistoryBytes),

@@ -28,20 +28,21 @@ import (
 )
 
 const (
-	// chunkBytes leaves room in a frame for the other fields of a command.
+	// chunkBytes is the size of a staged chunk, and the largest commit that is sent without staging. It leaves space in a
+	// frame for the other fields of a command.
 	chunkBytes = 192 << 10
 	// parallelChunks limits the chunks in flight. It is small so that other commands do not queue behind a whole upload.
 	parallelChunks = 3
-	// killKeyWait is how long a kill waits for the shard of its idempotency key.
-	killKeyWait = 500 * time.Millisecond
-	// retryPause is the maximum random delay between two attempts of a write that conflicts with other writes.
-	retryPause = 10 * time.Millisecond
+	// killKeyTimeout is how long a kill waits for the shard of its idempotency key.
+	killKeyTimeout = 500 * time.Millisecond
+	// maxRetryDelay is the maximum random delay between two attempts of a write that conflicts with other writes.
+	maxRetryDelay = 10 * time.Millisecond
 )
 
 // write is a request that changes one set.
 type write struct {
 	id      ID
-	name    eval.Name // of the item, if the request is for one
+	name    eval.Name // the target item; zero if the request is for the whole set
 	request interface {
 		proto.Message
 		GetReason() string
@@ -55,7 +56,7 @@ func (s *Store) Current(ctx context.Context, id ID) (*eval.Set, error) {
 	if _, err := s.catchUp(ctx, &pb.HeadQuery{}); err != nil {
 		return nil, err
 	}
-	return s.replica(id).set, nil
+	return s.published(id).set, nil
 }
 
 // catchUp reads the catalog's sequence number with a linearizable query, and waits until the node's copy has reached it.
@@ -141,14 +142,15 @@ func execute[R any](ctx context.Context, s *Store, w write, respond func(*fsm.Vi
 	return respond(rows, w, receipt)
 }
 
-// callerOf is like serve.CallerOf, except that a kill proceeds if the shard of its idempotency key is unavailable. That shard
-// only detects the reuse of a key for a different request. The catalog's idempotency record still deduplicates the kill.
+// callerOf identifies a request for deduplication, using serve.CallerOf. A kill proceeds even if the shard of its idempotency
+// key is unavailable: that shard only detects the reuse of a key for a different request, and the catalog's idempotency record
+// still deduplicates the kill.
 func (s *Store) callerOf(ctx context.Context, request proto.Message) (serve.Caller, error) {
 	if req, ok := request.(*pb.KillRequest); !ok || req.Lift {
 		return serve.CallerOf(ctx, s.node, request)
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, killKeyWait)
+	ctx, cancel := context.WithTimeout(ctx, killKeyTimeout)
 	defer cancel()
 
 	caller, err := serve.CallerOf(ctx, s.node, request)
@@ -164,7 +166,7 @@ type attempts struct {
 	write
 	requestID          string // key of the idempotency record; empty if the request has no idempotency key
 	writer             uint64 // random ID under which the write asks to reserve the set; 0 until it asks
-	kill               bool   // the write kills a flag or lifts a kill
+	isKill             bool   // the write kills a flag or lifts a kill
 	mayHoldReservation bool   // the set may be reserved for this write
 }
 
@@ -187,7 +189,7 @@ func (a *attempts) run(ctx context.Context) (*pb.Receipt, error) {
 
 	// The write lost a race. Queue behind this node's other retrying writers, so that they do not keep invalidating each
 	// other. A kill is too urgent to queue, and a write that holds the reservation would block the writers ahead of it.
-	if !a.kill && !a.mayHoldReservation {
+	if !a.isKill && !a.mayHoldReservation {
 		lock := a.retryLocks[xxh3.HashString(a.id.String())%uint64(len(a.retryLocks))]
 		select {
 		case lock <- struct{}{}:
@@ -208,7 +210,7 @@ func (a *attempts) run(ctx context.Context) (*pb.Receipt, error) {
 			return receipt, nil
 		}
 
-		if err := sleep.For(ctx, rand.N(retryPause)); err != nil {
+		if err := sleep.For(ctx, rand.N(maxRetryDelay)); err != nil {
 			return nil, fmt.Errorf("wait for other writes to %s: %w", a.id, err)
 		}
 	}
@@ -243,10 +245,10 @@ func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
 		return &pb.Receipt{Revision: c.Base}, nil
 	}
 
-	a.kill = c.Isolation == pb.Isolation_ISOLATION_KILL
+	a.isKill = c.Isolation == pb.Isolation_ISOLATION_KILL
 	c.Actor = strings.ToValidUTF8(serve.Actor(ctx), "?")
 	c.Reason = a.request.GetReason()
-	c.Capacity = &pb.Capacity{Sets: maxSetsEver, Items: maxItems, Bytes: maxBytes, HistoryBytes: maxHistoryBytes}
+	c.Capacity = &pb.Capacity{Sets: maxSetsWithHistory, Items: maxItems, Bytes: maxBytes, HistoryBytes: maxHistoryBytes}
 
 	if c.SizeVT() > chunkBytes {
 		a.requestReservation() // already on the first attempt, because each one uploads the edits again
@@ -286,14 +288,14 @@ func (s *Store) stage(ctx context.Context, c *pb.Commit) error {
 	c.Edits = nil
 	c.Upload = rand.Uint64()
 
-	sending, ctx := errgroup.WithContext(ctx)
-	sending.SetLimit(parallelChunks)
+	uploads, ctx := errgroup.WithContext(ctx)
+	uploads.SetLimit(parallelChunks)
 
 	for part := range slices.Chunk(data, chunkBytes) {
 		chunk := &pb.Chunk{Upload: c.Upload, Index: c.Chunks, Data: part, Owner: serve.OwnerOf(s.node, access.From(ctx))}
 		c.Chunks++
 
-		sending.Go(func() error {
+		uploads.Go(func() error {
 			if err := ctx.Err(); err != nil {
 				return err
 			}
@@ -303,7 +305,7 @@ func (s *Store) stage(ctx context.Context, c *pb.Commit) error {
 	}
 
 	// Chunks have no effect without a commit, so the outcome of the write is known even if that of a chunk is not.
-	if err = sending.Wait(); errors.Is(err, fsm.ErrOutcomeUnknown) {
+	if err = uploads.Wait(); errors.Is(err, fsm.ErrOutcomeUnknown) {
 		return serve.Errorf(serve.Unavailable, "the change could not be sent to the catalog and had no effect: try again")
 	}
 	return err

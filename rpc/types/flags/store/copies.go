@@ -20,15 +20,16 @@ import (
 )
 
 const (
-	// topicCopy asks a node for the NodeCopy of a set.
+	// topicCopy is the peer topic that requests a node's revision and watchers of a set, as a pb.NodeCopy.
 	topicCopy   = "flags/copy"
 	copyTimeout = 400 * time.Millisecond
 
 	// The maximum numbers of open and of closed watches that a node lists for a set.
-	listedOpen, listedEnded = 20, 10
-	// A node remembers recently closed watches, because an SDK that cannot reconnect keeps evaluating its last rules.
-	keptEnded = 1024
-	endedAge  = 24 * time.Hour
+	maxListedOpen, maxListedEnded = 20, 10
+	// A node remembers up to maxEndedWatches closed watches for endedWatchTTL, because an SDK that cannot reconnect keeps
+	// evaluating its last rules.
+	maxEndedWatches = 1024
+	endedWatchTTL   = 24 * time.Hour
 )
 
 // watches tracks the open and recently closed streams of all sets on a node.
@@ -38,18 +39,19 @@ type watches struct {
 	ended []*watch // oldest first
 }
 
+// watch describes one stream to an SDK or provider, for ListCopies.
 type watch struct {
 	id                        ID
 	client, address, protocol string
 	started, ended            *timestamppb.Timestamp
-	revision                  atomic.Uint32
+	revision                  atomic.Uint32 // the last revision sent
 }
 
-// Track registers a stream so that ListCopies reports it. The caller must call sent with each revision that it has sent, and
-// end when the stream closes.
-func (s *Store) Track(ctx context.Context, id ID, protocol string) (sent func(revision uint32), end func()) {
+// Track registers a stream so that ListCopies reports it. The caller must call markSent with each revision that it has sent,
+// and untrack when the stream closes.
+func (s *Store) Track(ctx context.Context, id ID, protocol string) (markSent func(revision uint32), untrack func()) {
 	w := &watch{id: id, protocol: protocol, started: timestamppb.Now()}
-	all := &s.watches
+	registry := &s.watches
 	if p := access.From(ctx); p != nil {
 		w.client = p.Name
 	}
@@ -58,16 +60,16 @@ func (s *Store) Track(ctx context.Context, id ID, protocol string) (sent func(re
 		w.address = p.Addr.String()
 	}
 
-	all.mu.Lock()
-	defer all.mu.Unlock()
+	registry.mu.Lock()
+	defer registry.mu.Unlock()
 
-	all.open[w] = true
+	registry.open[w] = true
 	return w.revision.Store, func() {
-		all.mu.Lock()
-		defer all.mu.Unlock()
-		delete(all.open, w)
+		registry.mu.Lock()
+		defer registry.mu.Unlock()
+		delete(registry.open, w)
 		w.ended = timestamppb.Now()
-		all.ended = append(all.ended[max(len(all.ended)+1-keptEnded, 0):], w)
+		registry.ended = append(registry.ended[max(len(registry.ended)+1-maxEndedWatches, 0):], w)
 	}
 }
 
@@ -75,18 +77,19 @@ func (w *watch) describe() *pb.Watcher {
 	return &pb.Watcher{Client: w.client, Address: w.address, Protocol: w.protocol, Revision: w.revision.Load(), StartedAt: w.started, EndedAt: w.ended}
 }
 
-func (all *watches) of(id ID) (open, ended []*pb.Watcher) {
-	all.mu.Lock()
-	defer all.mu.Unlock()
+// list returns the open and the recently closed watches of a set.
+func (registry *watches) list(id ID) (open, ended []*pb.Watcher) {
+	registry.mu.Lock()
+	defer registry.mu.Unlock()
 
-	for w := range all.open {
+	for w := range registry.open {
 		if w.id == id {
 			open = append(open, w.describe())
 		}
 	}
 
-	for _, w := range slices.Backward(all.ended) {
-		if w.id == id && len(ended) < listedEnded && time.Since(w.ended.AsTime()) < endedAge {
+	for _, w := range slices.Backward(registry.ended) {
+		if w.id == id && len(ended) < maxListedEnded && time.Since(w.ended.AsTime()) < endedWatchTTL {
 			ended = append(ended, w.describe())
 		}
 	}
@@ -96,14 +99,14 @@ func (all *watches) of(id ID) (open, ended []*pb.Watcher) {
 // describeCopy handles topicCopy. It lists the watchers with the oldest revisions first.
 func (s *Store) describeCopy(set []byte) ([]byte, error) {
 	id := idOf(string(set))
-	open, ended := s.watches.of(id)
+	open, ended := s.watches.list(id)
 	slices.SortFunc(open, func(a, b *pb.Watcher) int {
 		return cmp.Or(cmp.Compare(a.Revision, b.Revision), b.StartedAt.AsTime().Compare(a.StartedAt.AsTime()), cmp.Compare(a.Address, b.Address))
 	})
 
-	_, led := s.node.CatalogStatus()
-	c := &pb.NodeCopy{Revision: s.replica(id).set.Revision(), Isolated: !led, Watching: uint32(len(open))}
-	c.Watchers = slices.Concat(open[:min(len(open), listedOpen)], ended)
+	_, hasLeader := s.node.CatalogStatus()
+	c := &pb.NodeCopy{Revision: s.published(id).set.Revision(), Isolated: !hasLeader, Watching: uint32(len(open))}
+	c.Watchers = slices.Concat(open[:min(len(open), maxListedOpen)], ended)
 	return proto.Marshal(c)
 }
 

@@ -27,14 +27,14 @@ type draft struct {
 
 // prepare plans and validates a write against the node's copy.
 func (s *Store) prepare(ctx context.Context, w write) (*draft, error) {
-	base := s.replica(w.id).set
+	base := s.published(w.id).set
 	settings := eval.Name{Kind: eval.Settings}
 	c := &pb.Commit{Set: w.id.String(), Base: base.Revision()}
 	d := &draft{base: base, settings: base.Get(settings), commit: c}
 
 	// A new set inherits the settings of its project. The commit is stale if those change in the meantime.
 	if c.Base == 0 {
-		template := s.replica(w.id.template()).set
+		template := s.published(w.id.template()).set
 		d.settings = template.Get(settings)
 		c.Parent = w.id.template().String()
 		c.ParentRevision = template.Revision()
@@ -150,13 +150,13 @@ func (d *draft) put(definition *eval.Item, action, killed string) {
 		}
 		action = cmp.Or(action, "update")
 		killed = old.Killed
-		d.touch(old)
+		d.raiseIsolation(old)
 	}
 
 	item := *definition
 	item.Revision = d.base.Revision() + 1
 	item.Killed = killed
-	d.touch(&item)
+	d.raiseIsolation(&item)
 	d.written = append(d.written, &item)
 	d.commit.Edits = append(d.commit.Edits, &pb.Edit{
 		Item: storedName(item.Name), Definition: item.JSON, KilledVariant: killed, Action: cmp.Or(action, "create"),
@@ -164,14 +164,14 @@ func (d *draft) put(definition *eval.Item, action, killed string) {
 }
 
 func (d *draft) remove(item *eval.Item) {
-	d.touch(item)
+	d.raiseIsolation(item)
 	d.removed = append(d.removed, item.Name)
 	d.commit.Edits = append(d.commit.Edits, &pb.Edit{Item: storedName(item.Name), Action: "delete"})
 }
 
-// touch raises the commit's isolation to the whole set if the item refers to other items or is referred to. The validation
-// of references reads items that the commit does not edit.
-func (d *draft) touch(item *eval.Item) {
+// raiseIsolation raises the commit's isolation to the whole set if the item refers to other items or is referred to, because
+// validating references reads items that the commit does not edit.
+func (d *draft) raiseIsolation(item *eval.Item) {
 	if d.commit.Isolation != pb.Isolation_ISOLATION_SET && (len(item.Uses()) > 0 || len(d.base.Users(item.Name)) > 0) {
 		d.commit.Isolation = pb.Isolation_ISOLATION_SET
 	}

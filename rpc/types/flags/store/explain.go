@@ -13,17 +13,17 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// maxExplained limits the work for a page of ExplainAll to the steps that a bulk evaluation may take.
+// maxExplained is the maximum page size of ExplainAll. It keeps a page within the step budget of a bulk evaluation.
 const maxExplained = 100
 
-// trial holds the inputs of an explained evaluation: a set, an evaluation context and a time.
-type trial struct {
+// explainer holds the inputs of an explained evaluation: a set, an evaluation context and a time.
+type explainer struct {
 	set        *eval.Set
 	attributes map[string]any
 	at         time.Time
 }
 
-func (s *Store) newTrial(ctx context.Context, id ID, attributes string, at *timestamppb.Timestamp) (t trial, err error) {
+func (s *Store) newExplainer(ctx context.Context, id ID, attributes string, at *timestamppb.Timestamp) (t explainer, err error) {
 	if t.attributes, err = eval.ParseContext([]byte(attributes)); err != nil {
 		return t, serve.Invalidf("context: %v", err)
 	}
@@ -40,7 +40,7 @@ func (s *Store) newTrial(ctx context.Context, id ID, attributes string, at *time
 	return t, err
 }
 
-func (t trial) explain(key string) *pb.ExplainResponse {
+func (t explainer) explain(key string) *pb.ExplainResponse {
 	r, trace := t.set.Trace(key, t.attributes, t.at)
 	return &pb.ExplainResponse{
 		Key: key, Variant: r.Variant, Value: r.JSON, Reason: r.Reason, ErrorCode: r.ErrorCode, Revision: t.set.Revision(),
@@ -50,12 +50,12 @@ func (t trial) explain(key string) *pb.ExplainResponse {
 
 // Explain evaluates a flag and lists the steps that led to the result.
 func (s *Store) Explain(ctx context.Context, req *pb.ExplainRequest) (*pb.ExplainResponse, error) {
-	id, name, err := address(req, eval.Flag)
+	id, name, err := parseTarget(req, eval.Flag)
 	if err != nil {
 		return nil, err
 	}
 
-	t, err := s.newTrial(ctx, id, req.Context, req.At)
+	t, err := s.newExplainer(ctx, id, req.Context, req.At)
 	if err != nil {
 		return nil, err
 	}
@@ -74,7 +74,7 @@ func (s *Store) ExplainAll(ctx context.Context, req *pb.ExplainAllRequest) (*pb.
 		return nil, err
 	}
 
-	t, err := s.newTrial(ctx, id, req.Context, req.At)
+	t, err := s.newExplainer(ctx, id, req.Context, req.At)
 	if err != nil {
 		return nil, err
 	}

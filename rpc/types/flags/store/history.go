@@ -21,7 +21,7 @@ import (
 
 // History lists the changes of a flag or segment, newest first.
 func (s *Store) History(ctx context.Context, req *pb.HistoryRequest, kind eval.Kind) (*pb.HistoryResponse, error) {
-	id, name, err := address(req, kind)
+	id, name, err := parseTarget(req, kind)
 	size, position, pageErr := parsePage(req.PageSize, req.PageToken)
 	if err := cmp.Or(err, pageErr); err != nil {
 		return nil, err
@@ -49,12 +49,12 @@ func (s *Store) History(ctx context.Context, req *pb.HistoryRequest, kind eval.K
 	}
 
 	var list changeList
-	for room := true; v != nil && room && len(list.changes) < size; {
+	for hasSpace := true; v != nil && hasSpace && len(list.changes) < size; {
 		before, err := flags.VersionAt(rows, id.String(), storedName(name), v.Revision-1)
 		if err := cmp.Or(err, ctx.Err()); err != nil {
 			return nil, err
 		}
-		room = list.add(describe(name, before, v))
+		hasSpace = list.add(diffVersions(name, before, v))
 		v = before
 	}
 
@@ -106,9 +106,9 @@ func (s *Store) SetHistory(ctx context.Context, req *pb.SetHistoryRequest) (*pb.
 
 	var list changeList
 	resp := &pb.HistoryResponse{}
-	room := true
+	hasSpace := true
 	for _, e := range slices.Backward(entries) {
-		if !room || len(list.changes) == size {
+		if !hasSpace || len(list.changes) == size {
 			resp.NextPageToken = pageToken(fmt.Sprint(end.revision, " ", end.item))
 			break
 		}
@@ -119,7 +119,7 @@ func (s *Store) SetHistory(ctx context.Context, req *pb.SetHistoryRequest) (*pb.
 			return nil, err
 		}
 
-		room = list.add(describe(nameOf(e.item), before, v))
+		hasSpace = list.add(diffVersions(nameOf(e.item), before, v))
 		end = e
 	}
 
@@ -149,7 +149,7 @@ func entriesBefore(rows *fsm.View, id ID, end logEntry, n int) (entries []logEnt
 // Changes returns the changes of a set after a revision that are still in the history, oldest first. It never returns part
 // of a revision, so the result can have more than limit changes.
 func (s *Store) Changes(id ID, after uint32, limit int) (changes []*pb.Change, err error) {
-	last := s.replica(id).set.Revision()
+	last := s.published(id).set.Revision()
 	if after >= last {
 		return nil, nil
 	}
@@ -192,7 +192,7 @@ func (s *Store) LastRevisionBefore(id ID, items []*eval.Item, t time.Time) (revi
 
 // eachChange calls f for the changes in the revisions from after+1 to last, until f returns false.
 func eachChange(rows *fsm.View, id ID, after, last uint32, f func(*pb.Change) bool) error {
-	var failed error
+	var readErr error
 	err := flags.Log(rows, id.String(), after, func(revision uint32, item string) bool {
 		if revision > last {
 			return false
@@ -200,14 +200,14 @@ func eachChange(rows *fsm.View, id ID, after, last uint32, f func(*pb.Change) bo
 
 		v, err := flags.VersionAt(rows, id.String(), item, revision)
 		before, beforeErr := flags.VersionAt(rows, id.String(), item, revision-1)
-		failed = cmp.Or(err, beforeErr)
-		return failed == nil && f(describe(nameOf(item), before, v))
+		readErr = cmp.Or(err, beforeErr)
+		return readErr == nil && f(diffVersions(nameOf(item), before, v))
 	})
-	return cmp.Or(err, failed)
+	return cmp.Or(err, readErr)
 }
 
-// describe returns the change between two versions. before is nil for the oldest one in the history.
-func describe(name eval.Name, before, v *pb.Version) *pb.Change {
+// diffVersions returns the change from before to v. before is nil if v is the oldest version in the history.
+func diffVersions(name eval.Name, before, v *pb.Version) *pb.Change {
 	found := change.Diff(before.GetDefinition(), v.Definition)
 	if old := before.GetKilledVariant(); old != v.KilledVariant {
 		found = append(found, change.Diff(killState(old), killState(v.KilledVariant))...)
@@ -232,8 +232,8 @@ type changeList struct {
 
 // add appends a change and reports whether the response can take more.
 func (l *changeList) add(c *pb.Change) bool {
-	const most = 1000
+	const maxChanges = 1000
 	l.changes = append(l.changes, c)
 	l.bytes += proto.Size(c)
-	return len(l.changes) < most && l.bytes < serve.MaxPageBytes
+	return len(l.changes) < maxChanges && l.bytes < serve.MaxPageBytes
 }

@@ -12,7 +12,7 @@ import (
 // ID names a flag set.
 type ID struct{ Project, Env string }
 
-const maxName = 64
+const maxNameBytes = 64
 
 // ParseID checks the names of a project and an environment. An empty env means "default".
 func ParseID(project, env string) (ID, error) {
@@ -24,13 +24,13 @@ func ParseID(project, env string) (ID, error) {
 }
 
 func checkName(what, name string) error {
-	ok := name != "" && len(name) <= maxName
+	ok := name != "" && len(name) <= maxNameBytes
 	for i, c := range name {
 		ok = ok && ((c >= 'a' && c <= 'z') || (c >= 'A' && c <= 'Z') || (c >= '0' && c <= '9') || (i > 0 && strings.ContainsRune("._-", c)))
 	}
 
 	if !ok {
-		return serve.Invalidf("%s %.80q: use 1 to %d letters, digits, dots, dashes and underscores, beginning with a letter or digit", what, name, maxName)
+		return serve.Invalidf("%s %.80q: use 1 to %d letters, digits, dots, dashes and underscores, beginning with a letter or digit", what, name, maxNameBytes)
 	}
 	return nil
 }
@@ -38,6 +38,7 @@ func checkName(what, name string) error {
 // String returns PROJECT/ENV. The set is stored under this name.
 func (id ID) String() string { return id.Project + "/" + id.Env }
 
+// idOf is the inverse of ID.String. It does not validate the name.
 func idOf(stored string) ID {
 	project, env, _ := strings.Cut(stored, "/")
 	return ID{project, env}
@@ -53,6 +54,7 @@ func (id ID) template() ID { return ID{Project: id.Project} }
 // storedName returns the name under which an item is stored.
 func storedName(n eval.Name) string { return string(n.Kind) + "/" + n.Key }
 
+// nameOf is the inverse of storedName.
 func nameOf(stored string) eval.Name {
 	kind, key, _ := strings.Cut(stored, "/")
 	return eval.Name{Kind: eval.Kind(kind), Key: key}
@@ -65,8 +67,8 @@ type itemRequest interface {
 	GetKey() string
 }
 
-// address validates and returns the set and the item that a request names.
-func address(req itemRequest, kind eval.Kind) (ID, eval.Name, error) {
+// parseTarget validates and returns the set and the item that a request names.
+func parseTarget(req itemRequest, kind eval.Kind) (ID, eval.Name, error) {
 	id, err := ParseID(req.GetProject(), req.GetEnv())
 	if err == nil && req.GetKey() == "" {
 		err = serve.Invalidf("the key of the %s is missing", kind)

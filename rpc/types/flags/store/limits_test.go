@@ -14,28 +14,28 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func TestDifferencesDoNotCopyALongPathForEachElement(t *testing.T) {
+func TestDiffAllocationIsBoundedForLongPaths(t *testing.T) {
 	long := strings.Repeat("k", 4000)
 	for key, want := range map[string]string{long: "/a/" + long + "/20000", long + long: "/a"} {
 		prefix := `{"a":{"` + key + `":[` + strings.Repeat("0,", 20_000)
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
 
-		got := describe(eval.Name{}, &pb.Version{Definition: prefix + "1]}}"}, &pb.Version{Definition: prefix + "2]}}"}).Differences
+		got := diffVersions(eval.Name{}, &pb.Version{Definition: prefix + "1]}}"}, &pb.Version{Definition: prefix + "2]}}"}).Differences
 		runtime.ReadMemStats(&after)
 		if bytes := after.TotalAlloc - before.TotalAlloc; len(got) != 1 || got[0].Path != want || bytes > 30<<20 {
-			t.Errorf("key of %d bytes: got %v after allocating %d bytes", len(key), got, bytes)
+			t.Errorf("key of %d bytes: got %v after allocating %d bytes, want one difference and at most 30 MiB", len(key), got, bytes)
 		}
 	}
 }
 
-// pretend makes a store believe that n more environments of the project shop have the flags of a set.
-func pretend(s testStore, n int, like ID) {
+// addFakeSets adds n environments of the project "shop" to the store's in-memory copy, each with the items of the set source.
+func addFakeSets(s testStore, n int, source ID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for range n {
-		s.sets[ID{Project: "shop", Env: fmt.Sprint("e", len(s.sets))}] = s.sets[like]
-		s.memory += s.sets[like].set.Memory()
+		s.sets[ID{Project: "shop", Env: fmt.Sprint("e", len(s.sets))}] = s.sets[source]
+		s.memory += s.sets[source].set.Memory()
 	}
 }
 
@@ -50,20 +50,20 @@ func (s testStore) onlySet() (only ID) {
 
 // putAs writes a flag as a principal with one grant, and returns the code of the error.
 func (s testStore) putAs(t *testing.T, grant, project, env string) fsm.Code {
-	q := putRequest("g", 1, "")
-	q.Project = project
-	q.Env = env
-	_, err := s.Put(access.With(t.Context(), servetest.Principal(t, "ann", grant)), q, eval.Flag)
+	req := putRequest("g", 1, "")
+	req.Project = project
+	req.Env = env
+	_, err := s.Put(access.With(t.Context(), servetest.Principal(t, "ann", grant)), req, eval.Flag)
 	if err != nil && serve.CodeOf(err) == fsm.OK {
 		t.Fatal(err)
 	}
 	return serve.CodeOf(err)
 }
 
-func TestATenantGetsHalfOfTheSets(t *testing.T) {
+func TestTenantIsLimitedToHalfOfSetCap(t *testing.T) {
 	withStores(t, func(t *testing.T, s, _ testStore) {
 		s.put("f", 1)
-		pretend(s, maxSets/2-1, s.onlySet())
+		addFakeSets(s, maxSets/2-1, s.onlySet())
 
 		for _, tt := range []struct {
 			grant, project string
@@ -76,36 +76,36 @@ func TestATenantGetsHalfOfTheSets(t *testing.T) {
 	})
 }
 
-func TestEmptyingASetMakesRoomForAnother(t *testing.T) {
+func TestEmptySetDoesNotCountAgainstCap(t *testing.T) {
 	withStores(t, func(t *testing.T, s, _ testStore) {
 		s.put("f", 1)
-		pretend(s, maxSets-1, s.onlySet())
+		addFakeSets(s, maxSets-1, s.onlySet())
 		if got := s.putAs(t, "write:flags", "bank", "new"); got != fsm.Exhausted {
 			t.Errorf("with all sets in use: got %v, want Exhausted", got)
 		}
 
-		s.ok(s.Delete(t.Context(), &pb.DeleteRequest{Project: "shop", Key: "f"}, eval.Flag))
+		s.noError(s.Delete(t.Context(), &pb.DeleteRequest{Project: "shop", Key: "f"}, eval.Flag))
 		if got := s.putAs(t, "write:flags", "bank", "new"); got != fsm.OK {
 			t.Errorf("after one was emptied: got %v, want OK", got)
 		}
 	})
 }
 
-func TestAtTheMemoryLimitOnlyGrowthIsRejected(t *testing.T) {
+func TestMemoryCapRejectsOnlyGrowth(t *testing.T) {
 	withStores(t, func(t *testing.T, s, _ testStore) {
 		large := putRequest("large", 1, "")
 		large.Definition = `{"state": "ENABLED", "variants": {"a": "` + strings.Repeat("x", 30_000) + `"}, "defaultVariant": "a"}`
-		s.ok(s.Put(t.Context(), large, eval.Flag))
+		s.noError(s.Put(t.Context(), large, eval.Flag))
 		s.put("f", 1)
 
 		id := s.onlySet()
-		pretend(s, int(maxMemory/s.replica(id).set.Memory()), id)
+		addFakeSets(s, int(maxMemory/s.published(id).set.Memory()), id)
 		if got := s.putAs(t, "write:flags", id.Project, id.Env); got != fsm.Exhausted {
-			t.Errorf("got %v, want Exhausted", got)
+			t.Errorf("new flag at the memory cap: got %v, want Exhausted", got)
 		}
 
 		s.put("f", 2)
-		s.ok(s.Kill(t.Context(), &pb.KillRequest{Project: "shop", Key: "f"}, ""))
-		s.ok(s.Delete(t.Context(), &pb.DeleteRequest{Project: "shop", Key: "f", Lift: true}, eval.Flag))
+		s.noError(s.Kill(t.Context(), &pb.KillRequest{Project: "shop", Key: "f"}, ""))
+		s.noError(s.Delete(t.Context(), &pb.DeleteRequest{Project: "shop", Key: "f", Lift: true}, eval.Flag))
 	})
 }

@@ -23,7 +23,7 @@ func newMetrics() metrics {
 func (s *Store) Metrics() []prometheus.Collector {
 	used := func(name, help string, get func(*pb.Capacity) int64) prometheus.Collector {
 		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() float64 {
-			totals, _ := s.position()
+			totals, _ := s.currentTotals()
 			return float64(get(totals.GetUsed()))
 		})
 	}
@@ -35,7 +35,7 @@ func (s *Store) Metrics() []prometheus.Collector {
 		used("holdfast_flag_definition_bytes", "Size of all current definitions.", (*pb.Capacity).GetBytes),
 		used("holdfast_flag_history_bytes", "Size of all stored versions at the last write.", (*pb.Capacity).GetHistoryBytes),
 		prometheus.NewCounterFunc(prometheus.CounterOpts{Name: "holdfast_flag_revisions_total", Help: "Revisions of all sets that this node has."}, func() float64 {
-			totals, _ := s.position()
+			totals, _ := s.currentTotals()
 			return float64(totals.GetSequence())
 		}),
 	}

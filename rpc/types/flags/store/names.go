@@ -17,12 +17,12 @@ type setRequest[Q any] interface {
 	GetEnv() string
 }
 
-// On returns an operation that requires its role only on the set that the request names.
+// On scopes the authorization of an operation to the flag set that its request names.
 func On[Q any, P setRequest[Q]](o serve.Op) serve.Op {
 	return serve.On(o, func(req *Q) string { return NameOf(P(req).GetProject(), P(req).GetEnv()) })
 }
 
-// NameOf returns the name of a set in grants. It does not validate its arguments.
+// NameOf returns PROJECT/ENV, the name by which grants refer to a set. It does not validate its arguments.
 func NameOf(project, env string) string { return ID{project, cmp.Or(env, "default")}.String() }
 
 // SelectorOf returns the given selector. If that is empty and the client may read exactly one set, it returns that set's selector.

@@ -19,7 +19,7 @@ import (
 
 // Item returns an item of the node's copy, or a NotFound error.
 func (s *Store) Item(id ID, name eval.Name) (*pb.Item, error) {
-	item := s.replica(id).set.Get(name)
+	item := s.published(id).set.Get(name)
 	if item == nil {
 		return nil, notFound(id, name)
 	}
@@ -29,22 +29,23 @@ func (s *Store) Item(id ID, name eval.Name) (*pb.Item, error) {
 	return itemWithTimes(rows, id, item)
 }
 
+// itemWithTimes converts an item to its API form, including the timestamps and the actor from its stored version.
 func itemWithTimes(rows *fsm.View, id ID, item *eval.Item) (*pb.Item, error) {
 	v, err := flags.VersionAt(rows, id.String(), storedName(item.Name), item.Revision)
 	if err != nil {
 		return nil, err
 	}
 
-	r := itemWithoutTimes(item)
-	r.CreatedAt = serve.Timestamp(fsm.Time(v.GetCreated()))
-	r.UpdatedAt = serve.Timestamp(fsm.Time(v.GetUpdated()))
-	r.UpdatedBy = v.GetActor()
-	return r, nil
+	result := itemWithoutTimes(item)
+	result.CreatedAt = serve.Timestamp(fsm.Time(v.GetCreated()))
+	result.UpdatedAt = serve.Timestamp(fsm.Time(v.GetUpdated()))
+	result.UpdatedBy = v.GetActor()
+	return result, nil
 }
 
 // Get returns a flag or segment.
 func (s *Store) Get(ctx context.Context, req *pb.GetRequest, kind eval.Kind) (*pb.Item, error) {
-	id, name, err := address(req, kind)
+	id, name, err := parseTarget(req, kind)
 	if err != nil {
 		return nil, err
 	}
@@ -82,12 +83,12 @@ func itemOf(name eval.Name, v *pb.Version) *pb.Item {
 
 func pageToken(position string) string { return base64.RawURLEncoding.EncodeToString([]byte(position)) }
 
-func parsePage(asked uint32, token string) (size int, position string, err error) {
+func parsePage(requestedSize uint32, token string) (size int, position string, err error) {
 	text, err := base64.RawURLEncoding.DecodeString(token)
 	if err != nil {
 		return 0, "", serve.ErrPageToken
 	}
-	size, err = serve.PageSize(asked)
+	size, err = serve.PageSize(requestedSize)
 	return size, string(text), err
 }
 
@@ -190,7 +191,7 @@ func (s *Store) mentions(id ID, text string) bool {
 	}
 
 	for _, kind := range []eval.Kind{eval.Flag, eval.Segment} {
-		for item := range s.replica(id).set.All(kind, "") {
+		for item := range s.published(id).set.All(kind, "") {
 			if strings.Contains(strings.ToLower(item.Key), text) {
 				return true
 			}
@@ -199,10 +200,11 @@ func (s *Store) mentions(id ID, text string) bool {
 	return false
 }
 
+// listSets returns a page of the non-empty sets that the client may read and that match project and text.
 func (s *Store) listSets(ctx context.Context, project, text string, after ID, size int) *pb.ListSetsResponse {
 	own := tenant.From(ctx, access.Read, access.Flags)
 	ids := slices.DeleteFunc(s.IDs(), func(id ID) bool {
-		return (project != "" && id.Project != project) || !own.Has(id.String()) || itemsOf(s.replica(id).set) == 0 || !s.mentions(id, text)
+		return (project != "" && id.Project != project) || !own.Has(id.String()) || countItems(s.published(id).set) == 0 || !s.mentions(id, text)
 	})
 
 	resp := &pb.ListSetsResponse{Total: uint32(len(ids))}
@@ -213,7 +215,7 @@ func (s *Store) listSets(ctx context.Context, project, text string, after ID, si
 	}
 
 	for _, id := range ids {
-		set := s.replica(id).set
+		set := s.published(id).set
 		resp.Sets = append(resp.Sets, &pb.FlagSet{
 			Project: id.Project, Env: id.Env, Revision: set.Revision(), Split: splitOf(set),
 			Flags: uint32(set.Len(eval.Flag)), Segments: uint32(set.Len(eval.Segment)),
@@ -234,7 +236,7 @@ func (s *Store) Export(ctx context.Context, req *pb.ExportRequest) (*pb.ExportRe
 		return nil, err
 	}
 
-	if err := budget.From(ctx).Reserve(ctx, bytesOf(set)); err != nil {
+	if err := budget.From(ctx).Reserve(ctx, definitionBytes(set)); err != nil {
 		return nil, err
 	}
 	if !req.Flagd {

@@ -64,6 +64,7 @@ func (s *Store) SetSplit(ctx context.Context, req *pb.SetSplitRequest) (*pb.List
 		return nil, err
 	}
 
+	// The whole change has been reviewed above, so the individual commits skip the review.
 	ctx = change.WithReview(ctx, nil)
 
 	// Update the template first, so that no new environment is created with the previous split.
@@ -75,7 +76,7 @@ func (s *Store) SetSplit(ctx context.Context, req *pb.SetSplitRequest) (*pb.List
 
 	// Copy the split from the template instead of the request, so that concurrent calls converge on the same value.
 	w.plan = func(d *draft) error {
-		set := s.replica(template).set
+		set := s.published(template).set
 		d.commit.Parent = template.String()
 		d.commit.ParentRevision = set.Revision()
 		return d.configure(settings{Split: splitOf(set)}, false)
@@ -92,6 +93,7 @@ func (s *Store) SetSplit(ctx context.Context, req *pb.SetSplitRequest) (*pb.List
 	return s.listSets(ctx, req.Project, "", ID{}, maxSets), nil
 }
 
+// splitOf returns the hashing scheme that a set uses for percentage splits.
 func splitOf(set *eval.Set) string {
 	return cmp.Or(settingsOf(set.Get(eval.Name{Kind: eval.Settings})).Split, eval.CurrentSplit)
 }

@@ -8,15 +8,15 @@ import (
 	"github.com/holdfastdb/holdfast/api/pb/options"
 )
 
-// plainFields are the fields of a definition whose values cannot identify a user, so the audit log may show them.
-var plainFields = strings.Fields("$ref defaultVariant killed_variant offVariant split state var variant")
+// auditableFields are the fields of a definition whose values cannot identify a user, so the audit log may show them.
+var auditableFields = strings.Fields("$ref defaultVariant killed_variant offVariant split state var variant")
 
-// definitions is the change.Schema of flags and segments.
-type definitions struct{}
+// auditSchema is the change.Schema of flags and segments. It decides which values the audit log redacts.
+type auditSchema struct{}
 
 // Mark implements change.Schema.
-func (d definitions) Mark(path []string, value any) options.AuditMark {
-	shown := len(path) > 0 && !d.Free(path) && slices.Contains(plainFields, path[len(path)-1])
+func (d auditSchema) Mark(path []string, value any) options.AuditMark {
+	shown := len(path) > 0 && !d.Free(path) && slices.Contains(auditableFields, path[len(path)-1])
 	if number, ok := value.(json.Number); ok {
 		f, _ := number.Float64()
 		isVariant := len(path) == 2 && path[0] == "variants"
@@ -30,7 +30,7 @@ func (d definitions) Mark(path []string, value any) options.AuditMark {
 }
 
 // Free implements change.Schema.
-func (definitions) Free(path []string) bool {
+func (auditSchema) Free(path []string) bool {
 	inVariant := len(path) > 1 && path[0] == "variants"
 	return inVariant || slices.Contains(path, "metadata")
 }

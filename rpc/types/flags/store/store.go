@@ -54,14 +54,15 @@ import (
 )
 
 const (
-	// topicAwait asks a node to respond once its copy has reached a sequence number.
+	// topicAwait is the peer topic on which a node responds once its copy has reached the requested sequence number.
 	topicAwait = "flags/await"
 	// catchUpTimeout is how long writers and watchers wait for a node that is behind.
 	catchUpTimeout = 2 * time.Second
-	// joinPoll is how often a joining node checks whether it has the whole catalog.
-	joinPoll = 20 * time.Millisecond
-	// maxJitter is the largest backward step of the node's time, in milliseconds, that Now hides. A larger one is a clock correction.
-	maxJitter = 1000
+	// joinPollInterval is how often a joining node checks whether it has the whole catalog.
+	joinPollInterval = 20 * time.Millisecond
+	// maxJitterMs is the largest backward step of the node's time that Now hides. A larger step is treated as a clock
+	// correction.
+	maxJitterMs = 1000
 )
 
 // Store holds a node's copy of all flag sets. It is safe for concurrent use.
@@ -79,27 +80,27 @@ type Store struct {
 	retryLocks [64]chan struct{}
 
 	mu       sync.RWMutex // guards the fields below
-	sets     map[ID]*replica
-	missing  *replica // placeholder for every set that does not exist
-	memory   int64    // estimated size of all sets, in bytes
+	sets     map[ID]*publishedSet
+	missing  *publishedSet // placeholder for every set that does not exist
+	memory   int64         // estimated size of all sets, in bytes
 	totals   *pb.CatalogRow
 	advanced chan struct{} // closed when totals is replaced
 }
 
-// replica is one published revision of a set. It is immutable.
-type replica struct {
+// publishedSet is one immutable revision of a set in the node's copy.
+type publishedSet struct {
 	set     *eval.Set
-	changed chan struct{} // closed when the replica is replaced
-	// delta holds the changes since the revision from. All up-to-date watchers share it. from is 0 if there is no delta.
-	delta []*pb.Item
-	from  uint32
+	changed chan struct{} // closed when a newer revision is published
+	// delta holds the changes since revision deltaBase, which is 0 if there is no delta. All up-to-date watchers share it.
+	delta     []*pb.Item
+	deltaBase uint32
 }
 
 // Open loads the node's copy, and keeps it current until Close is called.
 func Open(env serve.Env) (*Store, error) {
 	s := &Store{
-		node: env.Node, log: env.Log, closing: env.Closing, metrics: newMetrics(), memoryCap: memoryCap(env.Memory), sets: make(map[ID]*replica),
-		missing: &replica{changed: make(chan struct{})}, advanced: make(chan struct{}), watches: watches{open: make(map[*watch]bool)},
+		node: env.Node, log: env.Log, closing: env.Closing, metrics: newMetrics(), memoryCap: memoryCap(env.Memory), sets: make(map[ID]*publishedSet),
+		missing: &publishedSet{changed: make(chan struct{})}, advanced: make(chan struct{}), watches: watches{open: make(map[*watch]bool)},
 	}
 
 	for i := range s.retryLocks {
@@ -107,10 +108,10 @@ func Open(env serve.Env) (*Store, error) {
 	}
 
 	// Subscribe before the first load, so that no change is missed. Notifications are coalesced.
-	news := make(chan struct{}, 1)
+	notify := make(chan struct{}, 1)
 	unwatch := s.node.WatchCatalog(func() {
 		select {
-		case news <- struct{}{}:
+		case notify <- struct{}{}:
 		default:
 		}
 	})
@@ -121,13 +122,13 @@ func Open(env serve.Env) (*Store, error) {
 	}
 
 	ctx, cancel := context.WithCancel(context.Background())
-	var work sync.WaitGroup
-	work.Go(func() { s.follow(ctx, news) })
+	var wg sync.WaitGroup
+	wg.Go(func() { s.follow(ctx, notify) })
 
 	s.stop = func() {
 		unwatch()
 		cancel()
-		work.Wait()
+		wg.Wait()
 	}
 
 	s.node.HandleGather(topicCopy, s.describeCopy)
@@ -151,7 +152,7 @@ func (s *Store) Close() { s.stop() }
 // Set returns the node's copy of a set, and a channel that is closed when the set next changes. If the set does not exist, the
 // result is nil, which is a valid empty set, and the channel is closed when any set is created.
 func (s *Store) Set(id ID) (set *eval.Set, changed <-chan struct{}) {
-	r := s.replica(id)
+	r := s.published(id)
 	return r.set, r.changed
 }
 
@@ -161,10 +162,11 @@ func (s *Store) Lookup(project, env string) (ID, *eval.Set, error) {
 	if err == nil && !s.Ready() {
 		err = serve.Errorf(serve.Unavailable, "this node has no copy of the flags yet: try again")
 	}
-	return id, s.replica(id).set, err
+	return id, s.published(id).set, err
 }
 
-func (s *Store) replica(id ID) *replica {
+// published returns the current revision of a set, or s.missing if the set does not exist.
+func (s *Store) published(id ID) *publishedSet {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	if r := s.sets[id]; r != nil {
@@ -183,7 +185,7 @@ func (s *Store) Now() time.Time {
 	for {
 		last := s.now.Load() // before reading the clock, so that a delayed caller cannot store an old time
 		now := int64(s.node.Now(serve.CatalogGroup))
-		if now <= last && last-now <= maxJitter {
+		if now <= last && last-now <= maxJitterMs {
 			return time.UnixMilli(last)
 		}
 		if s.now.CompareAndSwap(last, now) {
@@ -209,12 +211,12 @@ func (s *Store) IDs() []ID {
 
 // Changed returns a channel that is closed at the next change of any set.
 func (s *Store) Changed() <-chan struct{} {
-	_, advanced := s.position()
+	_, advanced := s.currentTotals()
 	return advanced
 }
 
-// position returns the totals of the copy, and a channel that is closed when they change.
-func (s *Store) position() (*pb.CatalogRow, <-chan struct{}) {
+// currentTotals returns the totals of the copy, and a channel that is closed when they change.
+func (s *Store) currentTotals() (*pb.CatalogRow, <-chan struct{}) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	return s.totals, s.advanced
@@ -223,7 +225,7 @@ func (s *Store) position() (*pb.CatalogRow, <-chan struct{}) {
 // await waits until the node's copy has reached a sequence number.
 func (s *Store) await(ctx context.Context, sequence uint64) error {
 	for {
-		totals, advanced := s.position()
+		totals, advanced := s.currentTotals()
 		if totals.GetSequence() >= sequence {
 			return nil
 		}
@@ -244,21 +246,21 @@ func (s *Store) view() (rows *fsm.View, done func()) {
 
 // follow refreshes the copy whenever the catalog changes, until ctx is canceled. It also polls after an error, and until
 // the store is ready.
-func (s *Store) follow(ctx context.Context, news <-chan struct{}) {
+func (s *Store) follow(ctx context.Context, notify <-chan struct{}) {
 	var err error
 	for {
-		var again <-chan time.Time
+		var retry <-chan time.Time
 		if err != nil {
-			again = time.After(time.Second)
+			retry = time.After(time.Second)
 		} else if !s.Ready() {
-			again = time.After(joinPoll)
+			retry = time.After(joinPollInterval)
 		}
 
 		select {
 		case <-ctx.Done():
 			return
-		case <-news:
-		case <-again:
+		case <-notify:
+		case <-retry:
 		}
 
 		if err = s.refresh(); err != nil {
@@ -278,6 +280,7 @@ func (s *Store) refresh() error {
 		return err
 	}
 
+	// While a restore is loading the flags, the rows are incomplete and must not be published.
 	if restore.Fences(flags.TypeID) {
 		s.ready.Store(false)
 		return nil
@@ -289,13 +292,13 @@ func (s *Store) refresh() error {
 		return err
 	}
 
-	if old, _ := s.position(); totals.Sequence > old.GetSequence() {
+	if old, _ := s.currentTotals(); totals.Sequence > old.GetSequence() {
 		names, err := flags.ChangedSets(rows, old.GetSequence())
 		if err != nil {
 			return err
 		}
 
-		loaded := make(map[ID]*replica, len(names))
+		loaded := make(map[ID]*publishedSet, len(names))
 		for _, name := range names {
 			if loaded[idOf(name)], err = s.load(rows, idOf(name)); err != nil {
 				return err
@@ -317,14 +320,14 @@ func (s *Store) refresh() error {
 }
 
 // load builds the next revision of a set. It compiles only the items that have changed since the published revision.
-func (s *Store) load(rows *fsm.View, id ID) (*replica, error) {
+func (s *Store) load(rows *fsm.View, id ID) (*publishedSet, error) {
 	row, err := flags.Set(rows, id.String())
 	if err != nil {
 		return nil, err
 	}
 
 	// If a tombstone newer than the published revision has expired, the log lacks that deletion. Load the set from scratch.
-	old := s.replica(id).set
+	old := s.published(id).set
 	if old.Revision() < row.Forgotten {
 		old = nil
 	}
@@ -343,7 +346,7 @@ func (s *Store) load(rows *fsm.View, id ID) (*replica, error) {
 		if err != nil {
 			// Keep the previous definition, so that one bad item blocks neither the other changes nor its own kill.
 			s.log.Error("cannot compile a stored flag or segment; upgrade this node", "revision", v.Revision)
-			previous := s.replica(id).set.Get(name)
+			previous := s.published(id).set.Get(name)
 			if previous == nil {
 				return
 			}
@@ -358,15 +361,15 @@ func (s *Store) load(rows *fsm.View, id ID) (*replica, error) {
 		return nil, err
 	}
 
-	r := &replica{set: old.With(row.Revision, put, remove), changed: make(chan struct{}), from: old.Revision()}
-	if r.from > 0 {
-		r.delta = delta(r.set, r.from, names)
+	r := &publishedSet{set: old.With(row.Revision, put, remove), changed: make(chan struct{}), deltaBase: old.Revision()}
+	if r.deltaBase > 0 {
+		r.delta = delta(r.set, r.deltaBase, names)
 	}
 	return r, nil
 }
 
 // publish atomically installs the loaded revisions, and wakes the watchers and writers that wait for them.
-func (s *Store) publish(loaded map[ID]*replica, totals *pb.CatalogRow) {
+func (s *Store) publish(loaded map[ID]*publishedSet, totals *pb.CatalogRow) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -374,7 +377,7 @@ func (s *Store) publish(loaded map[ID]*replica, totals *pb.CatalogRow) {
 		old := s.sets[id]
 		if old == nil {
 			old = s.missing
-			s.missing = &replica{changed: make(chan struct{})}
+			s.missing = &publishedSet{changed: make(chan struct{})}
 		}
 
 		s.sets[id] = r

@@ -41,7 +41,7 @@ func (slowNode) Broadcast(context.Context, string, []byte) bool { return true }
 type testStore struct {
 	*Store
 	t     *testing.T
-	leave chan struct{}
+	leave chan struct{} // closed to simulate the shutdown of the node
 }
 
 // withStores runs a test in virtual time, with two stores on one catalog.
@@ -64,15 +64,17 @@ func withStores(t *testing.T, test func(t *testing.T, fast, slow testStore)) {
 	})
 }
 
-func putRequest(key string, description any, needs string) *pb.PutRequest {
-	if needs != "" {
-		needs = `,"prerequisites":[{"flag":"` + needs + `","variant":"on"}]`
+// putRequest returns a request for a boolean flag. If prerequisite is not empty, the flag depends on the flag with that key.
+func putRequest(key string, description any, prerequisite string) *pb.PutRequest {
+	if prerequisite != "" {
+		prerequisite = `,"prerequisites":[{"flag":"` + prerequisite + `","variant":"on"}]`
 	}
 	return &pb.PutRequest{Project: "shop", Key: key, Definition: fmt.Sprintf(
-		`{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on","description":"%v"%s}`, description, needs)}
+		`{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on","description":"%v"%s}`, description, prerequisite)}
 }
 
-func (s testStore) ok(_ any, err error) {
+// noError fails the test if a call returned an error.
+func (s testStore) noError(_ any, err error) {
 	s.t.Helper()
 	if err != nil {
 		s.t.Error(err)
@@ -81,15 +83,16 @@ func (s testStore) ok(_ any, err error) {
 
 func (s testStore) put(key string, description any) {
 	s.t.Helper()
-	s.ok(s.Put(s.t.Context(), putRequest(key, description, ""), eval.Flag))
+	s.noError(s.Put(s.t.Context(), putRequest(key, description, ""), eval.Flag))
 }
 
 func (s testStore) delete(key string) {
 	s.t.Helper()
-	s.ok(s.Delete(s.t.Context(), &pb.DeleteRequest{Project: "shop", Key: key}, eval.Flag))
+	s.noError(s.Delete(s.t.Context(), &pb.DeleteRequest{Project: "shop", Key: key}, eval.Flag))
 }
 
-// watch starts a watch. The returned function checks its next message, or the reason for which it ends.
+// watch starts a watch. The returned function checks the summary of the next update or, if want is "UNAVAILABLE", that the
+// watch ends with that error.
 func (s testStore) watch(revision uint32, cluster string) func(want string) {
 	ctx := s.t.Context()
 	messages := make(chan string)
@@ -119,6 +122,7 @@ func (s testStore) watch(revision uint32, cluster string) func(want string) {
 	}
 }
 
+// summary formats an update as "FROM-TO [snapshot] KEY... [more]".
 func summary(u *pb.Update) string {
 	text := fmt.Sprint(u.FromRevision, "-", u.Revision)
 	if u.Snapshot {
@@ -144,7 +148,7 @@ func TestParallelWritersGetNoConflicts(t *testing.T) {
 		for i := range 30 {
 			s := []testStore{fast, slow}[i%2]
 			writers.Go(func() { s.put("shared", i) })
-			writers.Go(func() { s.ok(s.Put(t.Context(), putRequest(fmt.Sprint(i), i, "base"), eval.Flag)) })
+			writers.Go(func() { s.noError(s.Put(t.Context(), putRequest(fmt.Sprint(i), i, "base"), eval.Flag)) })
 		}
 		writers.Wait()
 
@@ -154,7 +158,7 @@ func TestParallelWritersGetNoConflicts(t *testing.T) {
 	})
 }
 
-func TestASlowNodeGetsThroughAFloodOfWrites(t *testing.T) {
+func TestSlowWriterIsNotStarved(t *testing.T) {
 	withStores(t, func(t *testing.T, fast, slow testStore) {
 		fast.put("hot", "")
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
@@ -165,8 +169,8 @@ func TestASlowNodeGetsThroughAFloodOfWrites(t *testing.T) {
 			}
 		})
 
-		slow.ok(slow.Kill(ctx, &pb.KillRequest{Project: "shop", Key: "hot"}, ""))
-		slow.ok(slow.Put(ctx, putRequest("top", "", "hot"), eval.Flag))
+		slow.noError(slow.Kill(ctx, &pb.KillRequest{Project: "shop", Key: "hot"}, ""))
+		slow.noError(slow.Put(ctx, putRequest("top", "", "hot"), eval.Flag))
 		cancel()
 		flood.Wait()
 
@@ -176,10 +180,10 @@ func TestASlowNodeGetsThroughAFloodOfWrites(t *testing.T) {
 	})
 }
 
-func TestTheLoserOfARaceIsValidatedAgain(t *testing.T) {
-	put := func(q *pb.PutRequest) func(testStore) error {
+func TestStaleWriteIsRevalidated(t *testing.T) {
+	put := func(req *pb.PutRequest) func(testStore) error {
 		return func(s testStore) error {
-			_, err := s.Put(s.t.Context(), q, eval.Flag)
+			_, err := s.Put(s.t.Context(), req, eval.Flag)
 			return err
 		}
 	}
@@ -210,10 +214,10 @@ func TestTheLoserOfARaceIsValidatedAgain(t *testing.T) {
 	}
 }
 
-func TestANodeThatIsBehindCatchesUpBeforeItResponds(t *testing.T) {
+func TestLaggingNodeCatchesUpBeforeResponding(t *testing.T) {
 	withStores(t, func(t *testing.T, fast, slow testStore) {
 		fast.put("a", 1)
-		slow.ok(slow.Get(t.Context(), &pb.GetRequest{Project: "shop", Key: "a"}, eval.Flag))
+		slow.noError(slow.Get(t.Context(), &pb.GetRequest{Project: "shop", Key: "a"}, eval.Flag))
 		fast.put("a", 2)
 		if got, err := slow.Put(t.Context(), putRequest("a", 1, ""), eval.Flag); got.GetRevision() != 3 {
 			t.Errorf("got %v, error %v; want revision 3", got, err)
@@ -221,7 +225,7 @@ func TestANodeThatIsBehindCatchesUpBeforeItResponds(t *testing.T) {
 	})
 }
 
-func TestAWatchResumesOrGetsASnapshot(t *testing.T) {
+func TestWatchResumesWithDeltaOrSnapshot(t *testing.T) {
 	withStores(t, func(_ *testing.T, s, _ testStore) {
 		want := s.watch(0, "")
 		want("0-0 snapshot")
@@ -231,8 +235,8 @@ func TestAWatchResumesOrGetsASnapshot(t *testing.T) {
 		s.put("c", "")
 		s.delete("b")
 		want("1-2 b")
-		want("2-4 c b:deleted") // all that a slow watcher has missed
-		want("4-4")
+		want("2-4 c b:deleted") // the missed revisions are coalesced into one update
+		want("4-4")             // heartbeat
 
 		s.watch(2, "small")("2-4 c b:deleted")
 		s.watch(5, "small")("UNAVAILABLE")
@@ -240,13 +244,13 @@ func TestAWatchResumesOrGetsASnapshot(t *testing.T) {
 		want("0-4 snapshot a more")
 		want("0-4 snapshot c")
 
-		time.Sleep(91 * 24 * time.Hour)
+		time.Sleep(91 * 24 * time.Hour) // the tombstone of b expires
 		s.put("a", "")
 		s.watch(3, "small")("0-5 snapshot a c")
 	})
 }
 
-func TestAWatcherThatDoesNotReadIsDropped(t *testing.T) {
+func TestStalledWatcherIsDisconnected(t *testing.T) {
 	withStores(t, func(t *testing.T, s, _ testStore) {
 		start := time.Now()
 		s.watch(0, "")("UNAVAILABLE")
@@ -263,7 +267,7 @@ func TestAWatcherThatDoesNotReadIsDropped(t *testing.T) {
 
 func TestChangesReturnsWholeRevisions(t *testing.T) {
 	withStores(t, func(t *testing.T, s, _ testStore) {
-		s.ok(s.Apply(t.Context(), &pb.ApplyRequest{Project: "shop", Document: fmt.Sprintf(`{"flags":{"a":%s,"b":%[1]s}}`, putRequest("", "", "").Definition)}))
+		s.noError(s.Apply(t.Context(), &pb.ApplyRequest{Project: "shop", Document: fmt.Sprintf(`{"flags":{"a":%s,"b":%[1]s}}`, putRequest("", "", "").Definition)}))
 		s.delete("a")
 
 		for after, want := range []int{2, 1, 0} {
@@ -274,32 +278,33 @@ func TestChangesReturnsWholeRevisions(t *testing.T) {
 	})
 }
 
-type nodeAt struct {
+// fixedTimeNode is a node whose shard time does not advance.
+type fixedTimeNode struct {
 	serve.Node
 	now fsm.Time
 }
 
-func (n nodeAt) Now(uint32) fsm.Time { return n.now }
+func (n fixedTimeNode) Now(uint32) fsm.Time { return n.now }
 
-func TestTimeIgnoresJitterButFollowsACorrectedClock(t *testing.T) {
+func TestNowIgnoresJitterButFollowsClockCorrection(t *testing.T) {
 	var s Store
 	for _, step := range []struct{ node, want fsm.Time }{{3_600_000, 3_600_000}, {5000, 5000}, {4900, 5000}, {5100, 5100}} {
-		s.node = nodeAt{now: step.node}
+		s.node = fixedTimeNode{now: step.node}
 		if got := s.Now().UnixMilli(); got != int64(step.want) {
 			t.Errorf("node at %d: got %d, want %d", step.node, got, step.want)
 		}
 	}
 }
 
-func TestAFlagThatTheNodeCannotCompileCanBeKilled(t *testing.T) {
+func TestUncompilableFlagCanBeKilled(t *testing.T) {
 	withStores(t, func(t *testing.T, s, _ testStore) {
 		s.put("f", 1)
-		s.ok(s.command(t.Context(), flags.OpCommit, &pb.Commit{
+		s.noError(s.command(t.Context(), flags.OpCommit, &pb.Commit{
 			Set: shop.String(), Base: 1,
 			Edits: []*pb.Edit{{Item: storedName(eval.Name{Kind: eval.Flag, Key: "f"}), Definition: `{"new":1}`}},
 		}))
 
-		s.ok(s.Kill(t.Context(), &pb.KillRequest{Project: "shop", Key: "f"}, ""))
+		s.noError(s.Kill(t.Context(), &pb.KillRequest{Project: "shop", Key: "f"}, ""))
 		set, _ := s.Set(shop)
 		if got := set.Evaluate("f", nil, s.Now()); got.Variant != "off" || set.Revision() != 3 {
 			t.Errorf("got %+v at revision %d, want off at 3", got, set.Revision())

@@ -14,8 +14,8 @@ func (d *draft) warnf(format string, args ...any) {
 	d.warnings = append(d.warnings, fmt.Sprintf(format, args...))
 }
 
-// warnOfEffects warns about surprising effects of the draft, such as clients that will not get the new definitions. next is
-// the set after the write.
+// warnOfEffects adds warnings about surprising effects of the draft, such as clients that will not get the new definitions.
+// next is the set after the write.
 func (d *draft) warnOfEffects(next *eval.Set) {
 	var killed, leftOut []eval.Name
 	for _, item := range d.written {
@@ -28,12 +28,13 @@ func (d *draft) warnOfEffects(next *eval.Set) {
 	}
 
 	if len(killed) > 0 {
-		d.warnf("clients get no new definition until the kill is lifted: %s", enumerate(killed))
+		d.warnf("clients get no new definition until the kill is lifted: %s", formatNames(killed))
 	}
-	if from, to := splitOf(d.base), splitOf(next); itemsOf(d.base) > 0 && cmp.Or(from, eval.CurrentSplit) != cmp.Or(to, eval.CurrentSplit) {
+	if from, to := splitOf(d.base), splitOf(next); countItems(d.base) > 0 && cmp.Or(from, eval.CurrentSplit) != cmp.Or(to, eval.CurrentSplit) {
 		d.warnf("the split of %s changes to %s, which can move many clients to other variants", d.commit.Set, to)
 	}
 
+	// Warn about affected flags that must be omitted from the document that flagd.sync serves.
 	keys := d.affected()
 	for i := range keys {
 		keys[i] = strings.TrimPrefix(keys[i], d.commit.Set+"/")
@@ -52,25 +53,25 @@ func (d *draft) warnOfEffects(next *eval.Set) {
 		advice += ", or the split " + eval.OlderSplitEverywhere
 	}
 
-	d.warnf("flagd's in-process providers would compute other results, so they do not get these; %s: %s", advice, enumerate(leftOut))
+	d.warnf("flagd's in-process providers would compute other results, so they do not get these; %s: %s", advice, formatNames(leftOut))
 }
 
 // warnOfDifferences warns if a flag that is promoted from source will behave differently in the draft's set.
 func (d *draft) warnOfDifferences(source *eval.Set, from ID, flag *eval.Item) {
-	if itemsOf(d.base) == 0 {
+	if countItems(d.base) == 0 {
 		d.warnf("this creates the environment %s; if its name is a mistake, delete that set", d.commit.Set)
 	}
-	if here, there := cmp.Or(splitOf(d.base), eval.CurrentSplit), cmp.Or(splitOf(source), eval.CurrentSplit); here != there && itemsOf(d.base) > 0 {
-		d.warnf("%s has the split %s and %s has %s, so the same client can get different variants", from, there, d.commit.Set, here)
+	if inTarget, inSource := cmp.Or(splitOf(d.base), eval.CurrentSplit), cmp.Or(splitOf(source), eval.CurrentSplit); inTarget != inSource && countItems(d.base) > 0 {
+		d.warnf("%s has the split %s and %s has %s, so the same client can get different variants", from, inSource, d.commit.Set, inTarget)
 	}
 
 	differing := slices.SortedFunc(maps.Keys(source.Needed(flag.Uses()...)), func(a, b eval.Name) int { return cmp.Compare(storedName(a), storedName(b)) })
 	differing = slices.DeleteFunc(differing, func(name eval.Name) bool {
-		here := d.base.Get(name)
-		there := source.Get(name)
-		return here != nil && here.JSON == there.JSON && here.Killed == there.Killed
+		inTarget := d.base.Get(name)
+		inSource := source.Get(name)
+		return inTarget != nil && inTarget.JSON == inSource.JSON && inTarget.Killed == inSource.Killed
 	})
 	if len(differing) > 0 {
-		d.warnf("%s uses what differs between %s and %s: %s", flag.Name, from, d.commit.Set, enumerate(differing))
+		d.warnf("%s uses what differs between %s and %s: %s", flag.Name, from, d.commit.Set, formatNames(differing))
 	}
 }

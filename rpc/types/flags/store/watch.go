@@ -16,15 +16,15 @@ import (
 )
 
 const (
-	// heartbeat is the interval of empty updates on an idle watch. The API promises a message every five seconds.
-	heartbeat = 4 * time.Second
+	// heartbeatInterval is the interval of empty updates on an idle watch. The API promises a message every five seconds.
+	heartbeatInterval = 4 * time.Second
 	// stallTimeout is how long a watcher may take to accept a message. A blocked watcher pins an old revision in memory.
 	stallTimeout = 30 * time.Second
 	// updateBytes is the size at which an update continues in another message.
 	updateBytes = 128 << 10
-	// maxResumed is the number of missed items at which a watcher gets a snapshot instead of a delta. A snapshot is streamed
-	// from the shared set, whereas a delta is built for each watcher.
-	maxResumed = 4096
+	// maxDeltaItems is the number of missed items at which a watcher gets a snapshot instead of a delta. A snapshot is
+	// streamed from the shared set, whereas a delta is built for each watcher.
+	maxDeltaItems = 4096
 )
 
 var errClosing = serve.Errorf(serve.Unavailable, "the node is shutting down: watch another node")
@@ -67,24 +67,24 @@ func (s *Store) Watch(ctx context.Context, req *pb.WatchRequest, send func(*pb.U
 		return serve.Errorf(serve.Unavailable, "this node has revision %d of %s, not yet %d: watch another node", r.set.Revision(), id, w.revision)
 	}
 
-	sent, end := s.Track(ctx, id, "holdfast")
-	defer end()
+	markSent, untrack := s.Track(ctx, id, "holdfast")
+	defer untrack()
 
-	sent(w.revision)
+	markSent(w.revision)
 	for first := true; err == nil; first = false {
 		if err = w.update(r, first); err == nil {
-			sent(w.revision)
-			r, err = w.next(ctx, w.revision+1, heartbeat)
+			markSent(w.revision)
+			r, err = w.next(ctx, w.revision+1, heartbeatInterval)
 		}
 	}
 	return err
 }
 
 // next waits until the set has reached a revision and returns it. After the timeout, it returns the current revision instead.
-func (w *watcher) next(ctx context.Context, revision uint32, timeout time.Duration) (*replica, error) {
+func (w *watcher) next(ctx context.Context, revision uint32, timeout time.Duration) (*publishedSet, error) {
 	timedOut := time.After(timeout)
 	for {
-		r := w.replica(w.id)
+		r := w.published(w.id)
 		if r.set.Revision() >= revision {
 			return r, nil
 		}
@@ -102,7 +102,7 @@ func (w *watcher) next(ctx context.Context, revision uint32, timeout time.Durati
 }
 
 // update sends the messages that bring the client to the revision of r. If nothing has changed, it sends a heartbeat.
-func (w *watcher) update(r *replica, first bool) error {
+func (w *watcher) update(r *publishedSet, first bool) error {
 	missed, ok, err := w.missed(r)
 	if err != nil {
 		return err
@@ -138,13 +138,13 @@ func (w *watcher) update(r *replica, first bool) error {
 }
 
 // missed returns the changes between the watcher's revision and r. ok is false if the watcher needs a snapshot.
-func (w *watcher) missed(r *replica) (items []*pb.Item, ok bool, err error) {
+func (w *watcher) missed(r *publishedSet) (items []*pb.Item, ok bool, err error) {
 	switch w.revision {
 	case r.set.Revision():
 		return nil, true, nil
 	case 0:
 		return nil, false, nil
-	case r.from:
+	case r.deltaBase:
 		return r.delta, true, nil
 	}
 
@@ -167,12 +167,12 @@ func (w *watcher) missed(r *replica) (items []*pb.Item, ok bool, err error) {
 			seen[item] = true
 			names = append(names, nameOf(item))
 		}
-		return len(names) < maxResumed
+		return len(names) < maxDeltaItems
 	})
 	if err != nil {
 		return nil, false, err
 	}
-	if len(names) == maxResumed {
+	if len(names) == maxDeltaItems {
 		return nil, false, nil
 	}
 
@@ -203,7 +203,7 @@ func (w *watcher) send(u *pb.Update) error {
 	}
 }
 
-// delta returns those of the named items that are newer than the revision from. A deleted item has no definition.
+// delta returns the named items that changed after revision from. A deleted item is returned without a definition.
 func delta(set *eval.Set, from uint32, names []eval.Name) []*pb.Item {
 	items := make([]*pb.Item, 0, len(names))
 	for _, name := range names {

@@ -19,7 +19,7 @@ import (
 
 // Put creates or replaces a flag or segment.
 func (s *Store) Put(ctx context.Context, req *pb.PutRequest, kind eval.Kind) (*pb.Item, error) {
-	id, name, err := address(req, kind)
+	id, name, err := parseTarget(req, kind)
 	if err != nil {
 		return nil, err
 	}
@@ -37,7 +37,7 @@ func (s *Store) Put(ctx context.Context, req *pb.PutRequest, kind eval.Kind) (*p
 
 // Delete deletes a flag or segment that is not in use.
 func (s *Store) Delete(ctx context.Context, req *pb.DeleteRequest, kind eval.Kind) (*pb.WriteResponse, error) {
-	id, name, err := address(req, kind)
+	id, name, err := parseTarget(req, kind)
 	if err != nil {
 		return nil, err
 	}
@@ -49,7 +49,7 @@ func (s *Store) Delete(ctx context.Context, req *pb.DeleteRequest, kind eval.Kin
 		}
 
 		if users := d.base.Users(name); len(users) > 0 {
-			return fsm.Errorf(fsm.Conflict, "%s %q is used by %s: remove the references first", kind, name.Key, enumerate(users))
+			return fsm.Errorf(fsm.Conflict, "%s %q is used by %s: remove the references first", kind, name.Key, formatNames(users))
 		}
 
 		d.remove(item)
@@ -75,8 +75,8 @@ func (s *Store) DeleteSet(ctx context.Context, req *pb.DeleteSetRequest) (*pb.Wr
 		return nil, err
 	}
 
-	return s.change(ctx, req.DryRun, write{id: id, request: req, plan: func(d *draft) error {
-		if itemsOf(d.base) == 0 {
+	return s.executeOrPreview(ctx, req.DryRun, write{id: id, request: req, plan: func(d *draft) error {
+		if countItems(d.base) == 0 {
 			return fsm.Errorf(fsm.NotFound, "there is no flag set %s", id)
 		}
 
@@ -96,7 +96,7 @@ func (s *Store) DeleteSet(ctx context.Context, req *pb.DeleteSetRequest) (*pb.Wr
 // Switch enables a boolean flag and makes a variant with the given value its default. It returns a Conflict error if the flag
 // has no such variant, or if targeting, a rollout or a kill would override the default.
 func (s *Store) Switch(ctx context.Context, req *pb.SwitchRequest, value bool) (*pb.Item, error) {
-	id, name, err := address(req, eval.Flag)
+	id, name, err := parseTarget(req, eval.Flag)
 	if err != nil {
 		return nil, err
 	}
@@ -148,23 +148,24 @@ func (s *Store) Switch(ctx context.Context, req *pb.SwitchRequest, value bool) (
 	}}, itemResponse)
 }
 
-// enumerate formats names for a message, truncating a long list.
-func enumerate(names []eval.Name) string {
-	const most = 20
+// formatNames joins names for a message, truncating a long list.
+func formatNames(names []eval.Name) string {
+	const maxNames = 20
 	var parts []string
-	for _, n := range names[:min(len(names), most)] {
+	for _, n := range names[:min(len(names), maxNames)] {
 		parts = append(parts, n.String())
 	}
 
-	if len(names) > most {
-		parts = append(parts, fmt.Sprintf("and %d more", len(names)-most))
+	if len(names) > maxNames {
+		parts = append(parts, fmt.Sprintf("and %d more", len(names)-maxNames))
 	}
 	return strings.Join(parts, ", ")
 }
 
-// Kill kills a flag or lifts its kill. action is recorded in the history; the default is kill or lift.
+// Kill kills a flag or lifts its kill. A killed flag serves one variant, by default its off variant, to all clients regardless
+// of its definition. action is recorded in the history, and defaults to "kill" or "lift".
 func (s *Store) Kill(ctx context.Context, req *pb.KillRequest, action string) (*pb.Item, error) {
-	id, name, err := address(req, eval.Flag)
+	id, name, err := parseTarget(req, eval.Flag)
 	if err != nil {
 		return nil, err
 	}
@@ -202,7 +203,7 @@ func (s *Store) Kill(ctx context.Context, req *pb.KillRequest, action string) (*
 
 // Revert writes an earlier definition again. action is recorded in the history; the default is revert.
 func (s *Store) Revert(ctx context.Context, req *pb.RevertRequest, kind eval.Kind, action string) (*pb.Item, error) {
-	id, name, err := address(req, kind)
+	id, name, err := parseTarget(req, kind)
 	if err != nil {
 		return nil, err
 	}
@@ -212,7 +213,7 @@ func (s *Store) Revert(ctx context.Context, req *pb.RevertRequest, kind eval.Kin
 			return err
 		}
 
-		definition, killed, err := s.earlier(id, d.base, name, req.ToRevision)
+		definition, killed, err := s.earlierDefinition(id, d.base, name, req.ToRevision)
 		if err != nil {
 			return err
 		}
@@ -225,21 +226,21 @@ func (s *Store) Revert(ctx context.Context, req *pb.RevertRequest, kind eval.Kin
 	}}, itemResponse)
 }
 
-// earlier returns the definition that an item had at the revision to, or its previous definition if to is 0. For a deleted
-// flag, killed is its last kill state, which is restored with it.
-func (s *Store) earlier(id ID, set *eval.Set, name eval.Name, to uint32) (definition, killed string, err error) {
-	if to > set.Revision() {
-		return "", "", fsm.Errorf(fsm.NotFound, "%s has no revision %d: its newest is %d", id, to, set.Revision())
+// earlierDefinition returns the definition that an item had at revision toRevision, or its previous definition if toRevision
+// is 0. For a deleted flag, killed is its last kill state, which is restored with it.
+func (s *Store) earlierDefinition(id ID, set *eval.Set, name eval.Name, toRevision uint32) (definition, killed string, err error) {
+	if toRevision > set.Revision() {
+		return "", "", fsm.Errorf(fsm.NotFound, "%s has no revision %d: its newest is %d", id, toRevision, set.Revision())
 	}
 
 	rows, done := s.view()
 	defer done()
 
-	at := func(revision uint32) (*pb.Version, error) {
+	versionAt := func(revision uint32) (*pb.Version, error) {
 		return flags.VersionAt(rows, id.String(), storedName(name), revision)
 	}
 
-	current, err := at(set.Revision())
+	current, err := versionAt(set.Revision())
 	if err != nil {
 		return "", "", err
 	}
@@ -250,7 +251,7 @@ func (s *Store) earlier(id ID, set *eval.Set, name eval.Name, to uint32) (defini
 	// Walk back to the last different definition, skipping tombstones and versions that changed only the kill state.
 	v := current
 	for v != nil && (v.Definition == "" || v.Definition == current.Definition) {
-		if v, err = at(v.Revision - 1); err != nil {
+		if v, err = versionAt(v.Revision - 1); err != nil {
 			return "", "", err
 		}
 	}
@@ -259,9 +260,9 @@ func (s *Store) earlier(id ID, set *eval.Set, name eval.Name, to uint32) (defini
 		killed = v.GetKilledVariant()
 	}
 
-	if to != 0 {
-		if v, err = at(to); err == nil && v.GetDefinition() == "" {
-			err = notInHistory(name, to)
+	if toRevision != 0 {
+		if v, err = versionAt(toRevision); err == nil && v.GetDefinition() == "" {
+			err = notInHistory(name, toRevision)
 		}
 	} else if v == nil {
 		err = fsm.Errorf(fsm.NotFound, "the history of %s %q has no earlier definition", name.Kind, name.Key)
@@ -271,7 +272,7 @@ func (s *Store) earlier(id ID, set *eval.Set, name eval.Name, to uint32) (defini
 
 // Promote copies the definition of a flag to another environment.
 func (s *Store) Promote(ctx context.Context, req *pb.PromoteRequest) (*pb.WriteResponse, error) {
-	from, name, err := address(req, eval.Flag)
+	from, name, err := parseTarget(req, eval.Flag)
 	if err := cmp.Or(err, checkName("to_env", req.ToEnv)); err != nil {
 		return nil, err
 	}
@@ -281,15 +282,15 @@ func (s *Store) Promote(ctx context.Context, req *pb.PromoteRequest) (*pb.WriteR
 		return nil, serve.Invalidf("env and to_env are both %q: name another environment", to.Env)
 	}
 
-	return s.change(ctx, req.DryRun, write{to, name, req, func(d *draft) error {
-		source := s.replica(from).set
+	return s.executeOrPreview(ctx, req.DryRun, write{to, name, req, func(d *draft) error {
+		source := s.published(from).set
 		item := source.Get(name)
 		if item == nil {
 			return notFound(from, name)
 		}
 
 		if missing := missingDependencies(d.base, source, item); len(missing) > 0 {
-			return serve.Invalidf("%s lacks %s, which flag %q needs: first put the segments there, and promote the flags", to, enumerate(missing), name.Key)
+			return serve.Invalidf("%s lacks %s, which flag %q needs: first put the segments there, and promote the flags", to, formatNames(missing), name.Key)
 		}
 		if target := d.base.Get(name); item.Killed != "" && (target == nil || target.Killed == "") {
 			return fsm.Errorf(fsm.Conflict, "%s is killed in %s, and its definition would be served in %s: lift the kill first, or use put", name, from, to)
@@ -333,7 +334,7 @@ func (s *Store) Apply(ctx context.Context, req *pb.ApplyRequest) (*pb.WriteRespo
 		named[item.Name] = item
 	}
 
-	return s.change(ctx, req.DryRun, write{id: id, request: req, plan: func(d *draft) error {
+	return s.executeOrPreview(ctx, req.DryRun, write{id: id, request: req, plan: func(d *draft) error {
 		if req.Revision != nil && *req.Revision != d.base.Revision() {
 			return fsm.Errorf(fsm.Conflict, "%s has revision %d, not %d: read it again", id, d.base.Revision(), *req.Revision)
 		}
@@ -354,7 +355,7 @@ func (s *Store) Apply(ctx context.Context, req *pb.ApplyRequest) (*pb.WriteRespo
 				d.remove(item)
 			}
 			if len(killed) > 0 {
-				d.warnf("prune keeps what is killed until the kill is lifted: %s", enumerate(killed))
+				d.warnf("prune keeps what is killed until the kill is lifted: %s", formatNames(killed))
 			}
 		}
 
@@ -362,8 +363,8 @@ func (s *Store) Apply(ctx context.Context, req *pb.ApplyRequest) (*pb.WriteRespo
 	}})
 }
 
-// change executes a write. In a dry run, it only validates the write and lists the changes that it would make.
-func (s *Store) change(ctx context.Context, dryRun bool, w write) (*pb.WriteResponse, error) {
+// executeOrPreview executes a write. In a dry run, it only validates the write and lists the changes that it would make.
+func (s *Store) executeOrPreview(ctx context.Context, dryRun bool, w write) (*pb.WriteResponse, error) {
 	if !dryRun {
 		return execute(ctx, s, w, changesResponse)
 	}
@@ -385,7 +386,7 @@ func (s *Store) change(ctx context.Context, dryRun bool, w write) (*pb.WriteResp
 			before.KilledVariant = old.Killed
 		}
 
-		if !list.add(describe(name, before, &pb.Version{Definition: e.Definition, KilledVariant: e.KilledVariant, Action: e.Action})) {
+		if !list.add(diffVersions(name, before, &pb.Version{Definition: e.Definition, KilledVariant: e.KilledVariant, Action: e.Action})) {
 			break
 		}
 	}
@@ -394,22 +395,22 @@ func (s *Store) change(ctx context.Context, dryRun bool, w write) (*pb.WriteResp
 }
 
 // itemResponse builds the response to a write that returns the written item.
-func itemResponse(rows *fsm.View, w write, r *pb.Receipt) (*pb.Item, error) {
-	v, err := flags.VersionAt(rows, w.id.String(), storedName(w.name), r.Revision)
+func itemResponse(rows *fsm.View, w write, receipt *pb.Receipt) (*pb.Item, error) {
+	v, err := flags.VersionAt(rows, w.id.String(), storedName(w.name), receipt.Revision)
 	if err != nil {
 		return nil, err
 	}
-	v = cmp.Or(v, &pb.Version{Revision: r.Revision}) // by the time of a retry, the version may have been trimmed from the history
+	v = cmp.Or(v, &pb.Version{Revision: receipt.Revision}) // by the time of a retry, the version may have been trimmed from the history
 	return itemOf(w.name, v), nil
 }
 
 // changesResponse builds the response to a write that returns a list of changes.
-func changesResponse(rows *fsm.View, w write, r *pb.Receipt) (*pb.WriteResponse, error) {
+func changesResponse(rows *fsm.View, w write, receipt *pb.Receipt) (*pb.WriteResponse, error) {
 	var list changeList
-	if r.Edits > 0 {
-		if err := eachChange(rows, w.id, r.Revision-1, r.Revision, list.add); err != nil {
+	if receipt.Edits > 0 {
+		if err := eachChange(rows, w.id, receipt.Revision-1, receipt.Revision, list.add); err != nil {
 			return nil, err
 		}
 	}
-	return &pb.WriteResponse{Revision: r.Revision, Changes: list.changes, Total: r.Edits}, nil
+	return &pb.WriteResponse{Revision: receipt.Revision, Changes: list.changes, Total: receipt.Edits}, nil
 }

@@ -18,16 +18,18 @@ import (
 const (
 	// maxExamined is the number of flags after which a page ends, even if it is not full.
 	maxExamined = 10_000
-	// keysPerQuery keeps queries short, because commands wait for them.
+	// keysPerQuery bounds the duration of a shard query, because the shard's commands wait for it.
 	keysPerQuery = 256
 )
 
+// listStale lists the flags that can probably be deleted: those that have neither changed nor served more than one variant in
+// the requested number of days.
 func (s *Service) listStale(ctx context.Context, req *pb.ListStaleRequest) (*pb.ListStaleResponse, error) {
-	days, badDays := checkDays(req.Days)
-	size, badSize := serve.PageSize(req.PageSize)
+	days, daysErr := checkDays(req.Days)
+	size, sizeErr := serve.PageSize(req.PageSize)
 
 	id, set, err := s.flags.Lookup(req.Project, req.Env)
-	if err := cmp.Or(badDays, badSize, err); err != nil {
+	if err := cmp.Or(daysErr, sizeErr, err); err != nil {
 		return nil, err
 	}
 	if len(req.Keys) > keysPerQuery {
@@ -35,7 +37,7 @@ func (s *Service) listStale(ctx context.Context, req *pb.ListStaleRequest) (*pb.
 	}
 
 	since := s.flags.Now().Add(-time.Duration(days) * 24 * time.Hour)
-	keys, next, err := s.settled(id, set, candidates(set, req), since)
+	keys, next, err := s.unchangedFlags(id, set, candidates(set, req), since)
 	if err != nil {
 		return nil, err
 	}
@@ -48,7 +50,7 @@ func (s *Service) listStale(ctx context.Context, req *pb.ListStaleRequest) (*pb.
 		}
 
 		for i, row := range rows.Rows {
-			f := stale(row, since)
+			f := classifyUsage(row, since)
 			if f == nil {
 				continue
 			}
@@ -81,9 +83,9 @@ func candidates(set *eval.Set, req *pb.ListStaleRequest) iter.Seq[*eval.Item] {
 	return slices.Values(flags)
 }
 
-// settled returns the flags that are not prerequisites and that neither a write nor a rollout has changed since the given
-// time. next is the last key that it examined, or empty at the end of the set.
-func (s *Service) settled(id store.ID, set *eval.Set, flags iter.Seq[*eval.Item], since time.Time) (keys []string, next string, err error) {
+// unchangedFlags returns the keys of the flags that are not prerequisites and that neither a write nor a rollout has changed
+// since the given time. If it stops at maxExamined flags, next is the last key examined; otherwise next is empty.
+func (s *Service) unchangedFlags(id store.ID, set *eval.Set, flags iter.Seq[*eval.Item], since time.Time) (keys []string, next string, err error) {
 	var examined []*eval.Item
 	for flag := range flags {
 		if examined = append(examined, flag); len(examined) == maxExamined {
@@ -92,17 +94,18 @@ func (s *Service) settled(id store.ID, set *eval.Set, flags iter.Seq[*eval.Item]
 		}
 	}
 
-	old, err := s.flags.LastRevisionBefore(id, examined, since)
+	cutoffRevision, err := s.flags.LastRevisionBefore(id, examined, since)
 	for _, flag := range examined {
-		if flag.Revision <= old && flag.RolloutEnd().Before(since) && len(set.Users(flag.Name)) == 0 {
+		if flag.Revision <= cutoffRevision && flag.RolloutEnd().Before(since) && len(set.Users(flag.Name)) == 0 {
 			keys = append(keys, flag.Key)
 		}
 	}
 	return keys, next, err
 }
 
-// stale returns nil if more than one variant was reported since a time.
-func stale(row *pb.UsageRow, since time.Time) *pb.StaleFlag {
+// classifyUsage returns why a flag is stale, which is "unused" or "one_variant". It returns nil if several variants were
+// reported since the given time.
+func classifyUsage(row *pb.UsageRow, since time.Time) *pb.StaleFlag {
 	f := &pb.StaleFlag{Reason: "unused"}
 	recent := 0
 	for _, v := range row.Variants {

@@ -22,7 +22,7 @@ import (
 
 const (
 	defaultDays = 30
-	// leaveTimeout is how long the last report may delay the shutdown of a node.
+	// leaveTimeout is how long the final flush of counts may delay the shutdown of a node.
 	leaveTimeout = time.Second
 )
 
@@ -82,6 +82,8 @@ func (s *Service) Close() {
 	s.running.Wait()
 }
 
+// flush sends the buffered counts to their shards. A failed report is kept for the next flush only if it definitely had no
+// effect, so that no evaluation is counted twice.
 func (s *Service) flush(ctx context.Context, timeout time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -123,11 +125,12 @@ func (s *Service) prepare(req *pb.UsageReport) error {
 	return nil
 }
 
-func checkDays(asked uint32) (int64, error) {
-	if asked > state.RetentionDays {
-		return 0, serve.Invalidf("days is %d, but usage is kept for %d days", asked, state.RetentionDays)
+// checkDays validates the requested number of days. 0 means defaultDays.
+func checkDays(requested uint32) (int64, error) {
+	if requested > state.RetentionDays {
+		return 0, serve.Invalidf("days is %d, but usage is kept for %d days", requested, state.RetentionDays)
 	}
-	return int64(cmp.Or(asked, defaultDays)), nil
+	return int64(cmp.Or(requested, defaultDays)), nil
 }
 
 func (s *Service) getUsage(ctx context.Context, req *pb.UsageRequest) (*pb.Usage, error) {
@@ -150,7 +153,7 @@ func (s *Service) getUsage(ctx context.Context, req *pb.UsageRequest) (*pb.Usage
 		return nil, err
 	}
 
-	r := &pb.Usage{}
+	resp := &pb.Usage{}
 	for _, v := range rows.Rows[0].Variants {
 		u := &pb.VariantUsage{Variant: v.Variant, LastReportedAt: serve.Timestamp(fsm.Time(v.LastMs))}
 		for i, day := range v.Days {
@@ -162,10 +165,10 @@ func (s *Service) getUsage(ctx context.Context, req *pb.UsageRequest) (*pb.Usage
 		}
 
 		if u.Count > 0 {
-			r.Variants = append(r.Variants, u)
+			resp.Variants = append(resp.Variants, u)
 		}
 	}
 
-	slices.SortFunc(r.Variants, func(a, b *pb.VariantUsage) int { return cmp.Compare(a.Variant, b.Variant) })
-	return r, nil
+	slices.SortFunc(resp.Variants, func(a, b *pb.VariantUsage) int { return cmp.Compare(a.Variant, b.Variant) })
+	return resp, nil
 }

@@ -34,13 +34,13 @@ func run(t *testing.T, test func(cluster)) {
 	})
 }
 
-func (c cluster) want(status int, method, path, body string) map[string]any {
+func (c cluster) request(status int, method, path, body string) map[string]any {
 	c.t.Helper()
-	got, r := c.REST(method, path, body, "Flagd-Selector", "flagSetId=p/default")
+	got, resp := c.REST(method, path, body, "Flagd-Selector", "flagSetId=p/default")
 	if got != status {
-		c.t.Fatalf("%s %s: got %d %v, want %d", method, path, got, r, status)
+		c.t.Fatalf("%s %s: got %d %v, want %d", method, path, got, resp, status)
 	}
-	return r
+	return resp
 }
 
 func (c cluster) put(key, more string) {
@@ -52,14 +52,15 @@ func (c cluster) put(key, more string) {
 
 func (c cluster) report(key, variant string) {
 	c.t.Helper()
-	c.want(200, "POST", "/api/v1/flag-sets/p/usage", fmt.Sprintf(`{"served":[{"key":%q,"variant":%q,"count":3}]}`, key, variant))
+	c.request(200, "POST", "/api/v1/flag-sets/p/usage", fmt.Sprintf(`{"served":[{"key":%q,"variant":%q,"count":3}]}`, key, variant))
 }
 
+// wantUsage checks the usage of the flag "f". Each element of want is "VARIANT DATE COUNT/TOTAL".
 func (c cluster) wantUsage(days uint32, want ...string) {
 	c.t.Helper()
-	r, err := pb.NewFlagUsageClient(c.Conn).GetUsage(c.t.Context(), &pb.UsageRequest{Project: "p", Key: "f", Days: days})
+	resp, err := pb.NewFlagUsageClient(c.Conn).GetUsage(c.t.Context(), &pb.UsageRequest{Project: "p", Key: "f", Days: days})
 	var got []string
-	for _, v := range r.GetVariants() {
+	for _, v := range resp.GetVariants() {
 		for _, d := range v.Days {
 			got = append(got, fmt.Sprintf("%s %s %v/%v", v.Variant, d.Date, d.Count, v.Count))
 		}
@@ -70,7 +71,7 @@ func (c cluster) wantUsage(days uint32, want ...string) {
 	}
 }
 
-func TestUsageIsByVariantAndDay(t *testing.T) {
+func TestUsageIsCountedByVariantAndDay(t *testing.T) {
 	run(t, func(c cluster) {
 		c.report("f", "on") // before the flag exists
 		c.put("f", "")
@@ -81,19 +82,19 @@ func TestUsageIsByVariantAndDay(t *testing.T) {
 		c.report("f", "on")
 		c.wantUsage(0, "off 2000-01-01 3/3", "on 2000-01-01 3/6", "on 2000-01-02 3/6")
 		c.wantUsage(1, "on 2000-01-02 3/3")
-		c.want(400, "GET", "/api/v1/flags/p/f/usage?days=91", "")
-		c.want(404, "GET", "/api/v1/flags/p/g/usage", "")
-		c.want(400, "POST", "/api/v1/flag-sets/p/usage", `{"served":[`+strings.Repeat("{},", pb.MaxServed)+`{}]}`)
+		c.request(400, "GET", "/api/v1/flags/p/f/usage?days=91", "")
+		c.request(404, "GET", "/api/v1/flags/p/g/usage", "")
+		c.request(400, "POST", "/api/v1/flag-sets/p/usage", `{"served":[`+strings.Repeat("{},", pb.MaxServed)+`{}]}`)
 	})
 }
 
-func TestANodeReportsItsEvaluationsOnce(t *testing.T) {
+func TestNodeReportsEvaluationsOnceDespiteFaults(t *testing.T) {
 	for _, fault := range []servetest.Fault{servetest.None, servetest.Rejected, servetest.ResponseLost} {
 		run(t, func(c cluster) {
 			c.put("f", "")
 			c.Of("p/default").Fault = fault
-			c.want(200, "POST", "/ofrep/v1/evaluate/flags/f", `{"context":{}}`)
-			c.want(200, "POST", "/ofrep/v1/evaluate/flags", `{"context":{}}`)
+			c.request(200, "POST", "/ofrep/v1/evaluate/flags/f", `{"context":{}}`)
+			c.request(200, "POST", "/ofrep/v1/evaluate/flags", `{"context":{}}`)
 
 			ctx := metadata.NewIncomingContext(c.t.Context(), metadata.Pairs("flagd-selector", "flagSetId=p/default"))
 			if _, err := c.Conn.Call(ctx, "/flagd.evaluation.v2.Service/ResolveBoolean", &evaluationpb.ResolveBooleanRequest{FlagKey: "f"}); err != nil {
@@ -107,7 +108,7 @@ func TestANodeReportsItsEvaluationsOnce(t *testing.T) {
 	}
 }
 
-func TestOnlySettledFlagsAreStale(t *testing.T) {
+func TestListStaleReturnsOnlyUnchangedUnusedOrSingleVariantFlags(t *testing.T) {
 	run(t, func(c cluster) {
 		for _, key := range []string{"abandoned", "both", "edited", "needed", "one"} {
 			c.put(key, "")
@@ -125,17 +126,17 @@ func TestOnlySettledFlagsAreStale(t *testing.T) {
 		c.report("both", "off")
 
 		var got []string
-		for q := (&pb.ListStaleRequest{Project: "p", Days: 1, PageSize: 2}); ; {
-			r, err := pb.NewFlagUsageClient(c.Conn).ListStale(c.t.Context(), q)
+		for req := (&pb.ListStaleRequest{Project: "p", Days: 1, PageSize: 2}); ; {
+			resp, err := pb.NewFlagUsageClient(c.Conn).ListStale(c.t.Context(), req)
 			if err != nil {
 				c.t.Fatal(err)
 			}
 
-			for _, f := range r.Flags {
+			for _, f := range resp.Flags {
 				got = append(got, f.Key+":"+f.Reason+":"+f.Variant)
 			}
 
-			if q.PageToken = r.NextPageToken; q.PageToken == "" {
+			if req.PageToken = resp.NextPageToken; req.PageToken == "" {
 				break
 			}
 		}
@@ -144,9 +145,9 @@ func TestOnlySettledFlagsAreStale(t *testing.T) {
 			c.t.Errorf("got %q, want %q", got, want)
 		}
 
-		r, err := pb.NewFlagUsageClient(c.Conn).ListStale(c.t.Context(), &pb.ListStaleRequest{Project: "p", Days: 1, Keys: []string{"one", "both", "missing", "one"}})
-		if err != nil || len(r.Flags) != 1 || r.Flags[0].Key != "one" {
-			c.t.Errorf("with keys: got %v, %v; want only the flag one", r, err)
+		resp, err := pb.NewFlagUsageClient(c.Conn).ListStale(c.t.Context(), &pb.ListStaleRequest{Project: "p", Days: 1, Keys: []string{"one", "both", "missing", "one"}})
+		if err != nil || len(resp.Flags) != 1 || resp.Flags[0].Key != "one" {
+			c.t.Errorf("with keys: got %v, %v; want only the flag one", resp, err)
 		}
 	})
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
+// experiment returns the command "flag experiment".
 func (s *scope) experiment() *cobra.Command {
 	const service, example = "holdfast.flags.v1.Experiments/", "  holdfast flag experiment "
 	columns := []string{"key", "control", "metrics", "started_at", "stopped_at"}
@@ -43,7 +44,7 @@ func (s *scope) experiment() *cobra.Command {
 	)
 
 	req := &pb.ResultsRequest{}
-	results := s.command("results KEY", "Compare each variant with the control", example+"results new-checkout --confidence 0.99", func(ctx context.Context, c call) error {
+	results := s.command("results KEY", "Compare each variant with the control", example+"results new-checkout --confidence 0.99", func(ctx context.Context, c invocation) error {
 		req.Key = c.args[0]
 		resp, err := c.flags.Results(ctx, req)
 		if err != nil {
@@ -57,6 +58,7 @@ func (s *scope) experiment() *cobra.Command {
 	return cmd
 }
 
+// resultsTable formats the results with one row per metric and variant, followed by any data quality warnings.
 func resultsTable(resp *pb.ExperimentResults) *cli.Table {
 	percent := func(format string, e *pb.Estimate) string {
 		return fmt.Sprintf(format, 100*e.Value, 100*e.Low, 100*e.High)

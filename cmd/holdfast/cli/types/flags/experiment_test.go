@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestExperimentsUsageAndWebhooksHaveCommands(t *testing.T) {
+func TestExperimentUsageAndWebhookCommands(t *testing.T) {
 	for _, step := range [][2]string{
 		{"create f", "f"},
 		{"experiment start f --control off --metric paid", "paid"},

@@ -32,64 +32,66 @@ larger one in parts.
 Exit codes: 0 done; 1 rejected, or diff found differences; 2 invalid file or usage; 3 the cluster did not respond.`
 )
 
-// source returns the document that a command names, as JSON.
-type source func(context.Context, call) (string, error)
+// documentReader reads the file named in a command's arguments and returns it as a JSON flag document.
+type documentReader func(context.Context, invocation) (string, error)
 
-func asWritten(_ context.Context, c call) (string, error) { return readFile(c.args[0]) }
+// readUnmodified is the documentReader of apply and diff. Unlike the reader of import, it removes nothing from the file.
+func readUnmodified(_ context.Context, c invocation) (string, error) { return readFile(c.args[0]) }
 
 func (s *scope) apply() *cobra.Command {
 	return s.writeCommand("apply FILE", "Create and replace the flags and segments of a file",
 		"  holdfast flag apply flags.yaml --project shop --prune --dry-run\n  holdfast flag apply flags.yaml --project shop --prune --reason release-42",
-		&pb.ApplyRequest{}, asWritten)
+		&pb.ApplyRequest{}, readUnmodified)
 }
 
-func (s *scope) writeCommand(use, short, example string, req *pb.ApplyRequest, read source) *cobra.Command {
-	cmd := s.command(use, short, example, func(ctx context.Context, c call) error {
+// writeCommand returns a command that loads a document with read and applies it. The commands apply and import share it.
+func (s *scope) writeCommand(use, short, example string, req *pb.ApplyRequest, read documentReader) *cobra.Command {
+	cmd := s.command(use, short, example, func(ctx context.Context, c invocation) error {
 		_, err := s.applyFile(ctx, c, req, read)
 		return err
 	})
 	cmd.Long = short + fileHelp
-	return bind(cmd, req, help{"reason": reasonHelp, "revision": "write only if the set has this revision", "prune": pruneHelp, "dry_run": dryRunHelp})
+	return bindOptions(cmd, req, help{"reason": reasonHelp, "revision": "write only if the set has this revision", "prune": pruneHelp, "dry_run": dryRunHelp})
 }
 
 func (s *scope) diff() *cobra.Command {
 	req := &pb.ApplyRequest{DryRun: true}
-	cmd := s.command("diff FILE", "Show what apply would change", "  holdfast flag diff flags.yaml --project shop --prune", func(ctx context.Context, c call) error {
-		changes, err := s.applyFile(ctx, c, req, asWritten)
+	cmd := s.command("diff FILE", "Show what apply would change", "  holdfast flag diff flags.yaml --project shop --prune", func(ctx context.Context, c invocation) error {
+		changes, err := s.applyFile(ctx, c, req, readUnmodified)
 		if err == nil && changes > 0 {
-			return cli.ErrDenied
+			return cli.ErrDenied // exit code 1, as with diff(1)
 		}
 		return err
 	})
 
 	cmd.Long = cmd.Short + fileHelp
-	return bind(cmd, req, help{"prune": "also show the flags and segments that the file does not have"})
+	return bindOptions(cmd, req, help{"prune": "also show the flags and segments that the file does not have"})
 }
 
 // applyFile applies the file that the command names, prints the changes and returns their number.
-func (s *scope) applyFile(ctx context.Context, c call, req *pb.ApplyRequest, read source) (changes uint32, err error) {
+func (s *scope) applyFile(ctx context.Context, c invocation, req *pb.ApplyRequest, read documentReader) (changes uint32, err error) {
 	if req.Document, err = read(ctx, c); err != nil {
 		return 0, err
 	}
 
 	var resp *pb.WriteResponse
-	if len(req.Document) <= maxDocument {
+	if len(req.Document) <= maxDocumentBytes {
 		resp, err = c.flags.Apply(ctx, req)
 	} else {
 		resp, err = s.applyInParts(ctx, c.flags, req)
 	}
 
 	if err != nil {
-		return 0, inFile(c.args[0], err)
+		return 0, withFilePosition(c.args[0], err)
 	}
 	return resp.Total, s.printChanges(resp, req.DryRun)
 }
 
 func (s *scope) export() *cobra.Command {
 	req := &pb.ExportRequest{}
-	return bind(s.command("export [FILE]", "Write the flags and segments to a file or standard output, as JSON or YAML",
+	return bindOptions(s.command("export [FILE]", "Write the flags and segments to a file or standard output, as JSON or YAML",
 		"  holdfast flag export flags.yaml --project shop\n  holdfast flag export --project shop --flagd",
-		func(ctx context.Context, c call) error {
+		func(ctx context.Context, c invocation) error {
 			resp, err := c.flags.Export(ctx, req)
 			if err != nil {
 				return err
@@ -102,13 +104,13 @@ func (s *scope) export() *cobra.Command {
 				fmt.Fprintln(s.Stderr, "left out:", flag)
 			}
 
-			path := append(c.args, "-")[0]
+			path := append(c.args, "-")[0] // standard output by default
 			var text []byte
 
 			if s.Format == "yaml" || isYAML(path) {
 				text, err = yamljson.ToYAML([]byte(resp.Document))
 			} else {
-				text, err = indented(resp.Document)
+				text, err = indentJSON(resp.Document)
 			}
 
 			if err != nil {
@@ -129,10 +131,10 @@ func isYAML(path string) bool {
 }
 
 // readFile returns a JSON or YAML file as JSON, preserving line numbers.
-func readFile(path string) (string, error) { return readWith(path, yamljson.ToJSON) }
+func readFile(path string) (string, error) { return readFileWith(path, yamljson.ToJSON) }
 
-// readWith is readFile with a function that converts YAML.
-func readWith(path string, toJSON func([]byte) ([]byte, error)) (_ string, err error) {
+// readFileWith reads a file, or standard input if path is "-", and returns it as JSON. It converts YAML with toJSON.
+func readFileWith(path string, toJSON func([]byte) ([]byte, error)) (_ string, err error) {
 	var text []byte
 	if path == "-" {
 		text, err = io.ReadAll(os.Stdin)
@@ -147,6 +149,7 @@ func readWith(path string, toJSON func([]byte) ([]byte, error)) (_ string, err e
 		return "", cli.UsageErrorf("%s is not in UTF-8", path)
 	}
 
+	// Without a known extension, anything that does not start like a JSON object is treated as YAML.
 	if isYAML(path) || (filepath.Ext(path) != ".json" && !bytes.HasPrefix(bytes.TrimSpace(text), []byte("{"))) {
 		if text, err = toJSON(text); err != nil {
 			return "", fileError(path, err)
@@ -155,12 +158,12 @@ func readWith(path string, toJSON func([]byte) ([]byte, error)) (_ string, err e
 	return string(text), nil
 }
 
-// position matches the position in the errors of nodes, of package eval and of the YAML parser.
-var position = regexp.MustCompile(`\bline (\d+)(, column \d+)?: `)
+// positionPattern matches "line N: " or "line N, column M: " in errors from the server, package eval and the YAML parser.
+var positionPattern = regexp.MustCompile(`\bline (\d+)(, column \d+)?: `)
 
-// inFile applies fileError to an error about the content of a file, and returns other errors unchanged.
-func inFile(path string, err error) error {
-	if _, local := errors.AsType[*eval.Error](err); local || (errors.Is(err, client.ErrInvalid) && position.MatchString(err.Error())) {
+// withFilePosition prefixes a validation error with FILE:LINE, and returns other errors unchanged.
+func withFilePosition(path string, err error) error {
+	if _, local := errors.AsType[*eval.Error](err); local || (errors.Is(err, client.ErrInvalid) && positionPattern.MatchString(err.Error())) {
 		return fileError(path, err)
 	}
 	return err
@@ -169,7 +172,7 @@ func inFile(path string, err error) error {
 // fileError returns a usage error that starts with FILE:LINE, or with FILE if the line is not known.
 func fileError(path string, err error) error {
 	message := strings.TrimPrefix(err.Error(), client.ErrInvalid.Error()+": ")
-	if m := position.FindStringSubmatch(message); m != nil {
+	if m := positionPattern.FindStringSubmatch(message); m != nil {
 		path, message = path+":"+m[1], strings.Replace(message, m[0], "", 1)
 	}
 	return cli.UsageErrorf("%s: %s", path, message)

@@ -48,22 +48,23 @@ func New(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-// call holds the arguments and connections of one invocation of a command.
-type call struct {
+// invocation holds the arguments and connections of one run of a command.
+type invocation struct {
 	args   []string
 	client *client.Client
 	flags  *flags.Flags
-	api    pb.FlagsClient // for reads that the SDK does not have in this form
+	api    pb.FlagsClient // the generated client, for reads that need the raw response, such as a single page
 }
 
-// command returns a command that connects to the cluster and calls run. use declares the arguments; one in brackets is
-// optional. A command that takes a file has no overall deadline, because it may make any number of calls.
-func (s *scope) command(use, short, example string, run func(context.Context, call) error) *cobra.Command {
-	n := strings.Count(use, " ")
+// command returns a command that connects to the cluster and calls run. The number of arguments is derived from the usage line
+// use, in which brackets mark an optional argument. A command that takes a FILE has no overall deadline, because it may make
+// any number of calls.
+func (s *scope) command(use, short, example string, run func(context.Context, invocation) error) *cobra.Command {
+	numArgs := strings.Count(use, " ")
 	hasFile := strings.Contains(use, "FILE")
-	cmd := &cobra.Command{Use: use, Short: short, Example: example, Args: cobra.ExactArgs(n)}
+	cmd := &cobra.Command{Use: use, Short: short, Example: example, Args: cobra.ExactArgs(numArgs)}
 	if strings.Contains(use, "[") {
-		cmd.Args = cobra.RangeArgs(n-1, n)
+		cmd.Args = cobra.RangeArgs(numArgs-1, numArgs)
 	}
 	if !hasFile {
 		cmd.ValidArgsFunction = cobra.NoFileCompletions
@@ -74,13 +75,14 @@ func (s *scope) command(use, short, example string, run func(context.Context, ca
 			if hasFile {
 				ctx = cmd.Context()
 			}
-			return run(flags.WithActor(ctx, actor()), call{args, cl, cl.Flags(s.project, flags.Env(s.env)), pb.NewFlagsClient(cl.Conn())})
+			return run(flags.WithActor(ctx, actor()), invocation{args, cl, cl.Flags(s.project, flags.Env(s.env)), pb.NewFlagsClient(cl.Conn())})
 		})
 	}
 	return cmd
 }
 
-// actor returns the user's name for the history, in the characters that a header can carry.
+// actor returns the user name to record in the flag history, with non-ASCII characters escaped so that it is a valid header
+// value.
 func actor() string {
 	name := cmp.Or(os.Getenv("HOLDFAST_ACTOR"), os.Getenv("USER"))
 	if name == "" { // as in most containers
@@ -104,8 +106,8 @@ var (
 	pageHelp  = help{"page_size": "rows to show", "page_token": "continue an earlier list"}
 )
 
-// bind adds options to a command that set the fields of a request.
-func bind(cmd *cobra.Command, request proto.Message, groups ...help) *cobra.Command {
+// bindOptions adds a command-line option to cmd for each field of request that groups name.
+func bindOptions(cmd *cobra.Command, request proto.Message, groups ...help) *cobra.Command {
 	for _, group := range groups {
 		cli.AddFlags(cmd, request, group)
 	}

@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// project runs commands in a project and a folder of their own.
+// project runs CLI commands in a flag project and a working directory that are private to one test.
 type project struct {
 	*testing.T
 	name string
@@ -21,7 +21,8 @@ func newProject(t *testing.T) project {
 	return project{t, strings.ToLower(rand.Text())}
 }
 
-// expect checks the exit code of a command, and that it prints a text. White space counts as one space.
+// expect runs a "holdfast flag" command line, and checks its exit code and that its output contains text. Runs of white space
+// in the output count as one space.
 func (p project) expect(line string, code int, text string) {
 	p.Helper()
 	out, errs, got := shell.Run(p.T, strings.Fields("flag "+line+" --project "+p.name)...)
@@ -30,13 +31,13 @@ func (p project) expect(line string, code int, text string) {
 	}
 }
 
-func (p project) file(name, text string) {
+func (p project) writeFile(name, text string) {
 	if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
 		p.Fatal(err)
 	}
 }
 
-func TestTheLifeOfAFlag(t *testing.T) {
+func TestFlagLifecycleCommands(t *testing.T) {
 	p := newProject(t)
 	t.Setenv("HOLDFAST_ACTOR", "ann")
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -75,9 +76,9 @@ func TestTheLifeOfAFlag(t *testing.T) {
 	}
 }
 
-func TestAPipeline(t *testing.T) {
+func TestFileImportDiffExportApply(t *testing.T) {
 	p := newProject(t)
-	p.file("f.yaml", `# a comment
+	p.writeFile("f.yaml", `# a comment
 flags:
   f:
     state: ENABLED
@@ -109,13 +110,13 @@ flags:
 		p.expect("apply --prune "+name, 0, "delete flag extra 1 changed")
 	}
 
-	p.file("bad.json", "{\n\n,}")
+	p.writeFile("bad.json", "{\n\n,}")
 	p.expect("diff bad.json", 2, "bad.json:3: ")
 	p.expect("put f bad.json", 2, "bad.json:3: ")
 	p.expect("diff missing.json", 2, "missing.json")
 }
 
-func TestALargeFileIsCheckedAndThenWrittenInParts(t *testing.T) {
+func TestLargeFileIsValidatedThenWrittenInParts(t *testing.T) {
 	p := newProject(t)
 	var flags []string
 	for i := range 6 { // each flag needs the next, which may be in another part
@@ -124,7 +125,7 @@ func TestALargeFileIsCheckedAndThenWrittenInParts(t *testing.T) {
 	}
 
 	write := func(flags ...string) {
-		p.file("big.json", `{"metadata":{"a":1},"flags":{`+strings.Join(flags, ",")+"}"+strings.Repeat(" ", 4<<20)+"}")
+		p.writeFile("big.json", `{"metadata":{"a":1},"flags":{`+strings.Join(flags, ",")+"}"+strings.Repeat(" ", 4<<20)+"}")
 	}
 
 	write(flags...)
@@ -138,7 +139,7 @@ func TestALargeFileIsCheckedAndThenWrittenInParts(t *testing.T) {
 	p.expect("apply big.json --prune", 0, "7 changed")
 }
 
-func TestJSONOutputIsThatOfREST(t *testing.T) {
+func TestJSONOutputMatchesREST(t *testing.T) {
 	p := newProject(t)
 	p.expect("create f -o json", 0, `"variants": { "off": false, "on": true }`)
 	p.expect("on f -o json", 0, `"default_variant": "on"`)

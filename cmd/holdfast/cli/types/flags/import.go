@@ -21,7 +21,7 @@ func (s *scope) importFile() *cobra.Command {
 		`  holdfast flag import flags.json --project shop --env production
   holdfast flag import flags.json --project payments --flag-set payments
   holdfast flag import flags.json --skip-invalid --dry-run`,
-		req, func(ctx context.Context, c call) (string, error) { return s.readFlagd(ctx, c, o) })
+		req, func(ctx context.Context, c invocation) (string, error) { return s.readFlagd(ctx, c, o) })
 
 	cmd.Flags().StringVar(&o.FlagSet, "flag-set", "", "only the flags with this flagSetId in their own or the file's metadata")
 	cmd.Flags().BoolVar(&o.SkipInvalid, "skip-invalid", false, "name the invalid flags, and import the others")
@@ -35,12 +35,13 @@ func (s *scope) importFile() *cobra.Command {
 	return cmd
 }
 
-// readFlagd reads and adapts the file that the command names, and prints the warnings.
-func (s *scope) readFlagd(ctx context.Context, c call, o flagdfile.Options) (string, error) {
+// readFlagd is the documentReader of import. It reads the file, removes the parts that flagd ignores, and prints a warning for
+// each.
+func (s *scope) readFlagd(ctx context.Context, c invocation, o flagdfile.Options) (string, error) {
 	path := c.args[0]
-	text, err := readWith(path, yamljson.StreamToJSON)
+	text, err := readFileWith(path, yamljson.StreamToJSON)
 	if err == nil && o.SkipInvalid {
-		o.Existing, err = fetch(ctx, c.flags)
+		o.Existing, err = fetchSet(ctx, c.flags)
 	}
 	if err != nil {
 		return "", err
@@ -72,7 +73,7 @@ func (s *scope) readFlagd(ctx context.Context, c call, o flagdfile.Options) (str
 	return s.merge(path, documents)
 }
 
-// merge returns one document with the items of several. As in flagd, a later definition replaces an earlier one.
+// merge combines several documents into one. As in flagd, a later definition replaces an earlier one.
 func (s *scope) merge(path string, documents [][]byte) (string, error) {
 	if len(documents) == 1 {
 		return string(documents[0]), nil

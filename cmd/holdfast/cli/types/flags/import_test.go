@@ -3,9 +3,9 @@ package flags
 import "testing"
 
 // Anchors in unknown fields: thomaspoignant/go-feature-flag#5026.
-func TestImportWarnsOfWhatApplyRejects(t *testing.T) {
+func TestImportWarnsAboutFieldsThatApplyRejects(t *testing.T) {
 	p := newProject(t)
-	p.file("f.yaml", `x-base: &base
+	p.writeFile("f.yaml", `x-base: &base
   state: ENABLED
   variants: {on: true, off: false}
 flags:
@@ -23,7 +23,7 @@ flags:
 
 func TestImportSkipsInvalidFlagsOnRequest(t *testing.T) {
 	p := newProject(t)
-	p.file("f.yaml", `kind: FeatureFlag
+	p.writeFile("f.yaml", `kind: FeatureFlag
 spec:
   flagSpec:
     flags:
@@ -40,9 +40,9 @@ spec:
 }
 
 // open-feature/flagd#1596
-func TestImportSeparatesTheFlagSetsOfAFile(t *testing.T) {
+func TestImportSelectsFlagSetByID(t *testing.T) {
 	p := newProject(t)
-	p.file("f.yaml", `metadata: {flagSetId: web}
+	p.writeFile("f.yaml", `metadata: {flagSetId: web}
 flags:
   - {key: f, state: ENABLED, variants: {a: 1}, defaultVariant: a}
   - {key: f, state: ENABLED, variants: {b: 2}, defaultVariant: b, metadata: {flagSetId: app}}
@@ -57,16 +57,16 @@ flags:
 	}
 }
 
-func TestTheSplitCanBeChosenBeforeTheFirstFlag(t *testing.T) {
+func TestSplitCanBeSetOnEmptyProject(t *testing.T) {
 	p := newProject(t)
 	p.expect("split flagd-0.15", 0, "will use flagd-0.15")
 	p.expect("create f", 0, "f enabled")
 	p.expect("sets", 0, "flagd-0.15")
 }
 
-func TestImportFindsTheFlagsAmongOtherResources(t *testing.T) {
+func TestImportExtractsFlagsFromKubernetesResources(t *testing.T) {
 	p := newProject(t)
-	p.file("f.yaml", `kind: Namespace
+	p.writeFile("f.yaml", `kind: Namespace
 ---
 kind: FeatureFlag
 spec: {flagSpec: {flags: {a: {state: ENABLED, variants: {x: 1}}, b: {state: ENABLED, variants: {x: 1}}}}}
@@ -82,11 +82,11 @@ items:
 	p.expect("import f.yaml --dry-run", 0, `flag "b" has several definitions`)
 	p.expect("import f.yaml", 0, "2 changed")
 	p.expect("explain b", 0, "x 2 STATIC")
-	p.file("none.yaml", "kind: Namespace\n")
+	p.writeFile("none.yaml", "kind: Namespace\n")
 	p.expect("import none.yaml --prune", 2, "found neither")
 }
 
-func TestTheExportMeansTheSameInOlderYAML(t *testing.T) {
+func TestExportQuotesValuesAmbiguousInYAML11(t *testing.T) {
 	p := newProject(t)
 	p.expect(`put f {"state":"ENABLED","variants":{"on":"No","off":"1:30"},"defaultVariant":"off","metadata":{"y":1e30}}`, 0, "f")
 	for _, want := range []string{`defaultVariant: "off"`, `"on": "No"`, `"off": "1:30"`, `"y": 1.0e+30`} {
@@ -94,7 +94,7 @@ func TestTheExportMeansTheSameInOlderYAML(t *testing.T) {
 	}
 }
 
-func TestTheHistoryOfASetOutlastsIt(t *testing.T) {
+func TestHistoryRemainsAfterDeleteSet(t *testing.T) {
 	p := newProject(t)
 	p.expect("create f", 0, "f")
 	p.expect("delete-set", 2, "--env")

@@ -16,8 +16,8 @@ import (
 // kind contains what differs between the commands for flags and those for segments.
 type kind struct {
 	name                  string
-	path, key, definition string // for examples
-	filters, deletion     help
+	path, key, definition string // command path, sample key and sample definition for the examples in the help
+	filters, deletion     help   // extra options of list and of delete
 
 	put     func(*flags.Flags, context.Context, *pb.PutRequest) (*pb.Item, error)
 	get     func(*flags.Flags, context.Context, string) (*pb.Item, error)
@@ -46,20 +46,22 @@ func segmentKind() kind {
 	}
 }
 
+// examples formats example command lines, replacing KEY with the sample key.
 func (k kind) examples(lines ...string) string {
 	prefix := "  holdfast " + k.path + " "
 	return strings.ReplaceAll(prefix+strings.Join(lines, "\n"+prefix), "KEY", k.key)
 }
 
+// itemCommands returns the commands that exist for both flags and segments.
 func (s *scope) itemCommands(k kind) []*cobra.Command {
 	return []*cobra.Command{s.put(k), s.get(k), s.list(k), s.delete(k), s.history(k), s.revert(k)}
 }
 
 func (s *scope) put(k kind) *cobra.Command {
 	req := &pb.PutRequest{}
-	return bind(s.command("put KEY JSON|FILE", "Create or replace a "+k.name+"; a file has JSON or YAML, and - is standard input",
+	return bindOptions(s.command("put KEY JSON|FILE", "Create or replace a "+k.name+"; a file has JSON or YAML, and - is standard input",
 		k.examples("put KEY '"+k.definition+"'", "put KEY KEY.yaml --revision 7 --reason launch"),
-		func(ctx context.Context, c call) (err error) {
+		func(ctx context.Context, c invocation) (err error) {
 			req.Key = c.args[0]
 			req.Definition = c.args[1]
 			if strings.HasPrefix(strings.TrimSpace(req.Definition), "{") {
@@ -71,18 +73,18 @@ func (s *scope) put(k kind) *cobra.Command {
 			}
 
 			item, err := k.put(c.flags, ctx, req)
-			return s.printItem(item, inFile(c.args[1], err))
+			return s.printItem(item, withFilePosition(c.args[1], err))
 		}), req, writeHelp)
 }
 
 func (s *scope) get(k kind) *cobra.Command {
-	return s.command("get KEY", "Show a "+k.name+" and its definition", k.examples("get KEY"), func(ctx context.Context, c call) error {
+	return s.command("get KEY", "Show a "+k.name+" and its definition", k.examples("get KEY"), func(ctx context.Context, c invocation) error {
 		item, err := k.get(c.flags, ctx, c.args[0])
 		if err := s.printItem(item, err); err != nil || s.Format != "table" {
 			return err
 		}
 
-		text, err := indented(item.Definition)
+		text, err := indentJSON(item.Definition)
 		if err == nil {
 			_, err = fmt.Fprintf(s.Stdout, "\n%s", text)
 		}
@@ -92,20 +94,20 @@ func (s *scope) get(k kind) *cobra.Command {
 
 func (s *scope) list(k kind) *cobra.Command {
 	req := &pb.ListRequest{}
-	return bind(s.command("list", "List "+k.name+"s by key", k.examples("list", "list --project shop --text KEY"), func(ctx context.Context, c call) error {
+	return bindOptions(s.command("list", "List "+k.name+"s by key", k.examples("list", "list --project shop --text KEY"), func(ctx context.Context, c invocation) error {
 		req.Project = s.project
 		req.Env = s.env
 		resp, err := k.list(c.api, ctx, req)
 		if err != nil {
 			return err
 		}
-		return s.Print(resp, paged(itemTable(k.name, resp.Items...), resp.NextPageToken))
+		return s.Print(resp, withPageHint(itemTable(k.name, resp.Items...), resp.NextPageToken))
 	}), req, k.filters, pageHelp)
 }
 
 func (s *scope) delete(k kind) *cobra.Command {
 	req := &pb.DeleteRequest{}
-	return bind(s.command("delete KEY", "Delete a "+k.name+"; revert brings it back", k.examples("delete KEY"), func(ctx context.Context, c call) error {
+	return bindOptions(s.command("delete KEY", "Delete a "+k.name+"; revert brings it back", k.examples("delete KEY"), func(ctx context.Context, c invocation) error {
 		req.Key = c.args[0]
 		resp, err := k.delete(c.flags, ctx, req)
 		if err != nil {
@@ -119,8 +121,8 @@ var liftHelp = help{"lift": "also delete a killed flag; clients then use their o
 
 func (s *scope) deleteSet() (cmd *cobra.Command) {
 	req := &pb.DeleteSetRequest{}
-	return bind(s.command("delete-set", "Delete all flags and segments of an environment", "  holdfast flag delete-set --project shop --env pr-1042 --dry-run",
-		func(ctx context.Context, c call) error {
+	return bindOptions(s.command("delete-set", "Delete all flags and segments of an environment", "  holdfast flag delete-set --project shop --env pr-1042 --dry-run",
+		func(ctx context.Context, c invocation) error {
 			if !cmd.Flags().Changed("project") || !cmd.Flags().Changed("env") {
 				return cli.UsageErrorf("name the set with both --project and --env")
 			}
@@ -136,7 +138,7 @@ func (s *scope) deleteSet() (cmd *cobra.Command) {
 func (s *scope) history(k kind) *cobra.Command {
 	req := &pb.HistoryRequest{}
 	short := "Show who changed a " + k.name + ", when, why and how; without KEY, for the whole set"
-	return bind(s.command("history [KEY]", short, k.examples("history KEY", "history"), func(ctx context.Context, c call) (err error) {
+	return bindOptions(s.command("history [KEY]", short, k.examples("history KEY", "history"), func(ctx context.Context, c invocation) (err error) {
 		var resp *pb.HistoryResponse
 		if len(c.args) == 0 {
 			resp, err = c.api.SetHistory(ctx, &pb.SetHistoryRequest{Project: s.project, Env: s.env, PageSize: req.PageSize, PageToken: req.PageToken})
@@ -155,14 +157,14 @@ func (s *scope) history(k kind) *cobra.Command {
 		for _, change := range resp.Changes {
 			addChange(t, change, fmt.Sprint(change.Revision), cli.TimeText(change.At), change.Key, change.Action, change.Actor, change.Reason)
 		}
-		return s.Print(resp, paged(t, resp.NextPageToken))
+		return s.Print(resp, withPageHint(t, resp.NextPageToken))
 	}), req, pageHelp)
 }
 
 func (s *scope) revert(k kind) *cobra.Command {
 	req := &pb.RevertRequest{}
-	return bind(s.command("revert KEY", "Write an earlier definition of a "+k.name+" again", k.examples("revert KEY", "revert KEY --to-revision 3"),
-		func(ctx context.Context, c call) error {
+	return bindOptions(s.command("revert KEY", "Write an earlier definition of a "+k.name+" again", k.examples("revert KEY", "revert KEY --to-revision 3"),
+		func(ctx context.Context, c invocation) error {
 			req.Key = c.args[0]
 			return s.printItem(k.revert(c.flags, ctx, req))
 		}), req, writeHelp, help{"to_revision": "revision to go back to (default: the previous definition)"})
@@ -170,8 +172,8 @@ func (s *scope) revert(k kind) *cobra.Command {
 
 func (s *scope) promote() *cobra.Command {
 	req := &pb.PromoteRequest{}
-	cmd := bind(s.command("promote KEY", "Copy a flag to another environment", "  holdfast flag promote banner --env staging --to-env production --dry-run",
-		func(ctx context.Context, c call) error {
+	cmd := bindOptions(s.command("promote KEY", "Copy a flag to another environment", "  holdfast flag promote banner --env staging --to-env production --dry-run",
+		func(ctx context.Context, c invocation) error {
 			req.Key = c.args[0]
 			resp, err := c.flags.Promote(ctx, req)
 			if err != nil {
@@ -186,10 +188,10 @@ func (s *scope) promote() *cobra.Command {
 
 func (s *scope) explain() *cobra.Command {
 	req := &pb.ExplainRequest{}
-	return bind(s.command("explain KEY", "Evaluate a flag and show the steps; the exit code is 1 if the evaluation fails",
+	return bindOptions(s.command("explain KEY", "Evaluate a flag and show the steps; the exit code is 1 if the evaluation fails",
 		`  holdfast flag explain banner --context '{"targetingKey":"ann","plan":"pro"}'
   holdfast flag explain banner --context '{"targetingKey":"ann"}' --at 48h`,
-		func(ctx context.Context, c call) error {
+		func(ctx context.Context, c invocation) error {
 			req.Project = s.project
 			req.Env = s.env
 			req.Key = c.args[0]
@@ -217,8 +219,8 @@ var explainHelp = help{"context": "attributes, as a JSON object", "at": "evaluat
 
 func (s *scope) explainAll() *cobra.Command {
 	req := &pb.ExplainAllRequest{}
-	return bind(s.command("explain-all", "Evaluate all flags and show what decided each", `  holdfast flag explain-all --context '{"targetingKey":"ann"}'`,
-		func(ctx context.Context, c call) error {
+	return bindOptions(s.command("explain-all", "Evaluate all flags and show what decided each", `  holdfast flag explain-all --context '{"targetingKey":"ann"}'`,
+		func(ctx context.Context, c invocation) error {
 			req.Project = s.project
 			req.Env = s.env
 			resp, err := c.api.ExplainAll(ctx, req)
@@ -230,12 +232,12 @@ func (s *scope) explainAll() *cobra.Command {
 			for _, x := range resp.Results {
 				t.Add(x.Key, x.Variant, x.Value, strings.TrimSpace(x.Reason+" "+x.ErrorCode), strings.TrimSuffix(fmt.Sprint(x.DecidedBy, " ", x.Position), " 0"))
 			}
-			return s.Print(resp, paged(t, resp.NextPageToken))
+			return s.Print(resp, withPageHint(t, resp.NextPageToken))
 		}), req, explainHelp, pageHelp, help{"text": flagKind().filters["text"]})
 }
 
 func (s *scope) copies() *cobra.Command {
-	return s.command("copies", "Show which revision each node has, and has sent to SDKs", "  holdfast flag copies --project shop", func(ctx context.Context, c call) error {
+	return s.command("copies", "Show which revision each node has, and has sent to SDKs", "  holdfast flag copies --project shop", func(ctx context.Context, c invocation) error {
 		resp, err := c.flags.Copies(ctx)
 		if err != nil {
 			return err
@@ -266,7 +268,7 @@ func (s *scope) copies() *cobra.Command {
 
 func (s *scope) sets() (cmd *cobra.Command) {
 	req := &pb.ListSetsRequest{}
-	return bind(s.command("sets", "List the environments of all projects, or of --project", "  holdfast flag sets", func(ctx context.Context, c call) error {
+	return bindOptions(s.command("sets", "List the environments of all projects, or of --project", "  holdfast flag sets", func(ctx context.Context, c invocation) error {
 		if cmd.Flags().Changed("project") {
 			req.Project = s.project
 		}
@@ -276,9 +278,9 @@ func (s *scope) sets() (cmd *cobra.Command) {
 
 func (s *scope) split() *cobra.Command {
 	req := &pb.SetSplitRequest{}
-	return bind(s.command("split flagd-0.19|flagd-0.15|flagd-0.15-in-process", "Choose the percentage split of a project; a change moves people between variants",
+	return bindOptions(s.command("split flagd-0.19|flagd-0.15|flagd-0.15-in-process", "Choose the percentage split of a project; a change moves people between variants",
 		"  holdfast flag split flagd-0.15 --project shop",
-		func(ctx context.Context, c call) error {
+		func(ctx context.Context, c invocation) error {
 			req.Split = c.args[0]
 			resp, err := c.flags.SetSplit(ctx, req)
 			if err != nil || len(resp.Sets) > 0 {

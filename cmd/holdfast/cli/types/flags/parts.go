@@ -14,24 +14,27 @@ import (
 )
 
 const (
-	// maxDocument is the largest document that is sent in one request. It leaves room for other fields within the 4 MiB limit.
-	maxDocument = 4<<20 - 16<<10
+	// maxDocumentBytes is the size of the largest document that is sent in one request. It leaves 16 KiB of the 4 MiB request
+	// limit for the other fields.
+	maxDocumentBytes = 4<<20 - 16<<10
 	// partBytes is the target size of a part. Parts are small so that they do not block other writers.
 	partBytes = 512 << 10
-	maxListed = 100
+	// maxListedChanges limits the changes that are listed in the combined response.
+	maxListedChanges = 100
 )
 
-// plan contains the writes for a document, in an order in which no reference is ever missing.
+// plan lists the writes that apply a document. They are ordered so that no intermediate revision has a dangling reference.
 type plan struct {
-	kept        []eval.Name // killed flags that are not pruned
-	base        *eval.Set
-	settings    *eval.Item // may be nil
+	kept        []eval.Name // killed flags, which pruning does not delete
+	base        *eval.Set   // the set before the writes
+	settings    *eval.Item  // nil if the document has no settings
 	put, remove []*eval.Item
 }
 
-// applyInParts does what Apply does for a document that does not fit into a request.
+// applyInParts applies a document that is too large for one request. It validates the whole document locally and then writes
+// it in several requests, so unlike Apply it is not atomic.
 func (s *scope) applyInParts(ctx context.Context, f *flags.Flags, req *pb.ApplyRequest) (*pb.WriteResponse, error) {
-	base, err := fetch(ctx, f)
+	base, err := fetchSet(ctx, f)
 	if err != nil {
 		return nil, err
 	}
@@ -49,7 +52,7 @@ func (s *scope) applyInParts(ctx context.Context, f *flags.Flags, req *pb.ApplyR
 	}
 
 	w := &partWriter{f, req, &pb.WriteResponse{Revision: base.Revision()}}
-	if p.settings != nil { // the node merges settings, so only it knows whether they differ
+	if p.settings != nil { // always sent: the server merges them, so only the server can tell whether they change
 		if err := w.put(ctx, p.settings); err != nil {
 			return nil, err
 		}
@@ -65,15 +68,15 @@ func (s *scope) applyInParts(ctx context.Context, f *flags.Flags, req *pb.ApplyR
 
 	switch err := w.write(ctx, p, progress.Add); {
 	case errors.Is(err, client.ErrInvalid): // not wrapped, because its line number refers to the part, not the file
-		return nil, fmt.Errorf("a part was rejected after %d changes: %s", w.sum.Total, position.ReplaceAllString(err.Error(), ""))
+		return nil, fmt.Errorf("a part was rejected after %d changes: %s", w.sum.Total, positionPattern.ReplaceAllString(err.Error(), ""))
 	case err != nil:
 		return nil, fmt.Errorf("%w (%d changes were written; run the command again for the others)", err, w.sum.Total)
 	}
 	return w.sum, nil
 }
 
-// fetch returns the cluster's current set.
-func fetch(ctx context.Context, f *flags.Flags) (*eval.Set, error) {
+// fetchSet downloads the current flag set. A set that does not exist is returned as an empty set.
+func fetchSet(ctx context.Context, f *flags.Flags) (*eval.Set, error) {
 	resp, err := f.Export(ctx, nil)
 	if errors.Is(err, client.ErrNotFound) {
 		return setOf(0, nil), nil
@@ -93,7 +96,7 @@ func setOf(revision uint32, items []*eval.Item) *eval.Set {
 	return (*eval.Set)(nil).With(revision, items, nil)
 }
 
-// newPlan compares a document with a set, and checks the set that would result.
+// newPlan computes the writes that apply document to base, and validates the resulting set.
 func newPlan(base *eval.Set, document []byte, prune bool) (*plan, error) {
 	items, err := eval.ParseDocument(document)
 	if err != nil {
@@ -138,16 +141,16 @@ func newPlan(base *eval.Set, document []byte, prune bool) (*plan, error) {
 		return nil, err
 	}
 
-	p.put, p.remove = usedFirst(result, written), usedFirst(base, removed)
+	// Write dependencies before their dependents, and delete in the opposite order.
+	p.put, p.remove = dependenciesFirst(result, written), dependenciesFirst(base, removed)
 	slices.Reverse(p.remove)
 	return p, nil
 }
 
-// usedFirst sorts the named items topologically: each comes after its dependencies.
-func usedFirst(set *eval.Set, names []eval.Name) (sorted []*eval.Item) {
+// dependenciesFirst sorts the named items topologically: each comes after its dependencies.
+func dependenciesFirst(set *eval.Set, names []eval.Name) (sorted []*eval.Item) {
 	wanted := make(map[eval.Name]bool)
 	seen := make(map[eval.Name]bool)
-
 	for _, name := range names {
 		wanted[name] = true
 	}
@@ -184,14 +187,16 @@ func (p *plan) changes() *pb.WriteResponse {
 	return resp
 }
 
-// partWriter makes the writes for one request, and adds up their results.
+// partWriter executes a plan as a series of requests, and combines their responses.
 type partWriter struct {
 	flags *flags.Flags
 	req   *pb.ApplyRequest
-	sum   *pb.WriteResponse
+	sum   *pb.WriteResponse // the combined response so far
 }
 
-func (w *partWriter) write(ctx context.Context, p *plan, done func(int64)) error {
+// write sends the puts in parts of about partBytes, and then the deletions one by one. After each request, it calls onProgress
+// with the number of items in that request.
+func (w *partWriter) write(ctx context.Context, p *plan, onProgress func(int64)) error {
 	for rest := p.put; len(rest) > 0; {
 		n := 0
 		for size := 0; n < len(rest) && size < partBytes; n++ {
@@ -203,7 +208,7 @@ func (w *partWriter) write(ctx context.Context, p *plan, done func(int64)) error
 		}
 
 		rest = rest[n:]
-		done(int64(n))
+		onProgress(int64(n))
 	}
 
 	for _, item := range p.remove {
@@ -212,18 +217,19 @@ func (w *partWriter) write(ctx context.Context, p *plan, done func(int64)) error
 			remove = w.flags.DeleteSegment
 		}
 
-		r, err := remove(ctx, &pb.DeleteRequest{Key: item.Key, Reason: w.req.Reason})
+		resp, err := remove(ctx, &pb.DeleteRequest{Key: item.Key, Reason: w.req.Reason})
 		if err != nil {
 			return err
 		}
 
-		w.add(r)
-		done(1)
+		w.add(resp)
+		onProgress(1)
 	}
 
 	return nil
 }
 
+// put writes one part. If the user gave an expected revision, each part expects the revision that the previous part created.
 func (w *partWriter) put(ctx context.Context, items ...*eval.Item) error {
 	req := &pb.ApplyRequest{Document: string(setOf(0, items).Document()), Reason: w.req.Reason, DryRun: w.req.DryRun}
 	if w.req.Revision != nil {
@@ -240,5 +246,5 @@ func (w *partWriter) put(ctx context.Context, items ...*eval.Item) error {
 func (w *partWriter) add(resp *pb.WriteResponse) {
 	w.sum.Revision = resp.Revision
 	w.sum.Total += resp.Total
-	w.sum.Changes = append(w.sum.Changes, resp.Changes[:min(len(resp.Changes), maxListed-len(w.sum.Changes))]...)
+	w.sum.Changes = append(w.sum.Changes, resp.Changes[:min(len(resp.Changes), maxListedChanges-len(w.sum.Changes))]...)
 }

@@ -15,7 +15,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/flags/restjson"
 )
 
-// Print is like CLI.Print, but definitions and values are JSON, as over REST, and not strings.
+// Print prints m in the selected output format, using t for the table format. It overrides CLI.Print so that flag definitions
+// and values appear as nested JSON, as in the REST API, instead of as strings.
 func (s *scope) Print(m proto.Message, t *cli.Table) error {
 	text, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(m)
 	if err == nil {
@@ -58,7 +59,7 @@ func itemTable(kind string, items ...*pb.Item) *cli.Table {
 
 		switch {
 		case kind == "segment":
-			t.Add(item.Key, fmt.Sprint(len(d.Keys)), revision, at, shortened(string(d.Rule)))
+			t.Add(item.Key, fmt.Sprint(len(d.Keys)), revision, at, truncateCell(string(d.Rule)))
 			continue
 		case item.KilledVariant != "":
 			state = "killed"
@@ -84,7 +85,7 @@ func (s *scope) printSets(resp *pb.ListSetsResponse, err error) error {
 	for _, set := range resp.Sets {
 		t.Add(set.Project, set.Env, fmt.Sprint(set.Flags), fmt.Sprint(set.Segments), fmt.Sprint(set.Revision), set.Split)
 	}
-	return s.Print(resp, paged(t, resp.NextPageToken))
+	return s.Print(resp, withPageHint(t, resp.NextPageToken))
 }
 
 func (s *scope) printChanges(resp *pb.WriteResponse, dryRun bool) error {
@@ -113,27 +114,28 @@ func addChange(t *cli.Table, change *pb.Change, cells ...string) {
 	}
 
 	for _, d := range change.Differences {
-		t.Add(append(cells, fmt.Sprintf("%s: %s -> %s", cmp.Or(d.Path, "/"), shortened(d.Before), shortened(d.After)))...)
+		t.Add(append(cells, fmt.Sprintf("%s: %s -> %s", cmp.Or(d.Path, "/"), truncateCell(d.Before), truncateCell(d.After)))...)
 		cells = make([]string, len(cells))
 	}
 }
 
-// shortened fits a JSON value into a cell.
-func shortened(value string) string {
+// truncateCell truncates a JSON value to 80 characters for a table cell. An empty value is shown as "none".
+func truncateCell(value string) string {
 	if cut := fmt.Sprintf("%.80s", value); cut != value {
 		return cut + "…"
 	}
 	return cmp.Or(value, "none")
 }
 
-func paged(t *cli.Table, next string) *cli.Table {
+// withPageHint adds a row that shows how to request the next page, if there is one.
+func withPageHint(t *cli.Table, next string) *cli.Table {
 	if next != "" {
 		t.Add("more: --page-token " + next)
 	}
 	return t
 }
 
-func indented(text string) ([]byte, error) {
+func indentJSON(text string) ([]byte, error) {
 	var b bytes.Buffer
 	err := json.Indent(&b, []byte(strings.TrimSpace(text)+"\n"), "", "  ")
 	return b.Bytes(), err

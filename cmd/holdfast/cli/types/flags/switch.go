@@ -15,14 +15,13 @@ import (
 )
 
 func (s *scope) create() *cobra.Command {
-	req := &pb.PutRequest{Revision: new(uint32)}
+	req := &pb.PutRequest{Revision: new(uint32)} // revision 0: the flag must not exist yet
 	var on bool
-
 	var description string
 	var owners []string
 	cmd := s.command("create KEY", "Create a boolean flag that is off; use put for other flags",
 		"  holdfast flag create new-checkout\n  holdfast flag create dark-mode --on --owner web-team",
-		func(ctx context.Context, c call) error {
+		func(ctx context.Context, c invocation) error {
 			d := map[string]any{"state": "ENABLED", "variants": map[string]bool{"on": true, "off": false}, "defaultVariant": "off"}
 			if on {
 				d["defaultVariant"] = "on"
@@ -34,7 +33,7 @@ func (s *scope) create() *cobra.Command {
 				d["owners"] = owners
 			}
 
-			err := s.write(ctx, c, req, d)
+			err := s.putDefinition(ctx, c, req, d)
 			if errors.Is(err, client.ErrConflict) {
 				return fmt.Errorf("flag %q exists already; change it with on, off or put", req.Key)
 			}
@@ -44,10 +43,11 @@ func (s *scope) create() *cobra.Command {
 	cmd.Flags().BoolVar(&on, "on", false, "switch the flag on at once")
 	cmd.Flags().StringVar(&description, "description", "", "what the flag is for")
 	cmd.Flags().StringSliceVar(&owners, "owner", nil, "people or teams that own the flag")
-	return bind(cmd, req, help{"reason": reasonHelp})
+	return bindOptions(cmd, req, help{"reason": reasonHelp})
 }
 
-func (s *scope) write(ctx context.Context, c call, req *pb.PutRequest, definition map[string]any) error {
+// putDefinition stores definition under the key in the command's first argument, and prints the flag.
+func (s *scope) putDefinition(ctx context.Context, c invocation, req *pb.PutRequest, definition map[string]any) error {
 	text, err := json.Marshal(definition)
 	if err != nil {
 		return err
@@ -70,7 +70,7 @@ func (s *scope) switchCommands() []*cobra.Command {
 // stateCommand returns a command that changes the state of a flag with a read followed by a compare-and-set.
 func (s *scope) stateCommand(name, short, state string) *cobra.Command {
 	req := &pb.PutRequest{}
-	return bind(s.command(name+" KEY", short, "  holdfast flag "+name+" new-checkout", func(ctx context.Context, c call) error {
+	return bindOptions(s.command(name+" KEY", short, "  holdfast flag "+name+" new-checkout", func(ctx context.Context, c invocation) error {
 		item, err := c.flags.Get(ctx, c.args[0])
 		if err != nil {
 			return err
@@ -87,13 +87,14 @@ func (s *scope) stateCommand(name, short, state string) *cobra.Command {
 		if req.Revision == nil {
 			req.Revision = &item.Revision
 		}
-		return s.write(ctx, c, req, definition)
+		return s.putDefinition(ctx, c, req, definition)
 	}), req, writeHelp)
 }
 
+// switchCommand returns the command "on" or "off", which calls the SDK method do.
 func (s *scope) switchCommand(name, short string, do func(*flags.Flags, context.Context, *pb.SwitchRequest) (*pb.Item, error)) *cobra.Command {
 	req := &pb.SwitchRequest{}
-	return bind(s.command(name+" KEY", short, "  holdfast flag "+name+" new-checkout", func(ctx context.Context, c call) error {
+	return bindOptions(s.command(name+" KEY", short, "  holdfast flag "+name+" new-checkout", func(ctx context.Context, c invocation) error {
 		req.Key = c.args[0]
 		return s.printItem(do(c.flags, ctx, req))
 	}), req, writeHelp)
@@ -101,9 +102,9 @@ func (s *scope) switchCommand(name, short string, do func(*flags.Flags, context.
 
 func (s *scope) kill() *cobra.Command {
 	req := &pb.KillRequest{}
-	return bind(s.command("kill KEY", "Serve the off variant to all clients, whatever the definition says",
+	return bindOptions(s.command("kill KEY", "Serve the off variant to all clients, whatever the definition says",
 		"  holdfast flag kill new-checkout --reason outage\n  holdfast flag kill new-checkout --lift",
-		func(ctx context.Context, c call) error {
+		func(ctx context.Context, c invocation) error {
 			req.Key = c.args[0]
 			return s.printItem(c.flags.Kill(ctx, req))
 		}), req, writeHelp, help{"variant": "variant to serve (default: the off variant)", "lift": "end the kill"})

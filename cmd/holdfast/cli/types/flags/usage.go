@@ -14,7 +14,7 @@ import (
 
 func (s *scope) usage() *cobra.Command {
 	req := &pb.UsageRequest{}
-	return bind(s.command("usage KEY", "Show how often each variant of a flag was served", "  holdfast flag usage new-checkout --days 7", func(ctx context.Context, c call) error {
+	return bindOptions(s.command("usage KEY", "Show how often each variant of a flag was served", "  holdfast flag usage new-checkout --days 7", func(ctx context.Context, c invocation) error {
 		resp, err := c.flags.Usage(ctx, c.args[0], req.Days)
 		if err != nil {
 			return err
@@ -32,7 +32,7 @@ func (s *scope) usage() *cobra.Command {
 
 func (s *scope) stale() *cobra.Command {
 	req := &pb.ListStaleRequest{}
-	cmd := s.command("stale", "List flags that can be deleted: unused, or always the same variant", "  holdfast flag stale --days 60", func(ctx context.Context, c call) error {
+	cmd := s.command("stale", "List flags that can be deleted: unused, or always the same variant", "  holdfast flag stale --days 60", func(ctx context.Context, c invocation) error {
 		resp := &pb.ListStaleResponse{}
 		t := &cli.Table{Header: []string{"key", "reason", "variant", "last reported", "owners"}}
 		for f, err := range c.flags.Stale(ctx, req.Days) {
@@ -46,5 +46,5 @@ func (s *scope) stale() *cobra.Command {
 	})
 
 	cmd.Long = cmd.Short + ".\n\nClients of flagd.sync report no usage: flags that only they evaluate are listed as unused."
-	return bind(cmd, req, help{"days": "how long a flag must have been stale, up to 90 (default 30)"})
+	return bindOptions(cmd, req, help{"days": "how long a flag must have been stale, up to 90 (default 30)"})
 }

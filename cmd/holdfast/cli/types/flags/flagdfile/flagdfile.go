@@ -15,35 +15,38 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/logic"
 )
 
-// maxNesting is above the limit for definitions, which package eval enforces.
+// maxNesting bounds the JSON depth. It exceeds package eval's limit, so that eval reports definitions that are nested too
+// deeply.
 const maxNesting = 200
 
-// Options choose the flags to keep.
+// Options select the flags that Adapt keeps.
 type Options struct {
-	FlagSet     string    // if not empty, only flags with this flagSetId
-	SkipInvalid bool      // only flags that compile and whose segments exist
-	Existing    *eval.Set // has further segments, for SkipInvalid
+	FlagSet     string    // if not empty, keep only flags with this flagSetId
+	SkipInvalid bool      // drop flags that do not compile or that refer to a missing segment
+	Existing    *eval.Set // the stored set, whose segments SkipInvalid also accepts
 }
 
-// File is an adapted file.
+// File is the result of Adapt.
 type File struct {
 	Text     []byte
-	Warnings []Warning // by line
+	Warnings []Warning // sorted by line
 	FlagSets []string  // the distinct values of flagSetId among the flags, sorted
 }
 
-// Warning describes something that was removed.
+// Warning describes a part of the file that Adapt removed.
 type Warning struct {
 	Line    int
 	Message string
 }
 
+// adapter holds the state of one Adapt call. It edits Text in place, so byte offsets stay valid.
 type adapter struct {
 	File
-	lineEnds []int // offsets in the original text
+	lineEnds []int // offsets of the newlines in the original text
 }
 
-// Adapt adapts a JSON document. It leaves other mistakes, including invalid JSON, for package eval to report.
+// Adapt removes from a JSON document the parts that flagd ignores and the flags that o excludes. It leaves other errors,
+// including invalid JSON, for package eval to report.
 func Adapt(text []byte, o Options) File {
 	if _, err := jsonvalue.Parse(text, maxNesting); err != nil {
 		return File{Text: text}
@@ -56,18 +59,18 @@ func Adapt(text []byte, o Options) File {
 		}
 	}
 
-	root := read(json.NewDecoder(bytes.NewReader(text)), text, false)
+	root := parseNode(json.NewDecoder(bytes.NewReader(text)), text, false)
 	a.selectFlags(root, o.FlagSet)
-	a.fields(root, eval.IsDocumentField)
+	a.removeIgnoredFields(root, eval.IsDocumentField)
 
 	for _, rule := range root.get("$evaluators").children {
-		a.rule(rule)
+		a.simplifyRule(rule)
 	}
 
 	flags := root.get("flags")
 	for _, flag := range flags.children {
-		a.fields(flag, func(name string) bool { return eval.IsFlagField(name) || (name == "key" && flags.isList()) })
-		a.rule(flag.get("targeting"))
+		a.removeIgnoredFields(flag, func(name string) bool { return eval.IsFlagField(name) || (name == "key" && flags.isList()) })
+		a.simplifyRule(flag.get("targeting"))
 	}
 
 	if o.SkipInvalid {
@@ -83,12 +86,14 @@ func (a *adapter) warnf(n *node, format string, args ...any) {
 	a.Warnings = append(a.Warnings, Warning{line + 1, fmt.Sprintf(format, args...)})
 }
 
-func (a *adapter) selectFlags(root *node, only string) {
+// selectFlags removes the flags whose flagSetId is not flagSet, unless flagSet is empty. It records the IDs of the remaining
+// flags in a.FlagSets.
+func (a *adapter) selectFlags(root *node, flagSet string) {
 	setOf := func(n *node) string { return n.get("metadata").get("flagSetId").text() }
 	inherited := setOf(root)
 	root.get("flags").remove(a.Text, func(flag *node) bool {
 		set := cmp.Or(setOf(flag), inherited)
-		wanted := only == "" || set == only
+		wanted := flagSet == "" || set == flagSet
 		if wanted && set != "" {
 			a.FlagSets = append(a.FlagSets, set)
 		}
@@ -99,8 +104,9 @@ func (a *adapter) selectFlags(root *node, only string) {
 	a.FlagSets = slices.Compact(a.FlagSets)
 }
 
-// fields removes the unknown fields of a document or a flag, and metadata that OpenFeature has no type for.
-func (a *adapter) fields(n *node, known func(string) bool) {
+// removeIgnoredFields removes the unknown fields of a document or a flag, and metadata values whose type OpenFeature does not
+// support.
+func (a *adapter) removeIgnoredFields(n *node, known func(string) bool) {
 	n.remove(a.Text, func(field *node) bool {
 		unknown := n.isObject() && !known(field.key)
 		if unknown {
@@ -121,12 +127,12 @@ func (a *adapter) fields(n *node, known func(string) bool) {
 // nullRule evaluates to null. Unlike the constant null, it is also valid as the whole targeting of a flag.
 const nullRule = `{"if":[]}`
 
-// rule replaces comparisons that always give null, and removes the branches of if that depend on them. It reports
-// whether n is such a comparison.
-func (a *adapter) rule(n *node) bool {
+// simplifyRule replaces comparisons that always evaluate to null with nullRule, and removes the "if" branches that have such a
+// comparison as their condition. It reports whether n itself is such a comparison.
+func (a *adapter) simplifyRule(n *node) bool {
 	if n.isList() {
 		for _, element := range n.children {
-			a.rule(element)
+			a.simplifyRule(element)
 		}
 	}
 
@@ -136,9 +142,10 @@ func (a *adapter) rule(n *node) bool {
 
 	switch args := n.children[0]; {
 	case (args.key == "if" || args.key == "?:") && args.isList():
+		// The arguments alternate between conditions and results, with an optional final else value.
 		dead := map[*node]bool{}
 		for i, arg := range args.children {
-			if !dead[arg] && a.rule(arg) && i%2 == 0 && i+1 < len(args.children) {
+			if !dead[arg] && a.simplifyRule(arg) && i%2 == 0 && i+1 < len(args.children) {
 				dead[arg], dead[args.children[i+1]] = true, true
 			}
 		}
@@ -148,17 +155,19 @@ func (a *adapter) rule(n *node) bool {
 		overwrite(a.Text[n.start:n.end], nullRule)
 		return true
 	default:
-		a.rule(args)
+		a.simplifyRule(args)
 	}
 
 	return false
 }
 
+// value decodes the current text of n.
 func (a *adapter) value(n *node) any {
 	v, _ := jsonvalue.Parse(a.Text[n.start:n.end], maxNesting) // edits keep the text valid
 	return v
 }
 
+// skipInvalid removes the flags that do not compile, or that refer to a segment that is neither in the file nor in existing.
 func (a *adapter) skipInvalid(root *node, existing *eval.Set) {
 	segments := map[string]bool{}
 	for _, segment := range slices.Concat(root.get("$evaluators").children, root.get("$segments").children) {

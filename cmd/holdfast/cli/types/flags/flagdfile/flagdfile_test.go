@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestOnlyWhatFlagdIgnoresIsRemoved(t *testing.T) {
+func TestAdaptRemovesOnlyPartsIgnoredByFlagd(t *testing.T) {
 	const never = `{"sem_ver":[{"var":"v"},"=","1.2.3.4"]}`
 	rule := func(s string) string { return `{"$evaluators":{"s":` + s + `}}` }
 	for _, test := range []struct {

@@ -7,13 +7,13 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/jsonvalue"
 )
 
-// Documents returns flagd's documents in a JSON text, each on its original lines. The text is a document itself, or has
-// Kubernetes resources, alone or in lists. Of these, it uses the FeatureFlags of the OpenFeature Operator.
+// Documents extracts the flagd documents from a JSON text, preserving their line numbers. The text is either a flagd document
+// or Kubernetes resources, alone or in lists. Resources other than the OpenFeature Operator's FeatureFlag are ignored.
 func Documents(text []byte) [][]byte {
 	if _, err := jsonvalue.Parse(text, maxNesting); err != nil {
 		return [][]byte{text} // package eval reports the mistake
 	}
-	return documentsIn(read(json.NewDecoder(bytes.NewReader(text)), text, false), text)
+	return documentsIn(parseNode(json.NewDecoder(bytes.NewReader(text)), text, false), text)
 }
 
 func documentsIn(n *node, text []byte) (found [][]byte) {
@@ -27,16 +27,16 @@ func documentsIn(n *node, text []byte) (found [][]byte) {
 	case kind == "List" || kind == "FeatureFlagList":
 		found = documentsIn(n.get("items"), text)
 	case kind == "FeatureFlag" && spec.isObject():
-		found = [][]byte{only(text, spec)}
+		found = [][]byte{extract(text, spec)}
 	case n.isObject() && (kind == "" || n.get("flags").token != nil):
-		found = [][]byte{only(text, n)}
+		found = [][]byte{extract(text, n)}
 	}
 
 	return found
 }
 
-// only returns the text of a value, on its original lines.
-func only(text []byte, n *node) []byte {
+// extract returns the text of n, preceded by enough newlines to preserve its line numbers.
+func extract(text []byte, n *node) []byte {
 	lines := bytes.Repeat([]byte("\n"), bytes.Count(text[:n.start], []byte("\n")))
 	return append(lines, text[n.start:n.end]...)
 }

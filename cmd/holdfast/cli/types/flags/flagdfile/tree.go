@@ -6,17 +6,17 @@ import (
 	"slices"
 )
 
-// node is a JSON value and its place in the text.
+// node is a parsed JSON value with its byte offsets in the text.
 type node struct {
-	key      string     // if it is a member of an object
+	key      string     // the member name, if the parent is an object
 	token    json.Token // the value itself, or its opening bracket
 	children []*node
-	// The value lies between start and end. Its key and the comma before it lie between lead and start.
+	// text[start:end] is the value. text[lead:start] holds the preceding comma and the key, if any.
 	lead, start, end int
 }
 
-// read returns the next value of d, which decodes text. The text must be valid JSON.
-func read(d *json.Decoder, text []byte, isMember bool) *node {
+// parseNode parses the next value from d, which must be a decoder of text. The text must be valid JSON.
+func parseNode(d *json.Decoder, text []byte, isMember bool) *node {
 	n := &node{lead: int(d.InputOffset())}
 	if isMember {
 		key, _ := d.Token()
@@ -26,7 +26,7 @@ func read(d *json.Decoder, text []byte, isMember bool) *node {
 	n.start = skipSeparators(text, int(d.InputOffset()))
 	if n.token, _ = d.Token(); n.isObject() || n.isList() {
 		for d.More() {
-			n.children = append(n.children, read(d, text, n.isObject()))
+			n.children = append(n.children, parseNode(d, text, n.isObject()))
 		}
 		_, _ = d.Token()
 	}
@@ -50,13 +50,13 @@ func (n *node) get(key string) *node {
 	return &node{}
 }
 
-// text returns "" unless the value is a string.
+// text returns the value if it is a string, and otherwise "".
 func (n *node) text() string {
 	s, _ := n.token.(string)
 	return s
 }
 
-// remove overwrites the children for which unwanted returns true with white space.
+// remove deletes the children for which unwanted returns true, and overwrites their text with white space.
 func (n *node) remove(text []byte, unwanted func(*node) bool) {
 	n.children = slices.DeleteFunc(n.children, func(c *node) bool {
 		if !unwanted(c) {
