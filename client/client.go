@@ -51,12 +51,12 @@ type Config struct {
 	// reach all nodes, because it sends operations straight to their leaders.
 	//
 	// The client sticks to the first cluster that it reaches. It switches to a different cluster at these addresses only if no
-	// node of the first one responds and it has never seen both clusters running at the same time.
+	// node of the original cluster responds and the client has never seen both clusters running at the same time.
 	Addrs []string
 	// HTTPURLs are the base URLs for uploading and downloading files, such as https://holdfast.example.com. By default, the client
 	// uses the HTTP ports that the nodes advertise, with TLS if its gRPC connections have it. Creds does not apply to them.
 	HTTPURLs []string
-	// Timeout is how long the client tries an operation, unless the context ends earlier. The default is 10 seconds, the
+	// Timeout bounds an operation, retries included, unless the context ends earlier. The default is 10 seconds, the
 	// maximum 60.
 	Timeout time.Duration
 	// DialTimeout is how long Dial waits for a node to respond, unless the context ends earlier. 0 means the context's deadline,
@@ -82,7 +82,7 @@ type Config struct {
 	SessionCache int
 	// Dial opens a connection to a node. If it is nil, the client uses TCP.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
-	// Tracer traces calls, and passes their trace to the cluster and to enqueued tasks. It is optional.
+	// Tracer, if not nil, creates a span for each call and propagates the trace context to the cluster and to enqueued tasks.
 	Tracer Tracer
 	// OnWarning is called when an operation succeeds but probably will not do what the caller expects. It runs before the
 	// operation returns, receives the operation's context, and may be called concurrently. By default, warnings are logged to
@@ -190,7 +190,7 @@ func (c *Client) Flags(project string, options ...flags.Option) *flags.Flags {
 // Audit returns the API of the audit log.
 func (c *Client) Audit() *audit.Log { return audit.New(c.conn) }
 
-// Approvals returns the API of protections and of requests for approval.
+// Approvals returns the API for protecting flags and policies, and for approving changes to them.
 func (c *Client) Approvals() *approvals.Approvals { return approvals.New(c.conn) }
 
 // Conn returns a connection for gRPC calls that have no method in the SDK. Use it with the generated clients below

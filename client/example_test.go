@@ -58,7 +58,7 @@ func ExampleDial() {
 	// Prints: allowed: true unlimited: true
 }
 
-// The SDK has no methods for policies. Create them with the generated gRPC client.
+// Use a generated gRPC client directly, here to create and delete a policy.
 func ExampleClient_Conn() {
 	ctx := context.Background()
 	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})

@@ -10,5 +10,6 @@ import (
 // if the operation was not sent to a shard. For distributed tracing, see Tracer instead.
 type Trace = conn.Trace
 
-// WithTrace returns a context for one operation. Before the operation returns, it fills in t.
+// WithTrace returns a context that makes an operation record its Trace in t before it returns. Use the context for only one
+// operation.
 func WithTrace(ctx context.Context, t *Trace) context.Context { return conn.WithTrace(ctx, t) }

@@ -26,7 +26,7 @@ import (
 type (
 	// Project has the settings of a project.
 	Project = pb.ActivityProject
-	// Usage has the stored bytes of a project, and its quota.
+	// Usage holds the number of bytes that a project stores, and its quota.
 	Usage = pb.ActivityUsage
 	// Query describes a trend, funnel, paths, experiment or schema query.
 	Query = pb.ActivityQuestion
@@ -34,7 +34,7 @@ type (
 	Result = pb.ActivityAnswer
 	// Filter is a condition on an event; see Where.
 	Filter = pb.ActivityFilter
-	// Step selects events.
+	// Step selects events by name and filters, for example for one stage of a funnel.
 	Step = pb.ActivityStep
 	// Event is a stored event. Its properties are a JSON object.
 	Event = pb.ActivityEvent
@@ -63,11 +63,11 @@ const (
 	FormatAccessLog = pb.FormatAccessLog
 )
 
-// Now is the cursor after the newest event.
+// Now is the cursor that makes Stream start after the newest event.
 const Now = pb.CursorNow
 
-// longestWork is the longest time that a query or an export may spend queued and running on a node.
-const longestWork = 90 * time.Second
+// maxQueryTime is the longest time that a query or an export may spend queued and running on a node.
+const maxQueryTime = 90 * time.Second
 
 // Activity is the API for the events of one project. It is safe for concurrent use.
 type Activity struct {
@@ -98,13 +98,13 @@ func timestamp(t time.Time) *timestamppb.Timestamp {
 
 // Put creates the project, or changes the settings that are given. settings may be nil.
 func (a *Activity) Put(ctx context.Context, settings *Project) (*Project, error) {
-	q := &Project{}
-	proto.Merge(q, settings)
-	q.Project = a.project
-	if q.NewWriteKey {
-		return conn.Call(ctx, a.c, conn.NotIdempotent, a.api.PutProject, q)
+	req := &Project{}
+	proto.Merge(req, settings)
+	req.Project = a.project
+	if req.NewWriteKey {
+		return conn.Call(ctx, a.c, conn.NotIdempotent, a.api.PutProject, req)
 	}
-	return conn.Call(ctx, a.c, conn.Idempotent, a.api.PutProject, q)
+	return conn.Call(ctx, a.c, conn.Idempotent, a.api.PutProject, req)
 }
 
 // Usage returns how many bytes the project stores, and its quota. A full project rejects imports with client.ErrExhausted.
@@ -128,7 +128,7 @@ func (a *Activity) Query(ctx context.Context, query *Query) (*Result, error) {
 	req := &Query{}
 	proto.Merge(req, query)
 	req.Project = a.project
-	return conn.LongCall(ctx, a.c, longestWork, conn.ReadOnly, a.api.Query, req)
+	return conn.LongCall(ctx, a.c, maxQueryTime, conn.ReadOnly, a.api.Query, req)
 }
 
 // Person returns all events of a person in a range, oldest first. A zero time leaves that end open.
@@ -136,7 +136,7 @@ func (a *Activity) Person(ctx context.Context, id string, from, to time.Time) (*
 	req := &pb.ActivityPersonRequest{Project: a.project, Id: id, From: timestamp(from), To: timestamp(to)}
 	all := &Person{}
 	for {
-		page, err := conn.LongCall(ctx, a.c, longestWork, conn.ReadOnly, a.api.GetPerson, req)
+		page, err := conn.LongCall(ctx, a.c, maxQueryTime, conn.ReadOnly, a.api.GetPerson, req)
 		if err != nil {
 			return nil, err
 		}
@@ -150,28 +150,28 @@ func (a *Activity) Person(ctx context.Context, id string, from, to time.Time) (*
 
 // Erase deletes all of a person's past events, including those that arrive late (GDPR user erasure). Once it returns, no result
 // includes them. The Parquet files are rewritten in the background; see Pending. If Erase fails, call it again.
-func (a *Activity) Erase(ctx context.Context, id string) error { return a.forget(ctx, id, pb.Erase) }
+func (a *Activity) Erase(ctx context.Context, id string) error { return a.erase(ctx, id, pb.Erase) }
 
 // Anonymize is like Erase, but keeps the events under a random id, without their properties.
 func (a *Activity) Anonymize(ctx context.Context, id string) error {
-	return a.forget(ctx, id, pb.Anonymize)
+	return a.erase(ctx, id, pb.Anonymize)
 }
 
-func (a *Activity) forget(ctx context.Context, id, mode string) error {
+func (a *Activity) erase(ctx context.Context, id, mode string) error {
 	_, err := conn.Call(ctx, a.c, conn.Keyed, a.api.ErasePerson, &pb.EraseActivityPersonRequest{Project: a.project, Id: id, Mode: mode})
 	return err
 }
 
 // Pending returns the number of erasures that have not been applied to the Parquet files yet.
 func (a *Activity) Pending(ctx context.Context) (int, error) {
-	r, err := conn.Call(ctx, a.c, conn.QuickRead, a.api.GetDeletions, a.request())
-	return int(r.GetPending()), err
+	resp, err := conn.Call(ctx, a.c, conn.QuickRead, a.api.GetDeletions, a.request())
+	return int(resp.GetPending()), err
 }
 
 // Rejected returns the last 1,000 rejected events, newest first.
 func (a *Activity) Rejected(ctx context.Context) ([]*Rejection, error) {
-	r, err := conn.Call(ctx, a.c, conn.QuickRead, a.api.ListRejected, a.request())
-	return r.GetEvents(), err
+	resp, err := conn.Call(ctx, a.c, conn.QuickRead, a.api.ListRejected, a.request())
+	return resp.GetEvents(), err
 }
 
 // Import stores up to 10,000 lines of a file, with a total size of at most 3 MiB. linesBefore is the number of lines that precede
@@ -181,23 +181,24 @@ func (a *Activity) Import(ctx context.Context, format string, lines []string, li
 	return conn.Call(ctx, a.c, conn.ExpensiveLasting, a.api.Import, req)
 }
 
-// Batch has the next events of the stream, and the cursor after them.
+// Batch holds the next events of a stream, and the cursor from which to resume after them.
 type Batch = pb.ActivityStreamResponse
 
 // Stream yields events in arrival order, at least once, until ctx is done or an error occurs. An empty cursor starts at the oldest
 // available event. A cursor is valid for at least ten minutes; an expired one fails with ErrGone. Batches may be empty, so that a
 // consumer can store a fresh cursor.
 func (a *Activity) Stream(ctx context.Context, cursor string) iter.Seq2[*Batch, error] {
-	const wait = 20 * time.Second
+	const longPollTimeout = 20 * time.Second
 	return func(yield func(*Batch, error) bool) {
-		// The first call does not wait, so that a retry does not move the cursor Now.
+		// The first call does not long-poll, so that it promptly resolves Now to a fixed cursor. A retry with Now would skip the
+		// events that arrived in the meantime.
 		req := &pb.ActivityStreamRequest{Project: a.project, Cursor: cursor}
 		for {
-			batch, err := conn.LongCall(ctx, a.c, wait, conn.ReadOnly, a.api.Stream, req)
+			batch, err := conn.LongCall(ctx, a.c, longPollTimeout, conn.ReadOnly, a.api.Stream, req)
 			if !yield(batch, err) || err != nil {
 				return
 			}
-			req.Cursor, req.WaitSeconds = batch.Cursor, wait.Seconds()
+			req.Cursor, req.WaitSeconds = batch.Cursor, longPollTimeout.Seconds()
 		}
 	}
 }
@@ -206,8 +207,8 @@ func (a *Activity) Stream(ctx context.Context, cursor string) iter.Seq2[*Batch, 
 // range. A zero time leaves that end of the range open.
 func (a *Activity) Export(ctx context.Context, from, to time.Time) ([]*File, error) {
 	req := &pb.ActivityExportRequest{Project: a.project, From: timestamp(from), To: timestamp(to)}
-	r, err := conn.LongCall(ctx, a.c, longestWork, conn.ExpensiveLasting, a.api.Export, req)
-	return r.GetFiles(), err
+	resp, err := conn.LongCall(ctx, a.c, maxQueryTime, conn.ExpensiveLasting, a.api.Export, req)
+	return resp.GetFiles(), err
 }
 
 // Open returns the content of an exported file, which the caller must close. It reads from any node; see client.Config.HTTPURLs.

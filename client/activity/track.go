@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// Action is something that a user has done.
+// Action is a user event to be recorded with Track.
 type Action struct {
 	User, Event string
 	// Properties must be nil or encode as a JSON object.
@@ -21,13 +21,13 @@ type Action struct {
 	At time.Time
 }
 
-// trackBatch is the number of actions per request. That many events of the maximum size fit into one import.
-const trackBatch = 90
+// trackBatchSize is the number of actions per request. That many events of the maximum size fit into one import.
+const trackBatchSize = 90
 
 // Track stores events and returns once they are durable. Its retries are idempotent. If an event is rejected, the others are still
 // stored, and the error matches client.ErrInvalid.
 func (a *Activity) Track(ctx context.Context, actions ...Action) (rejectErr error) {
-	for batch := range slices.Chunk(actions, trackBatch) {
+	for batch := range slices.Chunk(actions, trackBatchSize) {
 		lines := make([]string, len(batch))
 		for i, action := range batch {
 			line, err := json.Marshal(map[string]any{

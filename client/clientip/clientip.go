@@ -23,8 +23,8 @@ func Connection(r *http.Request) string {
 }
 
 // XForwardedFor returns a function that reads the client's address from the X-Forwarded-For header. proxies are the
-// networks of your own proxies. The address is the last one in the header that is not in these networks, because clients
-// can send a header of their own, to which proxies append. The header of a connection from elsewhere is ignored.
+// networks of your trusted proxies. The address is the last one in the header that is not in these networks, because clients
+// can send a header of their own, to which proxies append. The header is ignored unless the connection comes from a proxy.
 //
 // If a proxy appended something other than an address, the function returns the address of that proxy.
 func XForwardedFor(proxies ...netip.Prefix) func(*http.Request) string {
@@ -37,9 +37,8 @@ func Forwarded(proxies ...netip.Prefix) func(*http.Request) string {
 	return forwarded.RFC7239(proxies...)
 }
 
-// Network returns the address of the network that an IPv6 address belongs to: its first bits, followed by zeros. Most
-// clients have a network of 64 bits to themselves and can use any address in it. IPv4 addresses are not grouped. Invalid
-// text is returned unchanged.
+// Network masks an IPv6 address to a prefix of the given number of bits. Most clients control a whole /64 and can use any address
+// in it. IPv4 addresses are not masked, and invalid text is returned unchanged.
 func Network(ip string, bits int) string {
 	a, ok := Parse(ip)
 	if !ok {

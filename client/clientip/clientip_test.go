@@ -11,17 +11,17 @@ import (
 
 var proxies = []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8"), netip.MustParsePrefix("2001:db8:ff::/48")}
 
-// find returns the address of a request from a connection with these lines of a header.
-func find(ip func(*http.Request) string, connection, header string, lines []string) string {
+// clientIPOf returns what ip reports for a request with the given remote address and header lines.
+func clientIPOf(ip func(*http.Request) string, remoteAddr, header string, lines []string) string {
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
-	r.RemoteAddr = connection
+	r.RemoteAddr = remoteAddr
 	r.Header[header] = lines
 	return ip(r)
 }
 
-func TestXForwardedForIsReadFromTheRight(t *testing.T) {
+func TestXForwardedForReturnsRightmostUntrustedAddress(t *testing.T) {
 	for name, tt := range map[string]struct {
-		connection string
+		remoteAddr string
 		lines      []string
 		want       string
 	}{
@@ -41,14 +41,14 @@ func TestXForwardedForIsReadFromTheRight(t *testing.T) {
 		"Unix socket":                            {"@", []string{"192.0.2.7"}, ""},
 	} {
 		t.Run(name, func(t *testing.T) {
-			if got := find(clientip.XForwardedFor(proxies...), tt.connection, "X-Forwarded-For", tt.lines); got != tt.want {
-				t.Errorf("got %q, want %q", got, tt.want)
+			if got := clientIPOf(clientip.XForwardedFor(proxies...), tt.remoteAddr, "X-Forwarded-For", tt.lines); got != tt.want {
+				t.Errorf("client IP = %q, want %q", got, tt.want)
 			}
 		})
 	}
 }
 
-func TestForwardedIsReadFromTheRight(t *testing.T) {
+func TestForwardedReturnsRightmostUntrustedAddress(t *testing.T) {
 	for name, tt := range map[string]struct{ line, want string }{
 		"address":                        {"for=192.0.2.7", "192.0.2.7"},
 		"other parameters":               {`proto=https; For="192.0.2.7:1234" ;by=10.0.0.1`, "192.0.2.7"},
@@ -63,22 +63,22 @@ func TestForwardedIsReadFromTheRight(t *testing.T) {
 		"parameter in the client's host": {`for=192.0.2.7;host="a;for=198.51.100.1"`, "10.0.0.1"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			if got := find(clientip.Forwarded(proxies...), "10.0.0.1:80", "Forwarded", []string{tt.line}); got != tt.want {
-				t.Errorf("got %q, want %q", got, tt.want)
+			if got := clientIPOf(clientip.Forwarded(proxies...), "10.0.0.1:80", "Forwarded", []string{tt.line}); got != tt.want {
+				t.Errorf("client IP = %q, want %q", got, tt.want)
 			}
 		})
 	}
 }
 
-// Otherwise, clients could choose their address with the header that the proxies pass on.
-func TestOnlyTheChosenHeaderIsRead(t *testing.T) {
-	if got := find(clientip.XForwardedFor(proxies...), "10.0.0.1:80", "Forwarded", []string{"for=198.51.100.1"}); got != "10.0.0.1" {
+// Clients must not be able to spoof their address with a header that the proxies pass through unchanged.
+func TestOtherForwardingHeadersAreIgnored(t *testing.T) {
+	if got := clientIPOf(clientip.XForwardedFor(proxies...), "10.0.0.1:80", "Forwarded", []string{"for=198.51.100.1"}); got != "10.0.0.1" {
 		t.Errorf("XForwardedFor: got %q, want the address of the connection", got)
 	}
-	if got := find(clientip.Forwarded(proxies...), "10.0.0.1:80", "X-Forwarded-For", []string{"198.51.100.1"}); got != "10.0.0.1" {
+	if got := clientIPOf(clientip.Forwarded(proxies...), "10.0.0.1:80", "X-Forwarded-For", []string{"198.51.100.1"}); got != "10.0.0.1" {
 		t.Errorf("Forwarded: got %q, want the address of the connection", got)
 	}
-	if got := find(clientip.Connection, "10.0.0.1:80", "X-Forwarded-For", []string{"198.51.100.1"}); got != "10.0.0.1" {
+	if got := clientIPOf(clientip.Connection, "10.0.0.1:80", "X-Forwarded-For", []string{"198.51.100.1"}); got != "10.0.0.1" {
 		t.Errorf("Connection: got %q, want the address of the connection", got)
 	}
 }

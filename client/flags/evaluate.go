@@ -44,79 +44,82 @@ const (
 
 // Bool returns the value of a boolean flag. It returns fallback if the flag is disabled, does not exist, has another
 // type or cannot be evaluated. Evaluation is local; ctx only limits the wait for the first rules (see StartWait).
-func (f *Flags) Bool(ctx context.Context, key string, fallback bool, who Context) bool {
-	return evaluate(ctx, f, key, fallback, who, as[bool]).Value
+func (f *Flags) Bool(ctx context.Context, key string, fallback bool, evalCtx Context) bool {
+	return evaluate(ctx, f, key, fallback, evalCtx, as[bool]).Value
 }
 
 // BoolDetails is like Bool, and also returns the variant and the reason.
-func (f *Flags) BoolDetails(ctx context.Context, key string, fallback bool, who Context) Details[bool] {
-	return evaluate(ctx, f, key, fallback, who, as[bool])
+func (f *Flags) BoolDetails(ctx context.Context, key string, fallback bool, evalCtx Context) Details[bool] {
+	return evaluate(ctx, f, key, fallback, evalCtx, as[bool])
 }
 
-// String is like Bool for a flag with strings.
-func (f *Flags) String(ctx context.Context, key string, fallback string, who Context) string {
-	return evaluate(ctx, f, key, fallback, who, as[string]).Value
+// String returns the value of a string flag, or fallback in the same cases as Bool.
+func (f *Flags) String(ctx context.Context, key string, fallback string, evalCtx Context) string {
+	return evaluate(ctx, f, key, fallback, evalCtx, as[string]).Value
 }
 
 // StringDetails is like String, and also returns the variant and the reason.
-func (f *Flags) StringDetails(ctx context.Context, key string, fallback string, who Context) Details[string] {
-	return evaluate(ctx, f, key, fallback, who, as[string])
+func (f *Flags) StringDetails(ctx context.Context, key string, fallback string, evalCtx Context) Details[string] {
+	return evaluate(ctx, f, key, fallback, evalCtx, as[string])
 }
 
-// Int is like Bool for a flag with whole numbers.
-func (f *Flags) Int(ctx context.Context, key string, fallback int64, who Context) int64 {
-	return evaluate(ctx, f, key, fallback, who, asInt).Value
+// Int returns the value of an integer flag, or fallback in the same cases as Bool.
+func (f *Flags) Int(ctx context.Context, key string, fallback int64, evalCtx Context) int64 {
+	return evaluate(ctx, f, key, fallback, evalCtx, asInt).Value
 }
 
 // IntDetails is like Int, and also returns the variant and the reason.
-func (f *Flags) IntDetails(ctx context.Context, key string, fallback int64, who Context) Details[int64] {
-	return evaluate(ctx, f, key, fallback, who, asInt)
+func (f *Flags) IntDetails(ctx context.Context, key string, fallback int64, evalCtx Context) Details[int64] {
+	return evaluate(ctx, f, key, fallback, evalCtx, asInt)
 }
 
-// Float is like Bool for a flag with numbers.
-func (f *Flags) Float(ctx context.Context, key string, fallback float64, who Context) float64 {
-	return evaluate(ctx, f, key, fallback, who, asFloat).Value
+// Float returns the value of a numeric flag, or fallback in the same cases as Bool.
+func (f *Flags) Float(ctx context.Context, key string, fallback float64, evalCtx Context) float64 {
+	return evaluate(ctx, f, key, fallback, evalCtx, asFloat).Value
 }
 
 // FloatDetails is like Float, and also returns the variant and the reason.
-func (f *Flags) FloatDetails(ctx context.Context, key string, fallback float64, who Context) Details[float64] {
-	return evaluate(ctx, f, key, fallback, who, asFloat)
+func (f *Flags) FloatDetails(ctx context.Context, key string, fallback float64, evalCtx Context) Details[float64] {
+	return evaluate(ctx, f, key, fallback, evalCtx, asFloat)
 }
 
-// Object is like Flags.Bool for a flag of any type. It decodes the value into a new T, as json.Unmarshal does.
-func Object[T any](ctx context.Context, f *Flags, key string, fallback T, who Context) T {
-	return evaluate(ctx, f, key, fallback, who, decode[T]).Value
+// Object decodes the value of a flag of any type into a new T, as json.Unmarshal does. It returns fallback in the same cases as
+// Flags.Bool.
+func Object[T any](ctx context.Context, f *Flags, key string, fallback T, evalCtx Context) T {
+	return evaluate(ctx, f, key, fallback, evalCtx, decode[T]).Value
 }
 
 // ObjectDetails is like Object, and also returns the variant and the reason.
-func ObjectDetails[T any](ctx context.Context, f *Flags, key string, fallback T, who Context) Details[T] {
-	return evaluate(ctx, f, key, fallback, who, decode[T])
+func ObjectDetails[T any](ctx context.Context, f *Flags, key string, fallback T, evalCtx Context) Details[T] {
+	return evaluate(ctx, f, key, fallback, evalCtx, decode[T])
 }
 
 // Explain evaluates a flag, and also returns the steps that led to the result.
-func (f *Flags) Explain(ctx context.Context, key string, who Context) (Details[json.RawMessage], []string) {
+func (f *Flags) Explain(ctx context.Context, key string, evalCtx Context) (Details[json.RawMessage], []string) {
 	r := f.current(ctx)
-	result, steps := r.set.Explain(key, who, r.now())
+	result, steps := r.set.Explain(key, evalCtx, r.now())
 	return detailsOf(r, &result, nil, decode[json.RawMessage]), steps
 }
 
 // A converter returns the value of a variant as a T, and whether it has that type.
 type converter[T any] func(value any, text string) (T, bool)
 
-func evaluate[T any](ctx context.Context, f *Flags, key string, fallback T, who Context, convert converter[T]) Details[T] {
+// evaluate evaluates a flag with the current rules, and counts the evaluation for the usage report.
+func evaluate[T any](ctx context.Context, f *Flags, key string, fallback T, evalCtx Context, convert converter[T]) Details[T] {
 	r := f.current(ctx)
 	var now time.Time
-	if r.timed { // reading the clock costs as much as a simple evaluation
+	if r.dependsOnTime { // reading the clock costs as much as a simple evaluation
 		now = r.now()
 	}
 
-	result := r.set.Evaluate(key, who, now)
+	result := r.set.Evaluate(key, evalCtx, now)
 	if result.ErrorCode != CodeNotFound {
-		f.served.Add(f.project, f.env, key, result.Variant, 1)
+		f.usage.Add(f.project, f.env, key, result.Variant, 1)
 	}
 	return detailsOf(r, &result, fallback, convert)
 }
 
+// detailsOf converts the evaluator's result to Details. The value is fallback unless the result has a variant of type T.
 func detailsOf[T any](r *rules, result *eval.Result, fallback T, convert converter[T]) (d Details[T]) {
 	d.Value = fallback
 	d.Metadata = result.Metadata

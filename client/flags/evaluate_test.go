@@ -16,14 +16,15 @@ func equal[T comparable](t *testing.T, got, want T) {
 	}
 }
 
-func loaded(t *testing.T) *flagstest.Double {
+// newLoadedDouble returns a test double with the flags of testdata/flags.json.
+func newLoadedDouble(t *testing.T) *flagstest.Double {
 	d := flagstest.New(t)
 	d.Load("testdata/flags.json")
 	return d
 }
 
-func TestValuesHaveTheirTypeOrTheDefaultIsReturned(t *testing.T) {
-	d := loaded(t)
+func TestEvaluationReturnsDefaultOnTypeMismatch(t *testing.T) {
+	d := newLoadedDouble(t)
 	ctx := t.Context()
 	type size struct{ Width int }
 	d.Set("big", int64(1<<53+1))
@@ -43,22 +44,22 @@ func TestValuesHaveTheirTypeOrTheDefaultIsReturned(t *testing.T) {
 }
 
 func TestStaticAndFractionalFlagsDoNotAllocate(t *testing.T) {
-	d := loaded(t)
+	d := newLoadedDouble(t)
 	ctx := t.Context()
-	who := flags.Context{"targetingKey": "u2"}
-	equal(t, testing.AllocsPerRun(100, func() { d.Bool(ctx, "base", true, who) }), 0)
-	equal(t, testing.AllocsPerRun(100, func() { d.String(ctx, "banner", "", who) }), 0)
+	evalCtx := flags.Context{"targetingKey": "u2"}
+	equal(t, testing.AllocsPerRun(100, func() { d.Bool(ctx, "base", true, evalCtx) }), 0)
+	equal(t, testing.AllocsPerRun(100, func() { d.String(ctx, "banner", "", evalCtx) }), 0)
 }
 
-func TestAnExplanationNamesThePrerequisite(t *testing.T) {
-	got, steps := loaded(t).Explain(t.Context(), "child", nil)
+func TestExplainNamesUnmetPrerequisite(t *testing.T) {
+	got, steps := newLoadedDouble(t).Explain(t.Context(), "child", nil)
 	if string(got.Value) != "false" || !strings.Contains(strings.Join(steps, "\n"), "base") {
 		t.Errorf("got %s, %q, want false because of base", got.Value, steps)
 	}
 }
 
-func TestObserversLearnOfDependentFlagsUntilTheyStop(t *testing.T) {
-	d := loaded(t)
+func TestOnUpdateReportsDependentFlagsUntilStopped(t *testing.T) {
+	d := newLoadedDouble(t)
 	var got []string
 	stop := d.OnUpdate(func(u flags.Update) { got = append(got, u.Flags...) })
 	d.Set("base", true)

@@ -32,7 +32,7 @@ func Example() {
 	// Prints: true
 }
 
-// A service can start while its cluster is away.
+// A service can start while its cluster is unreachable.
 func ExampleFile() {
 	ctx := context.Background()
 	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:1"}, AllowOffline: true})

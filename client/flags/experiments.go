@@ -29,6 +29,7 @@ func (f *Flags) Convert(ctx context.Context, key, unit, metric string) (counted 
 	return f.record(ctx, opConvert, &pb.ConvertRequest{Project: f.project, Env: f.env, Key: key, Unit: unit, Metric: metric})
 }
 
+// record sends an exposure or a conversion, and reports whether the cluster counted it.
 func (f *Flags) record(ctx context.Context, op conn.Op, req conn.Routed) (bool, error) {
 	if f.c == nil {
 		return false, nil
@@ -39,29 +40,29 @@ func (f *Flags) record(ctx context.Context, op conn.Op, req conn.Routed) (bool, 
 
 // StartExperiment starts an experiment on a flag, or resumes a stopped one.
 func (f *Flags) StartExperiment(ctx context.Context, req *StartExperimentRequest) (*Experiment, error) {
-	return conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewExperimentsClient(f.c).StartExperiment, addressed(f, req))
+	return conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewExperimentsClient(f.c).StartExperiment, withScope(f, req))
 }
 
 // StopExperiment stops counting and keeps the results.
 func (f *Flags) StopExperiment(ctx context.Context, key string) (*Experiment, error) {
-	return conn.Call(ctx, f.c, conn.Idempotent, pb.NewExperimentsClient(f.c).StopExperiment, addressed(f, &pb.ExperimentRequest{Key: key}))
+	return conn.Call(ctx, f.c, conn.Idempotent, pb.NewExperimentsClient(f.c).StopExperiment, withScope(f, &pb.ExperimentRequest{Key: key}))
 }
 
 // DeleteExperiment deletes an experiment with its results.
 func (f *Flags) DeleteExperiment(ctx context.Context, key string) error {
-	_, err := conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewExperimentsClient(f.c).DeleteExperiment, addressed(f, &pb.ExperimentRequest{Key: key}))
+	_, err := conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewExperimentsClient(f.c).DeleteExperiment, withScope(f, &pb.ExperimentRequest{Key: key}))
 	return err
 }
 
 // Results compares each variant of an experiment with the control.
 func (f *Flags) Results(ctx context.Context, req *ResultsRequest) (*ExperimentResults, error) {
-	return conn.Call(ctx, f.c, conn.ReadOnly, pb.NewExperimentsClient(f.c).GetResults, addressed(f, req))
+	return conn.Call(ctx, f.c, conn.ReadOnly, pb.NewExperimentsClient(f.c).GetResults, withScope(f, req))
 }
 
-// Experiments yields the experiments, by key. It ends after the first error.
+// Experiments yields the experiments, ordered by key. It stops after the first error.
 func (f *Flags) Experiments(ctx context.Context) iter.Seq2[*Experiment, error] {
 	return conn.Pages("", func(token string) ([]*Experiment, string, error) {
-		resp, err := conn.Call(ctx, f.c, conn.ReadOnly, pb.NewExperimentsClient(f.c).ListExperiments, addressed(f, &pb.ListExperimentsRequest{PageToken: token}))
+		resp, err := conn.Call(ctx, f.c, conn.ReadOnly, pb.NewExperimentsClient(f.c).ListExperiments, withScope(f, &pb.ListExperimentsRequest{PageToken: token}))
 		return resp.GetExperiments(), resp.GetNextPageToken(), err
 	})
 }

@@ -15,11 +15,11 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// fallBack ends the wait for the first rules. If none have arrived, it loads them from the cache file or else from the
-// bootstrap file, if either is configured. why becomes the error in Status.
-func (f *Flags) fallBack(o Option, why error) {
-	f.publishing.Lock()
-	defer f.publishing.Unlock()
+// loadFallbackRules unblocks the evaluations that wait for the first rules. If no rules have arrived, it loads them from the CacheFile or
+// else from the File, if either option is set. cause is reported in Status.Err.
+func (f *Flags) loadFallbackRules(o Option, cause error) {
+	f.publishMu.Lock()
+	defer f.publishMu.Unlock()
 
 	if f.rules.Load() != nil {
 		return
@@ -28,9 +28,9 @@ func (f *Flags) fallBack(o Option, why error) {
 	var set *eval.Set
 	var err error
 
-	if o.cache != "" {
-		if set, err = readDocument(o.cache, f.setName()); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			slog.Warn("holdfast: cannot read the cache file of flags", "path", o.cache, "err", err)
+	if o.cacheFile != "" {
+		if set, err = readDocument(o.cacheFile, f.setName()); err != nil && !errors.Is(err, fs.ErrNotExist) {
+			slog.Warn("holdfast: cannot read the cache file of flags", "path", o.cacheFile, "err", err)
 		}
 	}
 
@@ -40,7 +40,7 @@ func (f *Flags) fallBack(o Option, why error) {
 		}
 	}
 
-	f.publish(&rules{Status: Status{Ready: set != nil, Err: errors.Join(why, err)}, set: set, timed: set.DependsOnTime()}, namesOf(itemsOf(set)))
+	f.publish(&rules{Status: Status{Ready: set != nil, Err: errors.Join(cause, err)}, set: set, dependsOnTime: set.DependsOnTime()}, namesOf(itemsOf(set)))
 }
 
 func namesOf(items []*eval.Item) []eval.Name {
@@ -76,16 +76,16 @@ func readDocument(path, name string) (*eval.Set, error) {
 	return set, nil
 }
 
-// savePause is the minimum time between two writes of the cache file.
-const savePause = time.Second
+// minCacheWriteInterval is the minimum time between two writes of the cache file.
+const minCacheWriteInterval = time.Second
 
 // maintainCacheFile rewrites the cache file after each change, and a last time when ctx is canceled.
 func (f *Flags) maintainCacheFile(ctx context.Context, path string) {
 	var saved *eval.Set
-	var failing bool
+	var failing bool // the previous write failed, so another failure is not logged
 	for {
-		last := ctx.Err() != nil
-		next := f.next()
+		isLastWrite := ctx.Err() != nil
+		changed := f.changeSignal()
 
 		if r := f.latest(); r.Revision > 0 && r.set != saved {
 			err := writeCache(path, r.set.DocumentOf(f.setName()))
@@ -96,15 +96,15 @@ func (f *Flags) maintainCacheFile(ctx context.Context, path string) {
 			}
 
 			failing = err != nil
-			_ = sleep.For(ctx, savePause)
+			_ = sleep.For(ctx, minCacheWriteInterval)
 		}
 
-		if last {
+		if isLastWrite {
 			return
 		}
 
 		select {
-		case <-next:
+		case <-changed:
 		case <-ctx.Done():
 		}
 	}

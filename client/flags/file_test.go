@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 )
 
-func TestACacheFileServesOnlyItsOwnSet(t *testing.T) {
+func TestReadDocumentRejectsCacheFileOfOtherSet(t *testing.T) {
 	items, err := eval.ParseDocument([]byte(`{"flags":{"f":{"state":"ENABLED","variants":{"on":true},"defaultVariant":"on"}}}`))
 	path := filepath.Join(t.TempDir(), "cache")
 	if err != nil || writeCache(path, (*eval.Set)(nil).With(1, items, nil).DocumentOf("shop/default")) != nil {

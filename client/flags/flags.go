@@ -29,8 +29,8 @@ import (
 
 // Option is an option of client.Client.Flags. Except for Env, options have no effect once the watch has started.
 type Option struct {
-	env, file, cache string
-	wait             time.Duration
+	env, file, cacheFile string
+	startWait            time.Duration
 }
 
 // Env chooses the environment. The default is "default".
@@ -40,18 +40,19 @@ func Env(name string) Option { return Option{env: name} }
 // client.Config.AllowOffline. The file is never written.
 func File(path string) Option { return Option{file: path} }
 
-// CacheFile names a file in which the client keeps the current rules, including kills. If it exists at the next start,
+// CacheFile names a file in which the client keeps the current rules, including kill switches. If it exists at the next start,
 // it takes precedence over File. Each flag set needs its own file. Missing directories are created.
-func CacheFile(path string) Option { return Option{cache: path} }
+func CacheFile(path string) Option { return Option{cacheFile: path} }
 
 // StartWait sets how long evaluations may block waiting for the first rules, counted from the start of the watch. The default
 // is two seconds.
-func StartWait(d time.Duration) Option { return Option{wait: max(d, time.Nanosecond)} }
+func StartWait(d time.Duration) Option { return Option{startWait: max(d, time.Nanosecond)} }
 
 const defaultStartWait = 2 * time.Second
 
-func (o *Option) add(p Option) {
-	*o = Option{cmp.Or(p.env, o.env), cmp.Or(p.file, o.file), cmp.Or(p.cache, o.cache), cmp.Or(p.wait, o.wait)}
+// merge overwrites the fields of o with those that are set in p.
+func (o *Option) merge(p Option) {
+	*o = Option{cmp.Or(p.env, o.env), cmp.Or(p.file, o.file), cmp.Or(p.cacheFile, o.cacheFile), cmp.Or(p.startWait, o.startWait)}
 }
 
 // Sets contains the flag sets that a client uses.
@@ -67,20 +68,20 @@ func NewSets(c *conn.Conn) *Sets { return &Sets{c: c} }
 func (s *Sets) Get(project string, options ...Option) *Flags {
 	var o Option
 	for _, p := range options {
-		o.add(p)
+		o.merge(p)
 	}
 
 	env := cmp.Or(o.env, "default")
 	found, ok := s.sets.Load([2]string{project, env})
 	if !ok {
-		found, _ = s.sets.LoadOrStore([2]string{project, env}, &Flags{c: s.c, closed: s.c.Done(), project: project, env: env, served: tally.New(), changed: make(chan struct{})})
+		found, _ = s.sets.LoadOrStore([2]string{project, env}, &Flags{c: s.c, closed: s.c.Done(), project: project, env: env, usage: tally.New(), changed: make(chan struct{})})
 	}
 
 	f := found.(*Flags)
 	if f.rules.Load() == nil {
 		f.mu.Lock()
 		defer f.mu.Unlock()
-		f.options.add(o)
+		f.options.merge(o)
 	}
 	return f
 }
@@ -88,22 +89,22 @@ func (s *Sets) Get(project string, options ...Option) *Flags {
 // Flags is a flag set: the flags and segments of one environment of a project. It is safe for concurrent use.
 type Flags struct {
 	// The watch (watch.go) receives updates and publishes each as a new immutable rules value (rules.go), so evaluations
-	// read the rules with one atomic load. The background goroutines belong to c. Lock order: publishing, then mu.
+	// read the rules with one atomic load. The background goroutines belong to c. Lock order: publishMu, then mu.
 
-	c            *conn.Conn // nil if the set is detached
-	closed       <-chan struct{}
+	c            *conn.Conn      // nil in a test double; see Detached
+	closed       <-chan struct{} // closed when the client is closed
 	project, env string
-	served       *tally.Counter // evaluations that have not been reported yet
+	usage        *tally.Counter // evaluations that have not been reported yet
 
-	rules   atomic.Pointer[rules] // nil while evaluations wait for the first rules
-	started sync.Once
-	overdue atomic.Int32 // number of WaitFor calls that have waited for longer than failoverDelay
+	rules          atomic.Pointer[rules] // nil while evaluations wait for the first rules
+	startOnce      sync.Once
+	overdueWaiters atomic.Int32 // number of WaitFor calls that have waited for longer than failoverDelay
 
-	// standby is the newest snapshot from a node that knows no leader. It may lack a recent kill, so it is used as the first
-	// rules only if no other node provides any.
+	// standby is the newest snapshot from a node that knows no leader. It may be stale and miss a kill switch, so it is applied
+	// only at startup, and only if no other node provides rules.
 	standby atomic.Pointer[pb.Update]
 
-	publishing sync.Mutex // held while the rules are replaced and observers are called
+	publishMu sync.Mutex // held while the rules are replaced and observers are called
 
 	mu        sync.Mutex // guards the fields below
 	options   Option
@@ -111,48 +112,49 @@ type Flags struct {
 	observers []*func(Update) // copied on write
 }
 
-// Detached is for package flagstest. It returns a set without a cluster, and the function that changes it.
+// Detached returns a flag set that is not connected to a cluster, and a function that applies updates to it. It is used by package
+// flagstest.
 func Detached() (*Flags, func(*pb.Update) error) {
-	f := &Flags{served: tally.New(), changed: make(chan struct{})}
+	f := &Flags{usage: tally.New(), changed: make(chan struct{})}
 	f.rules.Store(&rules{})
-	f.started.Do(func() {})
+	f.startOnce.Do(func() {})
 	return f, f.apply
 }
 
 // start starts the watch and the other background goroutines. Only the first call has an effect.
 func (f *Flags) start() {
-	f.started.Do(func() {
+	f.startOnce.Do(func() {
 		f.mu.Lock()
 		o := f.options
 		f.mu.Unlock()
 
-		wait := cmp.Or(o.wait, defaultStartWait)
+		wait := cmp.Or(o.startWait, defaultStartWait)
 		if f.c.Offline() != nil {
-			wait = 0 // Dial has waited already
+			wait = 0 // Dial has already waited for the cluster and timed out
 		}
 
 		f.c.Go(func(ctx context.Context) { f.watch(ctx, o) })
 		f.c.Go(func(ctx context.Context) {
 			if sleep.For(ctx, wait) == nil {
 				f.useStandby()
-				f.fallBack(o, errNoRules)
+				f.loadFallbackRules(o, errNoRules)
 			}
 		})
 
 		f.c.Go(func(ctx context.Context) {
 			for sleep.For(ctx, tally.Interval) == nil {
-				f.report(ctx)
+				f.reportUsage(ctx)
 			}
 		})
 
-		if o.cache != "" {
-			f.c.Go(func(ctx context.Context) { f.maintainCacheFile(ctx, o.cache) })
+		if o.cacheFile != "" {
+			f.c.Go(func(ctx context.Context) { f.maintainCacheFile(ctx, o.cacheFile) })
 		}
 	})
 }
 
-// next returns a channel that is closed when the rules are replaced.
-func (f *Flags) next() <-chan struct{} {
+// changeSignal returns a channel that is closed when the rules are replaced.
+func (f *Flags) changeSignal() <-chan struct{} {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.changed
@@ -165,7 +167,7 @@ func (f *Flags) current(ctx context.Context) *rules {
 	}
 
 	f.start()
-	if next := f.next(); f.rules.Load() == nil {
+	if next := f.changeSignal(); f.rules.Load() == nil {
 		select {
 		case <-next:
 		case <-ctx.Done():
@@ -175,7 +177,7 @@ func (f *Flags) current(ctx context.Context) *rules {
 	return f.latest()
 }
 
-// latest is like current, but does not wait.
+// latest returns the current rules without blocking. If there are none yet, it returns empty rules whose status is not ready.
 func (f *Flags) latest() *rules {
 	if r := f.rules.Load(); r != nil {
 		return r
@@ -213,9 +215,9 @@ func (f *Flags) WaitFor(ctx context.Context, revision uint32) error {
 	f.start()
 	timedOut := time.After(failoverDelay)
 	for {
-		next := f.next()
+		next := f.changeSignal()
 		r := f.latest()
-		if r.watched && r.Revision >= revision {
+		if r.fromCluster && r.Revision >= revision {
 			return nil
 		}
 		if errors.Is(r.Err, conn.ErrInvalid) {
@@ -225,9 +227,9 @@ func (f *Flags) WaitFor(ctx context.Context, revision uint32) error {
 		select {
 		case <-next:
 		case <-timedOut:
-			// This node may be lagging. While overdue is positive, the watch switches nodes at the next heartbeat.
-			f.overdue.Add(1)
-			defer f.overdue.Add(-1)
+			// This node may be lagging. While overdueWaiters is positive, the watch switches nodes at the next heartbeat.
+			f.overdueWaiters.Add(1)
+			defer f.overdueWaiters.Add(-1)
 		case <-f.closed:
 			return conn.ErrClosed
 		case <-ctx.Done():

@@ -13,8 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// The requests and responses. flags.proto describes their fields. Project and Env of a request are ignored: those of
-// the Flags apply.
+// The requests and responses. flags.proto describes their fields. The methods overwrite a request's Project and Env
+// with those of the flag set.
 type (
 	Item             = pb.Item
 	Change           = pb.Change
@@ -37,7 +37,7 @@ type (
 	ListSetsResponse = pb.ListSetsResponse
 )
 
-// WithActor returns a context whose writes appear in the history under a name. The name must be printable ASCII.
+// WithActor returns a context that attributes writes to the given name in the change history. The name must be printable ASCII.
 func WithActor(ctx context.Context, name string) context.Context {
 	return conn.WithHeader(ctx, "holdfast-actor", name)
 }
@@ -45,130 +45,130 @@ func WithActor(ctx context.Context, name string) context.Context {
 // Put creates or replaces a flag. Like all writes, it takes effect exactly once and returns a revision for WaitFor.
 // If req.Revision is set and differs from the flag's revision, Put returns ErrConflict.
 func (f *Flags) Put(ctx context.Context, req *PutRequest) (*Item, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().Put, addressed(f, req))
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().Put, withScope(f, req))
 }
 
 // Delete deletes a flag that is not a prerequisite of another flag. Deleting a killed flag requires req.Lift.
 func (f *Flags) Delete(ctx context.Context, req *DeleteRequest) (*WriteResponse, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().Delete, addressed(f, req))
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().Delete, withScope(f, req))
 }
 
 // Kill is the kill switch: it makes a flag serve its off variant to all clients. With req.Lift, it lifts the kill.
 func (f *Flags) Kill(ctx context.Context, req *KillRequest) (*Item, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().Kill, addressed(f, req))
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().Kill, withScope(f, req))
 }
 
 // On makes a boolean flag without targeting serve true.
 func (f *Flags) On(ctx context.Context, req *SwitchRequest) (*Item, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().On, addressed(f, req))
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().On, withScope(f, req))
 }
 
 // Off makes a boolean flag without targeting serve false. For other flags, use Kill.
 func (f *Flags) Off(ctx context.Context, req *SwitchRequest) (*Item, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().Off, addressed(f, req))
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().Off, withScope(f, req))
 }
 
 // DeleteSet deletes all flags and segments of the set.
 func (f *Flags) DeleteSet(ctx context.Context, req *DeleteSetRequest) (*WriteResponse, error) {
-	req = addressed(f, req)
+	req = withScope(f, req)
 	req.Env = cmp.Or(req.Env, "default")
 	return conn.Call(ctx, f.c, conn.Keyed, f.api().DeleteSet, req)
 }
 
-// SetHistory yields the changes of all flags and segments of the set, newest first. It ends after the first error.
+// SetHistory yields the changes of all flags and segments of the set, newest first. It stops after the first error.
 func (f *Flags) SetHistory(ctx context.Context) iter.Seq2[*Change, error] {
 	return conn.Pages("", func(token string) ([]*Change, string, error) {
-		resp, err := conn.Call(ctx, f.c, conn.QuickRead, f.api().SetHistory, addressed(f, &pb.SetHistoryRequest{PageToken: token}))
+		resp, err := conn.Call(ctx, f.c, conn.QuickRead, f.api().SetHistory, withScope(f, &pb.SetHistoryRequest{PageToken: token}))
 		return resp.GetChanges(), resp.GetNextPageToken(), err
 	})
 }
 
-// Revert writes an earlier definition of a flag again.
+// Revert restores an earlier definition of a flag as a new revision.
 func (f *Flags) Revert(ctx context.Context, req *RevertRequest) (*Item, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().Revert, addressed(f, req))
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().Revert, withScope(f, req))
 }
 
-// Promote copies a flag to another environment. The result has a revision of that environment.
+// Promote copies a flag to another environment. The returned revision belongs to the target environment.
 func (f *Flags) Promote(ctx context.Context, req *PromoteRequest) (*WriteResponse, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().Promote, addressed(f, req))
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().Promote, withScope(f, req))
 }
 
 // Apply atomically writes the flags and segments of a document in flagd's format.
 func (f *Flags) Apply(ctx context.Context, req *ApplyRequest) (*WriteResponse, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().Apply, addressed(f, req))
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().Apply, withScope(f, req))
 }
 
-// SetSplit chooses the percentage split of all environments of the project.
+// SetSplit selects the hashing algorithm for percentage splits in all environments of the project.
 func (f *Flags) SetSplit(ctx context.Context, req *SetSplitRequest) (*ListSetsResponse, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().SetSplit, addressed(f, req))
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().SetSplit, withScope(f, req))
 }
 
 // PutSegment creates or replaces a segment.
 func (f *Flags) PutSegment(ctx context.Context, req *PutRequest) (*Item, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().PutSegment, addressed(f, req))
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().PutSegment, withScope(f, req))
 }
 
 // DeleteSegment deletes a segment that is not in use.
 func (f *Flags) DeleteSegment(ctx context.Context, req *DeleteRequest) (*WriteResponse, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().DeleteSegment, addressed(f, req))
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().DeleteSegment, withScope(f, req))
 }
 
-// RevertSegment writes an earlier definition of a segment again.
+// RevertSegment restores an earlier definition of a segment as a new revision.
 func (f *Flags) RevertSegment(ctx context.Context, req *RevertRequest) (*Item, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api().RevertSegment, addressed(f, req))
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().RevertSegment, withScope(f, req))
 }
 
 // Copies reports which revision of the set each node has, and has sent to its watchers.
 func (f *Flags) Copies(ctx context.Context) (*Copies, error) {
-	return conn.Call(ctx, f.c, conn.QuickRead, f.api().ListCopies, addressed(f, &pb.ListCopiesRequest{}))
+	return conn.Call(ctx, f.c, conn.QuickRead, f.api().ListCopies, withScope(f, &pb.ListCopiesRequest{}))
 }
 
 // Export returns the set as a document for Apply or File.
 func (f *Flags) Export(ctx context.Context, req *ExportRequest) (*ExportResponse, error) {
-	return conn.Call(ctx, f.c, conn.QuickRead, f.api().Export, addressed(f, req))
+	return conn.Call(ctx, f.c, conn.QuickRead, f.api().Export, withScope(f, req))
 }
 
 // Get asks the cluster for a flag. If there is none, the error is an ErrNotFound.
 func (f *Flags) Get(ctx context.Context, key string) (*Item, error) {
-	return conn.Call(ctx, f.c, conn.QuickRead, f.api().Get, addressed(f, &pb.GetRequest{Key: key}))
+	return conn.Call(ctx, f.c, conn.QuickRead, f.api().Get, withScope(f, &pb.GetRequest{Key: key}))
 }
 
-// List yields the flags that match req, by key. It ends after the first error.
+// List yields the flags that match req, ordered by key. It stops after the first error.
 func (f *Flags) List(ctx context.Context, req *ListRequest) iter.Seq2[*Item, error] {
 	return f.list(ctx, f.api().List, req)
 }
 
-// History yields the changes of a flag, newest first. It ends after the first error.
+// History yields the changes of a flag, newest first. It stops after the first error.
 func (f *Flags) History(ctx context.Context, key string) iter.Seq2[*Change, error] {
 	return f.history(ctx, f.api().History, key)
 }
 
 // GetSegment asks the cluster for a segment. If there is none, the error is an ErrNotFound.
 func (f *Flags) GetSegment(ctx context.Context, key string) (*Item, error) {
-	return conn.Call(ctx, f.c, conn.QuickRead, f.api().GetSegment, addressed(f, &pb.GetRequest{Key: key}))
+	return conn.Call(ctx, f.c, conn.QuickRead, f.api().GetSegment, withScope(f, &pb.GetRequest{Key: key}))
 }
 
-// ListSegments yields the segments that match req, by key. It ends after the first error.
+// ListSegments yields the segments that match req, ordered by key. It stops after the first error.
 func (f *Flags) ListSegments(ctx context.Context, req *ListRequest) iter.Seq2[*Item, error] {
 	return f.list(ctx, f.api().ListSegments, req)
 }
 
-// SegmentHistory yields the changes of a segment, newest first. It ends after the first error.
+// SegmentHistory yields the changes of a segment, newest first. It stops after the first error.
 func (f *Flags) SegmentHistory(ctx context.Context, key string) iter.Seq2[*Change, error] {
 	return f.history(ctx, f.api().SegmentHistory, key)
 }
 
-// Environments yields the flag sets of the project. It ends after the first error.
+// Environments yields the flag sets of the project. It stops after the first error.
 func (f *Flags) Environments(ctx context.Context) iter.Seq2[*FlagSet, error] {
 	return conn.Pages("", func(token string) ([]*FlagSet, string, error) {
-		resp, err := conn.Call(ctx, f.c, conn.QuickRead, f.api().ListSets, addressed(f, &pb.ListSetsRequest{PageToken: token}))
+		resp, err := conn.Call(ctx, f.c, conn.QuickRead, f.api().ListSets, withScope(f, &pb.ListSetsRequest{PageToken: token}))
 		return resp.GetSets(), resp.GetNextPageToken(), err
 	})
 }
 
 func (f *Flags) list(ctx context.Context, m method[*ListRequest, *pb.ListResponse], req *ListRequest) iter.Seq2[*Item, error] {
 	return conn.Pages(req.GetPageToken(), func(token string) ([]*Item, string, error) {
-		page := addressed(f, req)
+		page := withScope(f, req)
 		page.PageToken = token
 		resp, err := conn.Call(ctx, f.c, conn.QuickRead, m, page)
 		return resp.GetItems(), resp.GetNextPageToken(), err
@@ -177,7 +177,7 @@ func (f *Flags) list(ctx context.Context, m method[*ListRequest, *pb.ListRespons
 
 func (f *Flags) history(ctx context.Context, m method[*pb.HistoryRequest, *pb.HistoryResponse], key string) iter.Seq2[*Change, error] {
 	return conn.Pages("", func(token string) ([]*Change, string, error) {
-		resp, err := conn.Call(ctx, f.c, conn.QuickRead, m, addressed(f, &pb.HistoryRequest{Key: key, PageToken: token}))
+		resp, err := conn.Call(ctx, f.c, conn.QuickRead, m, withScope(f, &pb.HistoryRequest{Key: key, PageToken: token}))
 		return resp.GetChanges(), resp.GetNextPageToken(), err
 	})
 }
@@ -187,8 +187,8 @@ type method[Q, R any] = func(context.Context, Q, ...grpc.CallOption) (R, error)
 
 func (f *Flags) api() pb.FlagsClient { return pb.NewFlagsClient(f.c) }
 
-// addressed returns a copy of a request, which may be nil, with the project and environment of f.
-func addressed[Q proto.Message](f *Flags, req Q) Q {
+// withScope returns a copy of a request, which may be nil, with the project and environment of f.
+func withScope[Q proto.Message](f *Flags, req Q) Q {
 	m := req.ProtoReflect().New()
 	proto.Merge(m.Interface(), req)
 

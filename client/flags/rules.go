@@ -17,58 +17,58 @@ var errNoRules = fmt.Errorf("%w: no node has sent the flags yet", conn.ErrUnavai
 // rules is everything that an evaluation reads. It is immutable once it is published.
 type rules struct {
 	Status
-	set     *eval.Set
-	timed   bool   // the set has rules that depend on the time
-	watched bool   // the set came from a cluster, not from a file
-	cluster string // ID of that cluster
+	set           *eval.Set
+	dependsOnTime bool   // the set has rules that depend on the time
+	fromCluster   bool   // the set came from a cluster, not from a file
+	clusterID     string // ID of that cluster
 
-	shardTime time.Time // of the last message
-	received  time.Time // local time of the last message
-	floor     time.Time // shard time that evaluations may have seen before that message
+	shardTime    time.Time // shard time in the last update
+	receivedAt   time.Time // local time at which that update arrived
+	minShardTime time.Time // lower bound for now: evaluations may have seen this time before that update
 }
 
-// maxDelay is the largest step back in shard time that is attributed to a delayed message. A larger step means that a node's
+// maxMessageDelay is the largest step back in shard time that is attributed to a delayed message. A larger step means that a node's
 // clock was ahead, so the client accepts it as a correction.
-const maxDelay = time.Minute
+const maxMessageDelay = time.Minute
 
 // now estimates the current shard time. A delayed message does not move it backwards, which could undo a step of a rollout.
 func (r *rules) now() time.Time {
-	if !r.watched {
+	if !r.fromCluster {
 		return time.Now()
 	}
-	if now := r.shardTime.Add(time.Since(r.received)); now.After(r.floor) {
+	if now := r.shardTime.Add(time.Since(r.receivedAt)); now.After(r.minShardTime) {
 		return now
 	}
-	return r.floor
+	return r.minShardTime
 }
 
 // apply applies a complete update. It rejects an update that would skip changes or go back to an older revision.
 func (f *Flags) apply(u *pb.Update) error {
 	received := time.Now()
-	f.publishing.Lock()
-	defer f.publishing.Unlock()
+	f.publishMu.Lock()
+	defer f.publishMu.Unlock()
 
 	old := f.latest()
-	if old.watched && clusterid.Replaces(old.cluster, u.ClusterId) {
+	if old.fromCluster && clusterid.Replaces(old.clusterID, u.ClusterId) {
 		return fmt.Errorf("the node belongs to cluster %s, which was recovered without it", u.ClusterId)
 	}
 
 	// Revisions are comparable only within one cluster.
-	continues := old.watched && old.cluster == u.ClusterId
-	var have uint32
-	if continues {
-		have = old.Revision
+	sameCluster := old.fromCluster && old.clusterID == u.ClusterId
+	var currentRevision uint32
+	if sameCluster {
+		currentRevision = old.Revision
 	}
 
-	goesBack := u.Revision < have
-	leavesGap := !u.Snapshot && u.FromRevision != have
+	goesBack := u.Revision < currentRevision
+	leavesGap := !u.Snapshot && u.FromRevision != currentRevision
 	if goesBack || leavesGap {
-		return fmt.Errorf("the node sent revisions %d to %d, but the client has %d", u.FromRevision, u.Revision, have)
+		return fmt.Errorf("the node sent revisions %d to %d, but the client has %d", u.FromRevision, u.Revision, currentRevision)
 	}
 
 	r := &rules{
-		Status: Status{Ready: true, Revision: u.Revision}, set: old.set, timed: old.timed, watched: true, cluster: u.ClusterId,
-		shardTime: time.UnixMilli(u.TimeMs), received: received,
+		Status: Status{Ready: true, Revision: u.Revision}, set: old.set, dependsOnTime: old.dependsOnTime, fromCluster: true, clusterID: u.ClusterId,
+		shardTime: time.UnixMilli(u.TimeMs), receivedAt: received,
 	}
 
 	if u.Isolated {
@@ -76,18 +76,18 @@ func (f *Flags) apply(u *pb.Update) error {
 	}
 
 	var changed []eval.Name
-	if !continues || u.Revision > have {
-		r.set, changed = patch(old.set, u, u.Snapshot || !continues)
-		r.timed = r.set.DependsOnTime()
+	if !sameCluster || u.Revision > currentRevision {
+		r.set, changed = patch(old.set, u, u.Snapshot || !sameCluster)
+		r.dependsOnTime = r.set.DependsOnTime()
 	}
 
 	switch before := old.now(); {
-	case continues && u.Isolated: // an isolated node may have no peers to check its clock against
+	case sameCluster && u.Isolated: // an isolated node may have no peers to check its clock against
 		r.shardTime = old.shardTime
-		r.received = old.received
-		r.floor = old.floor
-	case continues && before.Sub(r.now()) <= maxDelay:
-		r.floor = before
+		r.receivedAt = old.receivedAt
+		r.minShardTime = old.minShardTime
+	case sameCluster && before.Sub(r.now()) <= maxMessageDelay:
+		r.minShardTime = before
 	}
 
 	f.publish(r, changed)
@@ -95,7 +95,8 @@ func (f *Flags) apply(u *pb.Update) error {
 	return nil
 }
 
-// patch returns the set after an update, and the names of the changed items. With replace, items that the update lacks are removed.
+// patch returns the set after an update, and the names of the changed items. If replace is true, items that are
+// not in the update are removed.
 func patch(set *eval.Set, u *pb.Update, replace bool) (*eval.Set, []eval.Name) {
 	sent := make(map[eval.Name]*pb.Item, len(u.Items))
 	for _, m := range u.Items {
@@ -148,7 +149,7 @@ func itemsOf(set *eval.Set) (items []*eval.Item) {
 	return items
 }
 
-// publish replaces the rules and calls the observers. The caller holds f.publishing.
+// publish replaces the rules and calls the observers. The caller holds f.publishMu.
 func (f *Flags) publish(r *rules, changed []eval.Name) {
 	old := f.latest()
 	f.mu.Lock()
@@ -163,14 +164,14 @@ func (f *Flags) publish(r *rules, changed []eval.Name) {
 		return
 	}
 
-	u := Update{Status: r.Status, Previous: old.Status, Flags: affected(r.set, changed)}
+	u := Update{Status: r.Status, Previous: old.Status, Flags: affectedFlags(r.set, changed)}
 	for _, observe := range observers {
 		(*observe)(u)
 	}
 }
 
-// affected returns the keys of the flags that have changed, or that depend on an item that has.
-func affected(set *eval.Set, changed []eval.Name) (keys []string) {
+// affectedFlags returns the keys of the flags that have changed, or that depend on an item that has.
+func affectedFlags(set *eval.Set, changed []eval.Name) (keys []string) {
 	seen := make(map[eval.Name]bool)
 	for i := 0; i < len(changed); i++ {
 		name := changed[i]

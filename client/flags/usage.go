@@ -23,33 +23,33 @@ var (
 	opConvert = conn.Op{Type: 7, Number: 3}
 )
 
-// Usage returns how often the variants of a flag were served in the last days. 0 means 30 days. Clients report their
+// Usage returns how often the variants of a flag were served in the given number of days (0 means 30). Clients report their
 // evaluations once a minute, and when they are closed.
 func (f *Flags) Usage(ctx context.Context, key string, days uint32) (*Usage, error) {
-	return conn.Call(ctx, f.c, conn.ReadOnly, pb.NewFlagUsageClient(f.c).GetUsage, addressed(f, &pb.UsageRequest{Key: key, Days: days}))
+	return conn.Call(ctx, f.c, conn.ReadOnly, pb.NewFlagUsageClient(f.c).GetUsage, withScope(f, &pb.UsageRequest{Key: key, Days: days}))
 }
 
-// Stale yields the flags that were unused or served only one variant in the last days. 0 means 30 days. It ends after
+// Stale yields the flags that were unused or served only one variant in the given number of days (0 means 30). It stops after
 // the first error.
 func (f *Flags) Stale(ctx context.Context, days uint32) iter.Seq2[*StaleFlag, error] {
 	return conn.Pages("", func(token string) ([]*StaleFlag, string, error) {
-		resp, err := conn.Call(ctx, f.c, conn.ReadOnly, pb.NewFlagUsageClient(f.c).ListStale, addressed(f, &pb.ListStaleRequest{Days: days, PageToken: token}))
+		resp, err := conn.Call(ctx, f.c, conn.ReadOnly, pb.NewFlagUsageClient(f.c).ListStale, withScope(f, &pb.ListStaleRequest{Days: days, PageToken: token}))
 		return resp.GetFlags(), resp.GetNextPageToken(), err
 	})
 }
 
-// Close is for package client. It reports the remaining evaluations.
+// Close reports the evaluation counts that have not been sent yet. It is called by package client.
 func (s *Sets) Close(ctx context.Context) {
 	var reports sync.WaitGroup
 	for _, f := range s.sets.Range {
-		reports.Go(func() { f.(*Flags).report(ctx) })
+		reports.Go(func() { f.(*Flags).reportUsage(ctx) })
 	}
 	reports.Wait()
 }
 
-// report sends the evaluation counts, at most once: counts whose report has an unknown outcome are dropped.
-func (f *Flags) report(ctx context.Context) {
-	f.served.Flush(func(req *pb.UsageReport) (keep bool) {
+// reportUsage sends the evaluation counts, at most once: counts whose report has an unknown outcome are dropped.
+func (f *Flags) reportUsage(ctx context.Context) {
+	f.usage.Flush(func(req *pb.UsageReport) (keep bool) {
 		_, err := conn.Do[pb.Acknowledged](ctx, f.c, opReport, req)
 		return err != nil && !errors.Is(err, conn.ErrOutcomeUnknown) && !errors.Is(err, conn.ErrInvalid)
 	})

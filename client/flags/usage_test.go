@@ -8,11 +8,11 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
-func TestUsageIsReportedAgainOnlyIfItWasNotCounted(t *testing.T) {
+func TestUsageReportIsRetriedOnlyIfRejected(t *testing.T) {
 	for outcome, want := range map[string]int{"counted": 0, "unknown": 0, "rejected": 1} {
 		t.Run(outcome, func(t *testing.T) {
 			inCluster(t, func(t *testing.T, c *cluster) {
-				f, _ := c.watching()
+				f, _ := c.startWatch()
 				for name := range c.Nodes {
 					switch outcome {
 					case "unknown":

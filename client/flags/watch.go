@@ -18,85 +18,85 @@ import (
 )
 
 const (
-	connectTimeout = time.Second
-	firstTimeout   = 4 * time.Second // for the first message
-	silenceTimeout = 8 * time.Second // nodes send a message at least every five seconds
+	connectTimeout      = time.Second
+	firstMessageTimeout = 4 * time.Second // from opening the stream to its first message
+	idleTimeout         = 8 * time.Second // nodes send a message at least every five seconds
 
-	// minPause is the average delay before the next node is tried. Between rounds over all nodes, the delay backs off
-	// exponentially up to maxPause.
-	minPause, maxPause = 20 * time.Millisecond, time.Second
+	// minRetryDelay is the average delay before the next node is tried. Between rounds over all nodes, the delay backs off
+	// exponentially up to maxRetryDelay.
+	minRetryDelay, maxRetryDelay = 20 * time.Millisecond, time.Second
 )
 
 var (
-	errSilent   = errors.New("the node does not respond")
-	errIsolated = errors.New("the node knows no leader")
-	errBehind   = errors.New("the node does not have the awaited revision")
+	errNodeTimeout = errors.New("the node does not respond")
+	errIsolated    = errors.New("the node knows no leader")
+	errNodeLagging = errors.New("the node does not have the awaited revision")
 )
 
 // watch keeps the rules current until ctx is canceled. It stays with one node until that fails, and then tries the next.
 func (f *Flags) watch(ctx context.Context, o Option) {
-	for pause := minPause; ; pause = min(2*pause, maxPause) {
-		err := errSilent
-		anyWorked := false
-		var denial error // not fatal, because the credential or its grants may change
+	for delay := minRetryDelay; ; delay = min(2*delay, maxRetryDelay) {
+		err := errNodeTimeout
+		anyHealthy := false
+		var authErr error // not fatal, because the credential or its grants may change
 		for node := range f.c.Nodes() {
-			began := time.Now()
-			var worked bool
-			worked, err = f.follow(ctx, node)
+			start := time.Now()
+			var healthy bool
+			healthy, err = f.watchNode(ctx, node)
 			if status.Code(err) == codes.InvalidArgument {
-				f.fail(o, fmt.Errorf("%w: %s", conn.ErrInvalid, status.Convert(err).Message()))
+				f.markStale(o, fmt.Errorf("%w: %s", conn.ErrInvalid, status.Convert(err).Message()))
 				return
 			}
 
-			denial = cmp.Or(conn.Denial(err), denial)
-			anyWorked = anyWorked || worked
-			if worked && time.Since(began) > maxPause {
-				pause = minPause
+			authErr = cmp.Or(conn.Denial(err), authErr)
+			anyHealthy = anyHealthy || healthy
+			if healthy && time.Since(start) > maxRetryDelay {
+				delay = minRetryDelay
 			}
-			if sleep.For(ctx, jitter(minPause)) != nil {
+			if sleep.For(ctx, jitter(minRetryDelay)) != nil {
 				return
 			}
 		}
 
-		if !anyWorked {
+		if !anyHealthy {
 			f.useStandby()
-			f.fail(o, cmp.Or(denial, fmt.Errorf("%w: cannot watch the flags: %w", conn.ErrUnavailable, err)))
+			f.markStale(o, cmp.Or(authErr, fmt.Errorf("%w: cannot watch the flags: %w", conn.ErrUnavailable, err)))
 		}
 
-		if sleep.For(ctx, jitter(pause)) != nil {
+		if sleep.For(ctx, jitter(delay)) != nil {
 			return
 		}
 	}
 }
 
-// follow applies the updates from one node until the stream fails or another node should be tried. It returns the reason,
+// watchNode applies the updates from one node until the stream fails or another node should be tried. It returns the reason,
 // and whether the node delivered any update while it knew a leader.
-func (f *Flags) follow(ctx context.Context, node grpc.ClientConnInterface) (worked bool, _ error) {
+func (f *Flags) watchNode(ctx context.Context, node grpc.ClientConnInterface) (healthy bool, _ error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 
-	silent := time.AfterFunc(connectTimeout, func() { cancel(errSilent) })
-	defer silent.Stop()
+	idleTimer := time.AfterFunc(connectTimeout, func() { cancel(errNodeTimeout) })
+	defer idleTimer.Stop()
 
-	have := f.latest()
-	stream, err := pb.NewFlagsClient(node).Watch(ctx, &pb.WatchRequest{Project: f.project, Env: f.env, Revision: have.Revision, ClusterId: have.cluster})
+	current := f.latest()
+	stream, err := pb.NewFlagsClient(node).Watch(ctx, &pb.WatchRequest{Project: f.project, Env: f.env, Revision: current.Revision, ClusterId: current.clusterID})
 	if err != nil {
 		return false, cmp.Or(context.Cause(ctx), err)
 	}
 
 	var partial *pb.Update
-	for silent.Reset(firstTimeout); ; silent.Reset(silenceTimeout) {
+	for idleTimer.Reset(firstMessageTimeout); ; idleTimer.Reset(idleTimeout) {
 		u, err := stream.Recv()
 		if err != nil {
-			return worked, cmp.Or(context.Cause(ctx), err)
+			return healthy, cmp.Or(context.Cause(ctx), err)
 		}
 
-		silent.Stop() // the time for compiling rules and calling observers must not count as silence
+		idleTimer.Stop() // the time for compiling rules and calling observers must not count as idle time
 
 		// Reassemble an update that spans several messages.
 		if partial != nil {
 			if u.Revision != partial.Revision {
-				return worked, fmt.Errorf("the node did not complete revision %d", partial.Revision)
+				return healthy, fmt.Errorf("the node did not complete revision %d", partial.Revision)
 			}
 			u.FromRevision = partial.FromRevision
 			u.Snapshot = partial.Snapshot
@@ -119,18 +119,18 @@ func (f *Flags) follow(ctx context.Context, node grpc.ClientConnInterface) (work
 		}
 
 		if err := f.apply(u); err != nil {
-			return worked, err
+			return healthy, err
 		}
 		if u.Isolated {
-			return worked, errIsolated
+			return healthy, errIsolated
 		}
 
-		worked = true
+		healthy = true
 
 		// If the node has nothing new while WaitFor is overdue, another node may have the revision.
 		isHeartbeat := !u.Snapshot && u.FromRevision == u.Revision
-		if isHeartbeat && f.overdue.Load() > 0 {
-			return worked, errBehind
+		if isHeartbeat && f.overdueWaiters.Load() > 0 {
+			return healthy, errNodeLagging
 		}
 	}
 }
@@ -142,14 +142,15 @@ func (f *Flags) useStandby() {
 	}
 }
 
-// fail records why the rules may be out of date.
-func (f *Flags) fail(o Option, err error) {
+// markStale sets Status.Err to say why the rules may be stale. If err is an invalid request or an authorization error, it also unblocks
+// the evaluations that wait for the first rules.
+func (f *Flags) markStale(o Option, err error) {
 	if errors.Is(err, conn.ErrInvalid) || conn.Denied(err) { // waiting does not help
-		f.fallBack(o, err)
+		f.loadFallbackRules(o, err)
 	}
 
-	f.publishing.Lock()
-	defer f.publishing.Unlock()
+	f.publishMu.Lock()
+	defer f.publishMu.Unlock()
 
 	if old := f.rules.Load(); old != nil {
 		r := *old

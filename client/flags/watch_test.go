@@ -21,7 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
-// cluster hands each watch to the test, which plays the node.
+// cluster is a fake cluster that hands each watch stream to the test, which sends the updates in place of the node.
 type cluster struct {
 	*fake.Cluster
 	watches chan watch
@@ -46,13 +46,13 @@ type node struct {
 	name string
 }
 
-func (n node) Watch(q *pb.WatchRequest, stream pb.Flags_WatchServer) error {
-	if q.Project == "" {
+func (n node) Watch(req *pb.WatchRequest, stream pb.Flags_WatchServer) error {
+	if req.Project == "" {
 		return status.Error(codes.InvalidArgument, "no project")
 	}
 
 	select {
-	case n.c.watches <- watch{q, n.name, stream}:
+	case n.c.watches <- watch{req, n.name, stream}:
 	case <-stream.Context().Done():
 	}
 
@@ -60,13 +60,13 @@ func (n node) Watch(q *pb.WatchRequest, stream pb.Flags_WatchServer) error {
 	return nil
 }
 
-// Put loses its first answer.
-func (n node) Put(ctx context.Context, q *pb.PutRequest) (*pb.Item, error) {
+// Put records the idempotency key, and fails the first call as if its response had been lost.
+func (n node) Put(ctx context.Context, req *pb.PutRequest) (*pb.Item, error) {
 	n.c.keys <- fmt.Sprint(metadata.ValueFromIncomingContext(ctx, "idempotency-key"))
 	if len(n.c.keys) == 1 {
 		return nil, status.Error(codes.DeadlineExceeded, "lost")
 	}
-	return &pb.Item{Key: q.Project + "/" + q.Env}, nil
+	return &pb.Item{Key: req.Project + "/" + req.Env}, nil
 }
 
 func inCluster(t *testing.T, test func(*testing.T, *cluster)) {
@@ -83,8 +83,8 @@ func flag(key, variant string) []*pb.Item {
 	return []*pb.Item{{Kind: "flag", Key: key, Definition: `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"` + variant + `"}`}}
 }
 
-// watching returns a set at revision 5, in which the flag f is on.
-func (c *cluster) watching() (*flags.Flags, watch) {
+// startWatch returns a flag set at revision 5, in which the flag f is on, and the server side of its watch.
+func (c *cluster) startWatch() (*flags.Flags, watch) {
 	f := fakeclient.Dial(c.Cluster, 0).Flags("shop")
 	f.Revision()
 	w := <-c.watches
@@ -92,7 +92,7 @@ func (c *cluster) watching() (*flags.Flags, watch) {
 	return f, w
 }
 
-func TestTheWatchLeavesABadNodeAndResumes(t *testing.T) {
+func TestWatchFailsOverFromFaultyNode(t *testing.T) {
 	sends := func(u *pb.Update) func(*cluster, *flags.Flags, watch) {
 		return func(_ *cluster, _ *flags.Flags, w watch) { w.send(u) }
 	}
@@ -116,7 +116,7 @@ func TestTheWatchLeavesABadNodeAndResumes(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			inCluster(t, func(t *testing.T, c *cluster) {
-				f, first := c.watching()
+				f, first := c.startWatch()
 				fault(c, f, first)
 
 				began := time.Now()
@@ -133,9 +133,9 @@ func TestTheWatchLeavesABadNodeAndResumes(t *testing.T) {
 	}
 }
 
-func TestASnapshotReplacesTheSetWhenItIsComplete(t *testing.T) {
+func TestSnapshotIsAppliedOnlyWhenComplete(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *cluster) {
-		f, w := c.watching()
+		f, w := c.startWatch()
 		values := func() (on string) {
 			for _, key := range []string{"f", "g", "h"} {
 				if f.Bool(t.Context(), key, false, nil) {
@@ -154,15 +154,15 @@ func TestASnapshotReplacesTheSetWhenItIsComplete(t *testing.T) {
 	})
 }
 
-func TestAFlagWithAnUnreadableDefinitionCanBeKilled(t *testing.T) {
+func TestKillAppliesToUnparsableDefinition(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *cluster) {
-		f, w := c.watching()
+		f, w := c.startWatch()
 		w.send(&pb.Update{FromRevision: 5, Revision: 6, Items: []*pb.Item{{Kind: "flag", Key: "f", Definition: `{"new":1}`, KilledVariant: "off"}}})
 		equal(t, f.Bool(t.Context(), "f", true, nil), false)
 	})
 }
 
-func TestClientsHaveOneWatchEachAndSpreadOverTheNodes(t *testing.T) {
+func TestWatchesAreSharedPerClientAndSpreadAcrossNodes(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *cluster) {
 		used := make(map[string]bool)
 		for range 60 { // the chance to miss a node is below 1e-10
@@ -177,7 +177,7 @@ func TestClientsHaveOneWatchEachAndSpreadOverTheNodes(t *testing.T) {
 	})
 }
 
-func TestEvaluationsOnlyWaitAtTheStart(t *testing.T) {
+func TestEvaluationBlocksOnlyDuringStartWait(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *cluster) {
 		cl := fakeclient.Dial(c.Cluster, 0)
 		began := time.Now()
@@ -197,9 +197,9 @@ func TestEvaluationsOnlyWaitAtTheStart(t *testing.T) {
 }
 
 // A rollout that grew past its end was reported in thomaspoignant/go-feature-flag#4630.
-func TestARolloutFollowsShardTimeAlsoWhileTheClusterIsAway(t *testing.T) {
+func TestRolloutFollowsShardTimeDuringOutage(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *cluster) {
-		f, w := c.watching()
+		f, w := c.startWatch()
 		users := func() string {
 			var on []int
 			for i := range 40 {
@@ -234,7 +234,7 @@ func TestARolloutFollowsShardTimeAlsoWhileTheClusterIsAway(t *testing.T) {
 	})
 }
 
-func TestAnOfflineClientUsesFilesUntilANodeResponds(t *testing.T) {
+func TestOfflineClientUsesFilesUntilNodeResponds(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *cluster) {
 		ctx := t.Context()
 		cache := filepath.Join(t.TempDir(), "missing", "cache")
@@ -272,7 +272,7 @@ func TestAnOfflineClientUsesFilesUntilANodeResponds(t *testing.T) {
 	})
 }
 
-func TestRetriesOfAWriteShareAnIdempotencyKey(t *testing.T) {
+func TestWriteRetriesReuseIdempotencyKey(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *cluster) {
 		f := fakeclient.Dial(c.Cluster, 0).Flags("shop", flags.Env("test"))
 		for range 2 {
@@ -287,9 +287,9 @@ func TestRetriesOfAWriteShareAnIdempotencyKey(t *testing.T) {
 	})
 }
 
-func TestAClockThatWasAheadDoesNotKeepARolloutStarted(t *testing.T) {
+func TestRolloutRevertsAfterClockCorrection(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *cluster) {
-		f, w := c.watching()
+		f, w := c.startWatch()
 		start := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC).UnixMilli()
 		w.send(&pb.Update{FromRevision: 5, Revision: 6, TimeMs: start, Items: []*pb.Item{{Kind: "flag", Key: "launch", Definition: `{
 			"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"off",
@@ -302,7 +302,7 @@ func TestAClockThatWasAheadDoesNotKeepARolloutStarted(t *testing.T) {
 	})
 }
 
-func TestTheFirstRulesComeFromAnIsolatedNodeOnlyIfThereIsNoOther(t *testing.T) {
+func TestIsolatedNodeIsLastResortForInitialRules(t *testing.T) {
 	isolated := func(revision uint32) *pb.Update {
 		return &pb.Update{Snapshot: true, Revision: revision, Isolated: true}
 	}

@@ -16,18 +16,18 @@ type (
 // PutWebhook creates or replaces a webhook that is notified of changes in the project. If the server generates a signing
 // secret, PutWebhook returns it.
 func (f *Flags) PutWebhook(ctx context.Context, req *PutWebhookRequest) (secret string, err error) {
-	resp, err := conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewFlagWebhooksClient(f.c).PutWebhook, addressed(f, req))
+	resp, err := conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewFlagWebhooksClient(f.c).PutWebhook, withScope(f, req))
 	return resp.GetSecret(), err
 }
 
 // Webhooks returns the webhooks of the project.
 func (f *Flags) Webhooks(ctx context.Context) ([]*Webhook, error) {
-	resp, err := conn.Call(ctx, f.c, conn.ReadOnly, pb.NewFlagWebhooksClient(f.c).ListWebhooks, addressed(f, &pb.ListWebhooksRequest{}))
+	resp, err := conn.Call(ctx, f.c, conn.ReadOnly, pb.NewFlagWebhooksClient(f.c).ListWebhooks, withScope(f, &pb.ListWebhooksRequest{}))
 	return resp.GetWebhooks(), err
 }
 
 // DeleteWebhook deletes a webhook of the project.
 func (f *Flags) DeleteWebhook(ctx context.Context, name string) error {
-	_, err := conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewFlagWebhooksClient(f.c).DeleteWebhook, addressed(f, &pb.DeleteWebhookRequest{Name: name}))
+	_, err := conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewFlagWebhooksClient(f.c).DeleteWebhook, withScope(f, &pb.DeleteWebhookRequest{Name: name}))
 	return err
 }

@@ -67,7 +67,7 @@ func (c *Cluster) StartNode(i int) {
 		},
 	}
 
-	for _, p := range c.running() {
+	for _, p := range c.runningNodes() {
 		cfg.Node.Join = append(cfg.Node.Join, p.Node.GossipAddr())
 	}
 
@@ -97,7 +97,7 @@ func (c *Cluster) StopNode(i int) {
 	}
 }
 
-func (c *Cluster) running() []*process.Process {
+func (c *Cluster) runningNodes() []*process.Process {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
@@ -120,7 +120,7 @@ func (c *Cluster) Node(i int) *process.Process {
 // Addrs returns the gRPC addresses of the running nodes.
 func (c *Cluster) Addrs() []string {
 	var addrs []string
-	for _, p := range c.running() {
+	for _, p := range c.runningNodes() {
 		addrs = append(addrs, p.GRPCAddr())
 	}
 	return addrs
@@ -132,19 +132,20 @@ func (c *Cluster) URL(i int) string { return "http://" + c.Node(i).HTTPAddr() }
 // WaitHealthy waits until all running nodes are ready and every shard has all its voters.
 func (c *Cluster) WaitHealthy() {
 	c.t.Helper()
-	for end := time.Now().Add(startTimeout); ; time.Sleep(10 * time.Millisecond) {
-		err := c.unhealthy()
+	for deadline := time.Now().Add(startTimeout); ; time.Sleep(10 * time.Millisecond) {
+		err := c.checkHealth()
 		if err == nil {
 			return
 		}
-		if time.Now().After(end) {
+		if time.Now().After(deadline) {
 			c.t.Fatalf("the cluster is not healthy: %v", err)
 		}
 	}
 }
 
-func (c *Cluster) unhealthy() error {
-	running := c.running()
+// checkHealth returns an error unless all nodes have joined, the running ones are ready, and every shard has all its voters.
+func (c *Cluster) checkHealth() error {
+	running := c.runningNodes()
 	for _, p := range running {
 		if err := p.Node.Ready(); err != nil {
 			return err
@@ -178,7 +179,7 @@ func (c *Cluster) unhealthy() error {
 	return nil
 }
 
-// Client returns a client of the cluster. It is closed when the test of the cluster ends.
+// Client returns a client of the cluster. It is closed when the test that started the cluster ends.
 func (c *Cluster) Client() *client.Client {
 	c.t.Helper()
 	return c.ClientFor(c.t)
@@ -206,7 +207,7 @@ func (c *Cluster) stopAll() {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
 
-	for i, p := range c.running() {
+	for i, p := range c.runningNodes() {
 		if err := p.Close(ctx); err != nil {
 			c.t.Errorf("stop node %d: %v", i+1, err)
 		}

@@ -7,10 +7,10 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 )
 
-// Quota creates a policy with the given name and scope that allows n tokens per calendar year, so no tokens come back
-// while a test runs. who is the id of the client that the policy applies to, or "*" for all clients. The returned function
+// Quota creates a policy with the given name and scope that allows n tokens per calendar year, so no tokens are refilled
+// while a test runs. clientID is the client that the policy applies to, or "*" for all clients. The returned function
 // deletes the policy. Errors end the test.
-func (c *Cluster) Quota(policy, scope, who string, n uint32) (remove func()) {
+func (c *Cluster) Quota(policy, scope, clientID string, n uint32) (remove func()) {
 	ctx := context.Background()
 	must := func(err error) {
 		if err != nil {
@@ -25,7 +25,7 @@ func (c *Cluster) Quota(policy, scope, who string, n uint32) (remove func()) {
 		Name: policy, Algorithm: "fixed_window", RateLimit: n, Calendar: "year", Scope: scope,
 	})
 	must(err)
-	_, err = policies.AssignClients(ctx, &limitspb.AssignClientsRequest{PolicyId: policy, ClientIds: []string{who}})
+	_, err = policies.AssignClients(ctx, &limitspb.AssignClientsRequest{PolicyId: policy, ClientIds: []string{clientID}})
 	must(err)
 
 	return func() {

@@ -15,29 +15,29 @@ import (
 //		os.Exit(holdfasttest.Main(m, 1, func(c *holdfasttest.Cluster) { cluster = c }))
 //	}
 func Main(m *testing.M, nodes int, started func(*Cluster)) (code int) {
-	life := &wholeRun{}
+	tb := &packageTB{}
 	defer func() {
-		life.end()
-		if life.failed.Load() && code == 0 {
+		tb.runCleanups()
+		if tb.failed.Load() && code == 0 {
 			code = 1
 		}
 	}()
-	started(Start(life, nodes))
+	started(Start(tb, nodes))
 	return m.Run()
 }
 
-// wholeRun is a testing.TB whose lifetime spans all tests of the package. It implements only the methods that Cluster uses.
-type wholeRun struct {
+// packageTB is a testing.TB whose lifetime spans all tests of the package. It implements only the methods that Cluster uses.
+type packageTB struct {
 	testing.TB
 	cleanups []func()
 	failed   atomic.Bool
 }
 
-func (w *wholeRun) Helper() {}
+func (w *packageTB) Helper() {}
 
-func (w *wholeRun) Cleanup(f func()) { w.cleanups = append(w.cleanups, f) }
+func (w *packageTB) Cleanup(f func()) { w.cleanups = append(w.cleanups, f) }
 
-func (w *wholeRun) TempDir() string {
+func (w *packageTB) TempDir() string {
 	dir, err := os.MkdirTemp("", "holdfast")
 	if err != nil {
 		w.Fatalf("%v", err)
@@ -46,14 +46,14 @@ func (w *wholeRun) TempDir() string {
 	return dir
 }
 
-func (w *wholeRun) Errorf(format string, args ...any) {
+func (w *packageTB) Errorf(format string, args ...any) {
 	w.failed.Store(true)
 	fmt.Fprintf(os.Stderr, format+"\n", args...)
 }
 
-func (w *wholeRun) Fatalf(format string, args ...any) { panic(fmt.Sprintf(format, args...)) }
+func (w *packageTB) Fatalf(format string, args ...any) { panic(fmt.Sprintf(format, args...)) }
 
-func (w *wholeRun) end() {
+func (w *packageTB) runCleanups() {
 	for _, f := range slices.Backward(w.cleanups) {
 		f()
 	}

@@ -24,13 +24,13 @@ type (
 	Usage = pb.MetricUsage
 	// Result holds the series that a query returned, and its warnings.
 	Result = pb.MetricAnswer
-	// Series has labels, and values with their times in milliseconds since 1970.
+	// Series holds the labels and samples of a time series. Timestamps are in Unix milliseconds.
 	Series = pb.MetricSeries
 	// Summary describes a metric.
 	Summary = pb.MetricSummary
-	// Class holds the limits and the retention of some metrics.
+	// Class holds the limits and the retention that a group of metrics shares.
 	Class = pb.MetricClass
-	// Retention holds the days for which each resolution is kept.
+	// Retention holds the number of days that each resolution is kept.
 	Retention = pb.MetricRetention
 	// RuleFile is a rule file of Prometheus.
 	RuleFile = pb.MetricRuleFile
@@ -70,7 +70,7 @@ func (m *Metrics) Push(ctx context.Context, text string) (int, error) {
 	return m.PushAt(ctx, text, time.Now())
 }
 
-// PushAt is like Push, with another time for the lines that have none.
+// PushAt is like Push, but gives lines without a timestamp the time at.
 func (m *Metrics) PushAt(ctx context.Context, text string, at time.Time) (int, error) {
 	req := &pb.PushMetricsRequest{Database: m.database, Text: text, Time: timestamppb.New(at)}
 	resp, err := conn.Call(ctx, m.c, conn.ExpensiveLasting, m.api.Push, req)
@@ -89,9 +89,10 @@ type Range struct {
 	Start, End time.Time
 	// Step defaults to a value that gives about 250 steps.
 	Step time.Duration
-	// Resolution chooses the coarsest rollups up to it. With 0, the finest resolution that is still kept is read.
+	// Resolution is the coarsest rollup resolution that the query may read. If it is 0, the finest retained resolution is read.
 	Resolution time.Duration
-	// MaxSeries keeps only the first series, in the order of their labels. With 0, a response of more than 3 MiB is an error.
+	// MaxSeries truncates the result to this many series, ordered by labels. If it is 0, a response of more than 3 MiB is an
+	// error.
 	MaxSeries uint32
 }
 
@@ -102,7 +103,7 @@ func timestamp(t time.Time) *timestamppb.Timestamp {
 	return timestamppb.New(t)
 }
 
-// QueryRange is like Query, for each step of a range.
+// QueryRange evaluates a PromQL expression at each step of a range.
 func (m *Metrics) QueryRange(ctx context.Context, expr string, r Range) (*Result, error) {
 	return m.query(ctx, &pb.MetricQuery{
 		Database: m.database, Query: expr, Start: timestamp(r.Start), End: timestamp(r.End),
@@ -117,23 +118,26 @@ func (m *Metrics) query(ctx context.Context, req *pb.MetricQuery) (*Result, erro
 // Export yields the samples that match selector in (start, end], split into consecutive time ranges. It stops after an error. If
 // resolution is 0, it yields raw samples, with a note if some have expired. Otherwise it yields rollups.
 func (m *Metrics) Export(ctx context.Context, selector string, start, end time.Time, resolution time.Duration) iter.Seq2[*Result, error] {
-	const shortest, shortestWithPages, longest, smallResponse = 1000, 60 * 1000, 24 * 3600 * 1000, 1 << 20 // milliseconds and bytes
+	const minWindowMs, minPagedWindowMs, maxWindowMs, smallResponseBytes = 1000, 60 * 1000, 24 * 3600 * 1000, 1 << 20
+
+	// The time window adapts to the data: it is halved if a response is too large or needs paging, and doubled after a small
+	// response.
 	return func(yield func(*Result, error) bool) {
-		length := int64(longest / 32)
+		windowMs := int64(maxWindowMs / 32)
 		token := ""
-		for after, last := start.UnixMilli(), end.UnixMilli(); after < last; {
-			length = min(length, last-after)
+		for fromMs, endMs := start.UnixMilli(), end.UnixMilli(); fromMs < endMs; {
+			windowMs = min(windowMs, endMs-fromMs)
 			part, err := m.query(ctx, &pb.MetricQuery{
-				Database: m.database, Query: fmt.Sprintf("%s\n[%dms]", selector, length), End: timestamppb.New(time.UnixMilli(after + length)),
+				Database: m.database, Query: fmt.Sprintf("%s\n[%dms]", selector, windowMs), End: timestamppb.New(time.UnixMilli(fromMs + windowMs)),
 				OnlyRaw: resolution == 0, MaxSourceResolutionSeconds: resolution.Seconds(), PageSize: math.MaxUint32, PageToken: token,
 			})
 
-			mayBeTooLarge := errors.Is(err, conn.ErrInvalid) && length > shortest
-			hasExpensivePages := part.GetNextPageToken() != "" && length > shortestWithPages
+			mayBeTooLarge := errors.Is(err, conn.ErrInvalid) && windowMs > minWindowMs
+			hasExpensivePages := part.GetNextPageToken() != "" && windowMs > minPagedWindowMs
 
 			isTooLong := mayBeTooLarge || hasExpensivePages
 			if isTooLong && token == "" {
-				length /= 2
+				windowMs /= 2
 				continue
 			}
 
@@ -141,13 +145,13 @@ func (m *Metrics) Export(ctx context.Context, selector string, start, end time.T
 				return
 			}
 
-			isSmall := token == "" && proto.Size(part) < smallResponse
+			isSmall := token == "" && proto.Size(part) < smallResponseBytes
 			if token = part.NextPageToken; token != "" {
 				continue
 			}
 
-			if after += length; isSmall {
-				length = min(2*length, longest)
+			if fromMs += windowMs; isSmall {
+				windowMs = min(2*windowMs, maxWindowMs)
 			}
 		}
 	}
@@ -181,18 +185,18 @@ func (m *Metrics) SetQuota(ctx context.Context, bytes int64) error {
 
 // Usage returns how many bytes the database stores, and its quota. It returns client.ErrNotFound if there is no such database.
 func (m *Metrics) Usage(ctx context.Context) (*Usage, error) {
-	return conn.Call(ctx, m.c, conn.QuickRead, m.api.GetUsage, m.all())
+	return conn.Call(ctx, m.c, conn.QuickRead, m.api.GetUsage, m.databaseRequest())
 }
 
-func (m *Metrics) all() *pb.MetricDatabaseRequest {
+func (m *Metrics) databaseRequest() *pb.MetricDatabaseRequest {
 	return &pb.MetricDatabaseRequest{Database: m.database}
 }
 
-func (m *Metrics) setting(name string) *pb.MetricSettingRequest {
+func (m *Metrics) settingRequest(name string) *pb.MetricSettingRequest {
 	return &pb.MetricSettingRequest{Database: m.database, Name: name}
 }
 
-// PutClass creates or replaces a class, and returns it with its defaults.
+// PutClass creates or replaces a class, and returns it with defaults filled in.
 func (m *Metrics) PutClass(ctx context.Context, class *Class) (*Class, error) {
 	req := &Class{Database: m.database}
 	proto.Merge(req, class)
@@ -201,13 +205,13 @@ func (m *Metrics) PutClass(ctx context.Context, class *Class) (*Class, error) {
 
 // Classes returns all classes, by name.
 func (m *Metrics) Classes(ctx context.Context) ([]*Class, error) {
-	resp, err := conn.Call(ctx, m.c, conn.QuickRead, m.api.ListClasses, m.all())
+	resp, err := conn.Call(ctx, m.c, conn.QuickRead, m.api.ListClasses, m.databaseRequest())
 	return resp.GetClasses(), err
 }
 
 // DeleteClass deletes a class.
 func (m *Metrics) DeleteClass(ctx context.Context, name string) error {
-	_, err := conn.Call(ctx, m.c, conn.NotIdempotent, m.api.DeleteClass, m.setting(name))
+	_, err := conn.Call(ctx, m.c, conn.NotIdempotent, m.api.DeleteClass, m.settingRequest(name))
 	return err
 }
 
@@ -218,18 +222,18 @@ func (m *Metrics) PutRules(ctx context.Context, name, yaml string) (*RuleFile, e
 
 // GetRules returns a rule file.
 func (m *Metrics) GetRules(ctx context.Context, name string) (*RuleFile, error) {
-	return conn.Call(ctx, m.c, conn.QuickRead, m.api.GetRules, m.setting(name))
+	return conn.Call(ctx, m.c, conn.QuickRead, m.api.GetRules, m.settingRequest(name))
 }
 
 // Rules returns the rules of all files, with their alerts.
 func (m *Metrics) Rules(ctx context.Context) ([]*RuleState, error) {
-	resp, err := conn.Call(ctx, m.c, conn.ReadOnly, m.api.ListAlerts, m.all())
+	resp, err := conn.Call(ctx, m.c, conn.ReadOnly, m.api.ListAlerts, m.databaseRequest())
 	return resp.GetRules(), err
 }
 
 // DeleteRules deletes a rule file.
 func (m *Metrics) DeleteRules(ctx context.Context, name string) error {
-	_, err := conn.Call(ctx, m.c, conn.NotIdempotent, m.api.DeleteRules, m.setting(name))
+	_, err := conn.Call(ctx, m.c, conn.NotIdempotent, m.api.DeleteRules, m.settingRequest(name))
 	return err
 }
 

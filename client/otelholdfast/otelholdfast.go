@@ -44,7 +44,7 @@ func (*Tracer) Traceparent(ctx context.Context) string {
 	return headers["traceparent"]
 }
 
-// Middleware is for queues.Worker.Use. It runs each attempt in a span, as a child of the span that enqueued the task.
+// Middleware runs each attempt of a task in a child span of the span that enqueued the task. Pass it to queues.Worker.Use.
 func (t *Tracer) Middleware(next queues.Handler) queues.Handler {
 	return func(ctx context.Context, task *queues.Task) error {
 		ctx = propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier(task.TraceContext))
@@ -54,7 +54,7 @@ func (t *Tracer) Middleware(next queues.Handler) queues.Handler {
 			attribute.Int("holdfast.task.attempt", task.Attempt),
 		))
 
-		ok := false // also after a panic
+		ok := false // stays false if the handler panics
 		defer func() { finish(span, ok) }()
 
 		err := next(ctx, task)

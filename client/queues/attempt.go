@@ -16,10 +16,10 @@ import (
 const (
 	// timeoutMargin is how long before the task's timeout the handler's context is cancelled. The lease is then still valid, so
 	// the failure can be reported and the backoff applies.
-	timeoutMargin = 100 * time.Millisecond
-	minHeartbeat  = 50 * time.Millisecond
-	// A handler that keeps running after its context is done is logged after overdueAfter, and counts as hung after hungAfter.
-	overdueAfter, hungAfter = 10 * time.Second, time.Minute
+	timeoutMargin        = 100 * time.Millisecond
+	minHeartbeatInterval = 50 * time.Millisecond
+	// A handler that keeps running after its context is done is logged after overdueTimeout, and counts as hung after hungTimeout.
+	overdueTimeout, hungTimeout = 10 * time.Second, time.Minute
 )
 
 // attempt runs the handler of a task and keeps its lease alive. It returns nil if the task should be completed, a postponed error
@@ -27,44 +27,50 @@ const (
 //
 // The lease and the timeout are measured on the monotonic clock from when the lease was requested. They therefore expire in the
 // worker before they expire in the cluster, regardless of clock skew.
-func (r *run) attempt(t *Task, asked time.Time) error {
-	ctx, cancel := context.WithCancelCause(r.handling)
+func (r *run) attempt(t *Task, requestedAt time.Time) error {
+	ctx, cancel := context.WithCancelCause(r.handlerCtx)
 	defer cancel(nil)
 	if t.TimeoutLeft > 0 {
 		var stop context.CancelFunc
-		ctx, stop = context.WithDeadline(ctx, asked.Add(t.TimeoutLeft-timeoutMargin))
+		ctx, stop = context.WithDeadline(ctx, requestedAt.Add(t.TimeoutLeft-timeoutMargin))
 		defer stop()
 	}
-	expiry := asked.Add(t.LeaseLeft)
-	if r.leasing.Err() != nil || ctx.Err() != nil || time.Until(expiry) <= 0 {
+
+	// Release the task without running it if the worker is stopping or the task's time has already run out.
+	expiry := requestedAt.Add(t.LeaseLeft)
+	if r.leasingCtx.Err() != nil || ctx.Err() != nil || time.Until(expiry) <= 0 {
 		return postponed(0)
 	}
+
+	// Run at most one handler per task. Otherwise the redeliveries of one hung task would fill all slots.
 	overdue := new(atomic.Bool)
-	if earlier, busy := r.running.LoadOrStore(t.ID, overdue); busy { // otherwise one hung task would fill all slots
-		if earlier.(*atomic.Bool).Load() {
+	if earlierOverdue, busy := r.running.LoadOrStore(t.ID, overdue); busy {
+		if earlierOverdue.(*atomic.Bool).Load() {
 			return errStillRunning
 		}
 		return postponed(time.Second)
 	}
 	defer r.running.Delete(t.ID)
-	beating, stopBeating := context.WithCancel(r.awaiting)
-	defer stopBeating()
-	r.work.Go(func() { cancel(r.heartbeat(beating, t, expiry)) })
 
-	own := *t // the handler may change its copy
+	heartbeatCtx, stopHeartbeat := context.WithCancel(r.awaitCtx)
+	defer stopHeartbeat()
+	r.wg.Go(func() { cancel(r.heartbeat(heartbeatCtx, t, expiry)) })
+
+	taskCopy := *t // the handler may change its copy
 	done := make(chan error, 1)
-	go r.invoke(ctx, &own, done)
+	go r.invoke(ctx, &taskCopy, done)
 	returned, err := r.await(ctx, t, done, overdue)
 	if !returned {
 		r.abandoned.Add(1)
 		return postponed(0)
 	}
+
 	switch cause := context.Cause(ctx); {
-	case err == nil: // finished work is kept if the cluster still accepts it
-		t.Result, t.FollowUps = own.Result, traced(own.FollowUps, own.TraceContext)
+	case err == nil: // report success even after cancellation: the cluster may still accept it
+		t.Result, t.FollowUps = taskCopy.Result, withTraceContext(taskCopy.FollowUps, taskCopy.TraceContext)
 	case errors.Is(cause, context.DeadlineExceeded):
 		return fmt.Errorf("timeout of %v: %w", t.Timeout, err)
-	case cause != nil && !deliberate(err):
+	case cause != nil && !isExplicitOutcome(err):
 		return postponed(0)
 	}
 	return err
@@ -72,39 +78,40 @@ func (r *run) attempt(t *Task, asked time.Time) error {
 
 var errStillRunning = errors.New("an earlier attempt ignores its context, and is still running in this worker")
 
-// await waits for the handler's result, unless the worker stops first. It reports a handler that outlives its context.
+// await waits for the handler's result, unless the worker stops first. It logs a handler that keeps running after ctx
+// is done, and stops the worker once all handlers are hung.
 func (r *run) await(ctx context.Context, t *Task, done <-chan error, overdue *atomic.Bool) (returned bool, _ error) {
-	ended := ctx.Done()
-	var late, hung <-chan time.Time
+	ctxDone := ctx.Done()
+	var overdueTimer, hungTimer <-chan time.Time
 	for {
 		select {
 		case err := <-done:
-			if overdue.Load() && hung == nil {
+			if overdue.Load() && hungTimer == nil {
 				r.hung.Add(-1)
 			}
 			return true, err
-		case <-r.awaiting.Done():
+		case <-r.awaitCtx.Done():
 			return false, nil
-		case <-ended:
-			ended, late, hung = nil, time.After(overdueAfter), time.After(hungAfter)
-		case <-late:
+		case <-ctxDone:
+			ctxDone, overdueTimer, hungTimer = nil, time.After(overdueTimeout), time.After(hungTimeout)
+		case <-overdueTimer:
 			overdue.Store(true)
 			r.cfg.Logger.Error("handler ignores its context and still holds a slot", "queue", t.Queue, "type", t.Type, "task", t.ID)
-		case <-hung:
-			if hung = nil; r.hung.Add(1) == int64(r.cfg.Concurrency) {
+		case <-hungTimer:
+			if hungTimer = nil; r.hung.Add(1) == int64(r.cfg.Concurrency) {
 				r.abort(fmt.Errorf("%w, because all its handlers ignore their context", ErrStopped))
 			}
 		}
 	}
 }
 
-// deliberate reports whether a handler's error says what should happen to the task.
-func deliberate(err error) bool {
+// isExplicitOutcome reports whether a handler's error came from Permanent, RetryAfter or Postpone.
+func isExplicitOutcome(err error) bool {
 	return errors.As(err, new(*failure)) || errors.As(err, new(postponed))
 }
 
-// traced sets the trace context of the tasks that have none.
-func traced(tasks []NewTask, trace map[string]string) []NewTask {
+// withTraceContext returns tasks with trace as the TraceContext of those that have none. It does not modify its argument.
+func withTraceContext(tasks []NewTask, trace map[string]string) []NewTask {
 	if trace == nil {
 		return tasks
 	}
@@ -120,7 +127,7 @@ func traced(tasks []NewTask, trace map[string]string) []NewTask {
 
 var errGoexit = errors.New("the handler called runtime.Goexit")
 
-// invoke calls the handler and sends its error to done, however the handler ends.
+// invoke calls the handler and sends its error to done, even if the handler panics or calls runtime.Goexit.
 func (r *run) invoke(ctx context.Context, t *Task, done chan<- error) {
 	err := errGoexit
 	defer func() {
@@ -132,7 +139,7 @@ func (r *run) invoke(ctx context.Context, t *Task, done chan<- error) {
 		done <- err
 	}()
 	err = r.handler(ctx, t)
-	deliberate(err) // unwrapping a nil pointer panics, and only here is that recovered
+	isExplicitOutcome(err) // called only to unwrap err under the recover above, because a typed nil error may panic
 }
 
 // heartbeat renews a lease until ctx ends. It returns ErrCancelled or ErrLeaseLost if the handler must stop.
@@ -142,14 +149,14 @@ func (r *run) heartbeat(ctx context.Context, t *Task, expiry time.Time) error {
 			return ErrLeaseLost
 		}
 
-		valid, cancel := context.WithDeadline(ctx, expiry)
+		leaseCtx, cancel := context.WithDeadline(ctx, expiry)
 		var err error
 
-		if sleep.For(valid, max(time.Until(expiry)/3, minHeartbeat)) == nil {
-			asked := time.Now()
-			var left time.Duration
-			if left, err = r.q.Extend(valid, t, 0); err == nil {
-				expiry = asked.Add(left)
+		if sleep.For(leaseCtx, max(time.Until(expiry)/3, minHeartbeatInterval)) == nil {
+			requestedAt := time.Now()
+			var remaining time.Duration
+			if remaining, err = r.q.Extend(leaseCtx, t, 0); err == nil {
+				expiry = requestedAt.Add(remaining)
 			}
 		}
 
@@ -166,7 +173,7 @@ func (r *run) heartbeat(ctx context.Context, t *Task, expiry time.Time) error {
 // an outage.
 func (r *run) report(t *Task, outcome error) {
 	for failures := 0; ; failures++ {
-		err := r.send(t, outcome)
+		err := r.sendOutcome(t, outcome)
 		released := errors.As(outcome, new(postponed))
 
 		switch {
@@ -175,7 +182,7 @@ func (r *run) report(t *Task, outcome error) {
 		case errors.Is(err, ErrLeaseLost):
 			r.cfg.Logger.Warn("task was cancelled or its lease was lost", "queue", t.Queue, "type", t.Type, "task", t.ID)
 			if !released {
-				_, _ = r.q.Release(r.reporting, t, 0) // frees the group of a cancelled task before the lease expires
+				_, _ = r.q.Release(r.reportCtx, t, 0) // frees the group of a cancelled task before the lease expires
 			}
 			return
 		case outcome == nil && (errors.Is(err, conn.ErrInvalid) || errors.Is(err, conn.ErrPermission)):
@@ -183,25 +190,26 @@ func (r *run) report(t *Task, outcome error) {
 			outcome = Permanent(fmt.Errorf("the handler succeeded, but its result or follow-ups were rejected: %w", err))
 		case errors.Is(err, conn.ErrInvalid) && failures == 0:
 			outcome = fmt.Errorf("the handler's delay was rejected: %w; it returned: %s", err, fmt.Sprint(outcome))
-		case isNonRetryable(err) || sleep.For(r.reporting, backoff(failures, maxErrorPause)) != nil:
+		case isNonRetryable(err) || sleep.For(r.reportCtx, backoff(failures, maxErrorBackoff)) != nil:
 			r.cfg.Logger.Error("cannot report the outcome of a task; it may run again", "queue", t.Queue, "type", t.Type, "task", t.ID, "error", err)
 			return
 		}
 	}
 }
 
-func (r *run) send(t *Task, outcome error) error {
+// sendOutcome makes one call to complete, release or fail a task, depending on outcome.
+func (r *run) sendOutcome(t *Task, outcome error) error {
 	if outcome == nil {
-		_, err := r.q.Complete(r.reporting, t)
+		_, err := r.q.Complete(r.reportCtx, t)
 		return err
 	}
 
 	if delay, ok := errors.AsType[postponed](outcome); ok {
-		_, err := r.q.Release(r.reporting, t, time.Duration(delay))
+		_, err := r.q.Release(r.reportCtx, t, time.Duration(delay))
 		return err
 	}
 
-	o, err := r.q.Fail(r.reporting, t, outcome)
+	o, err := r.q.Fail(r.reportCtx, t, outcome)
 	if err == nil {
 		r.cfg.Logger.Warn("task failed", "queue", t.Queue, "type", t.Type, "task", t.ID, "attempt", t.Attempt, "state", string(o.State))
 	}

@@ -42,7 +42,7 @@ func Example() {
 	// Prints: welcome, ann
 }
 
-// A unique key keeps a second task out while the first one is unfinished.
+// A unique key rejects duplicates of a task while the first one is unfinished.
 func ExampleQueues_Enqueue() {
 	ctx := context.Background()
 	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})

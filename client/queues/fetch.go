@@ -13,36 +13,36 @@ import (
 const (
 	// slotHoldTimeout is how long a pending lease request may hold concurrency slots that other queues could use.
 	slotHoldTimeout = 500 * time.Millisecond
-	maxErrorPause   = 2 * time.Second
-	maxEmptyPause   = 100 * time.Millisecond
+	maxErrorBackoff = 2 * time.Second
+	maxEmptyBackoff = 100 * time.Millisecond
 )
 
 // fetch leases and starts the tasks of one queue until the worker stops. While the queue is empty or unavailable, it
 // waits without holding slots.
 func (r *run) fetch(queue string, slots *queueSlots) {
-	request := LeaseRequest{Queue: queue, Types: r.types, Labels: r.cfg.Labels, WorkerID: r.cfg.ID, Duration: r.cfg.Lease}
-	misses, failures := 0, 0 // consecutive rounds without tasks, and with an error
+	req := LeaseRequest{Queue: queue, Types: r.types, Labels: r.cfg.Labels, WorkerID: r.cfg.ID, Duration: r.cfg.Lease}
+	emptyRounds, failures := 0, 0 // consecutive rounds without tasks, and with an error
 	for {
 		var n int
 		var err error
-		if misses > 0 {
-			err = r.q.Wait(r.leasing, request)
+		if emptyRounds > 0 {
+			err = r.q.Wait(r.leasingCtx, req)
 		}
 
-		if errors.Is(err, conn.ErrExhausted) { // too many queues are waiting, so this one polls
-			_ = sleep.For(r.leasing, time.Second+rand.N(time.Second))
+		if errors.Is(err, conn.ErrExhausted) { // the client has too many long polls, so fall back to periodic polling
+			_ = sleep.For(r.leasingCtx, time.Second+rand.N(time.Second))
 			err = nil
 		}
 
 		if err == nil {
-			n, err = r.lease(request, slots)
+			n, err = r.lease(req, slots)
 		}
-		if misses++; n > 0 {
-			misses = 0
+		if emptyRounds++; n > 0 {
+			emptyRounds = 0
 		}
 
 		switch {
-		case r.leasing.Err() != nil:
+		case r.leasingCtx.Err() != nil:
 			return
 		case isNonRetryable(err):
 			r.abort(fmt.Errorf("queue %q: %w", queue, err))
@@ -51,46 +51,48 @@ func (r *run) fetch(queue string, slots *queueSlots) {
 			if failures++; failures == 2 { // a single error is normal when the leader changes
 				r.cfg.Logger.Warn("cannot lease tasks, retrying", "queue", queue, "error", err)
 			}
-			_ = sleep.For(r.leasing, backoff(failures, maxErrorPause))
+			_ = sleep.For(r.leasingCtx, backoff(failures, maxErrorBackoff))
 			continue
 		case failures >= 2:
 			r.cfg.Logger.Info("queue is available again", "queue", queue)
-		case misses > 1: // other workers were faster
-			_ = sleep.For(r.leasing, backoff(misses-2, maxEmptyPause))
+		case emptyRounds > 1: // other workers leased the tasks first
+			_ = sleep.For(r.leasingCtx, backoff(emptyRounds-2, maxEmptyBackoff))
 		}
 		failures = 0
 	}
 }
 
 // lease reserves concurrency slots, requests that many tasks and starts them. It returns the number of tasks.
-func (r *run) lease(request LeaseRequest, slots *queueSlots) (int, error) {
-	request.Max = slots.reserve(r.leasing)
-	if err := r.leasing.Err(); err != nil {
+func (r *run) lease(req LeaseRequest, slots *queueSlots) (int, error) {
+	req.Max = slots.reserve(r.leasingCtx)
+	if err := r.leasingCtx.Err(); err != nil {
 		return 0, err
 	}
 
-	yielded := make(chan struct{})
-	late := time.AfterFunc(slotHoldTimeout, func() {
+	// If the request is slow, give up the reserved slots so that other queues can use them.
+	slotsReleased := make(chan struct{})
+	holdTimer := time.AfterFunc(slotHoldTimeout, func() {
 		slots.start(0)
-		close(yielded)
+		close(slotsReleased)
 	})
 
-	asked := time.Now()
+	requestedAt := time.Now()
 
-	// A stop does not cancel this call: the cluster may grant the leases anyway, and their expiry would use up attempts.
-	tasks, err := r.q.Lease(r.reporting, request)
-	if !late.Stop() {
-		<-yielded
+	// Stopping the worker does not cancel this call: the cluster may grant the leases anyway, and their expiry would use up attempts.
+	tasks, err := r.q.Lease(r.reportCtx, req)
+	if !holdTimer.Stop() {
+		<-slotsReleased
 	}
 
+	// Tasks for which there is no longer a free slot are released immediately.
 	started := slots.start(len(tasks))
 	for i, t := range tasks {
-		r.work.Go(func() {
-			defer slots.reported()
+		r.wg.Go(func() {
+			defer slots.outcomeReported()
 			var outcome error = postponed(0)
 			if i < started {
-				outcome = r.attempt(t, asked)
-				slots.handled()
+				outcome = r.attempt(t, requestedAt)
+				slots.handlerReturned()
 			}
 
 			r.report(t, outcome)

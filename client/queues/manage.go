@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// The statistics of a queue, and the progress of an action on many tasks. queues.proto describes their fields.
+// The statistics of a queue, and the progress of a bulk operation on tasks. queues.proto describes their fields.
 type (
 	Queue = pb.Queue
 	Job   = pb.Job
@@ -27,11 +27,11 @@ func (q *Queues) Queue(ctx context.Context, name string) (*Queue, error) {
 	return conn.Call(ctx, q.c, conn.QuickRead, q.api().GetQueue, &pb.QueueRequest{Queue: name})
 }
 
-// List yields the queues whose names begin with prefix, by name. It ends after the first error.
+// List yields the queues whose names begin with prefix, ordered by name. It stops after the first error.
 func (q *Queues) List(ctx context.Context, prefix string) iter.Seq2[*Queue, error] {
 	return conn.Pages("", func(token string) ([]*Queue, string, error) {
-		r, err := conn.Call(ctx, q.c, conn.QuickRead, q.api().ListQueues, &pb.ListQueuesRequest{Prefix: prefix, PageToken: token})
-		return r.GetQueues(), r.GetNextPageToken(), err
+		resp, err := conn.Call(ctx, q.c, conn.QuickRead, q.api().ListQueues, &pb.ListQueuesRequest{Prefix: prefix, PageToken: token})
+		return resp.GetQueues(), resp.GetNextPageToken(), err
 	})
 }
 
@@ -43,9 +43,9 @@ type Settings struct {
 	Timeout     *time.Duration
 	// MaxRunning limits the number of running tasks across all workers. 0 means no limit.
 	MaxRunning *int
-	// MaxRunningByType does the same for single types. Other types keep their limit.
+	// MaxRunningByType limits the running tasks of individual types. Types that are not in the map keep their limit.
 	MaxRunningByType map[string]int
-	// MaxRunningPerKey does the same for each NewTask.FairnessKey.
+	// MaxRunningPerKey limits the running tasks that share a NewTask.FairnessKey.
 	MaxRunningPerKey *int
 	// RatePolicy names a rate-limit policy, from which each leased task takes one token. Empty means none. With the scope
 	// "client", each queue has its own limit. With the scope "resource", all queues of the policy share one limit.
@@ -60,15 +60,15 @@ type Settings struct {
 func (q *Queues) Configure(ctx context.Context, queue string, s Settings) (*Queue, error) {
 	byType := make(map[string]uint32)
 	for taskType, n := range s.MaxRunningByType {
-		byType[taskType] = count(n)
+		byType[taskType] = clampUint32(n)
 	}
 
 	seconds := time.Duration.Seconds
 	return conn.Call(ctx, q.c, conn.Keyed, q.api().Configure, &pb.ConfigureRequest{
-		Queue: queue, MaxAttempts: optional(s.MaxAttempts, count), Backoff: s.Backoff.proto(), Timeout: optional(s.Timeout, seconds),
-		MaxRunning: optional(s.MaxRunning, count), MaxRunningByType: byType, RatePolicy: s.RatePolicy,
+		Queue: queue, MaxAttempts: optional(s.MaxAttempts, clampUint32), Backoff: s.Backoff.proto(), Timeout: optional(s.Timeout, seconds),
+		MaxRunning: optional(s.MaxRunning, clampUint32), MaxRunningByType: byType, RatePolicy: s.RatePolicy,
 		Retention: optional(s.Retention, seconds), DeadRetention: optional(s.DeadRetention, seconds),
-		MaxRunningPerKey: optional(s.MaxRunningPerKey, count),
+		MaxRunningPerKey: optional(s.MaxRunningPerKey, clampUint32),
 	})
 }
 
@@ -78,7 +78,7 @@ func (q *Queues) DeleteQueue(ctx context.Context, name string) error {
 	return err
 }
 
-// Pause stops leases of one type, or of the whole queue if taskType is empty. Tasks can still be enqueued and completed.
+// Pause stops leasing tasks of one type, or all tasks if taskType is empty. Tasks can still be enqueued and completed.
 func (q *Queues) Pause(ctx context.Context, queue, taskType string) error {
 	_, err := conn.Call(ctx, q.c, conn.Keyed, q.api().Pause, &pb.PauseRequest{Queue: queue, Type: taskType})
 	return err
@@ -124,7 +124,7 @@ func (q *Queues) ResumeRestored(ctx context.Context) (queues, schedules int, err
 // cancelled. Call it before ResumeRestored, so that workers do not repeat work that the original cluster has done. After an error,
 // call it again to cancel the rest. Queues listed in except are skipped.
 func (q *Queues) CancelRestored(ctx context.Context, dueBefore time.Time, except ...string) (cancelled int, _ error) {
-	const poll = 100 * time.Millisecond
+	const pollInterval = 100 * time.Millisecond
 	for queue, err := range q.List(ctx, "") {
 		if err != nil {
 			return cancelled, err
@@ -137,7 +137,7 @@ func (q *Queues) CancelRestored(ctx context.Context, dueBefore time.Time, except
 		req := &pb.JobRequest{Queue: queue.Queue, Action: string(CancelTasks), DueBefore: timestamppb.New(dueBefore), Force: true}
 		job, err := conn.Call(ctx, q.c, conn.NotIdempotent, q.api().StartJob, req)
 		for err == nil && !job.Done {
-			_ = sleep.For(ctx, poll) // if ctx has ended, the next call fails
+			_ = sleep.For(ctx, pollInterval) // if ctx has ended, the next call fails
 			job, err = q.Job(ctx, job.Queue, job.JobId)
 		}
 		if err != nil {
@@ -155,27 +155,27 @@ type Filter struct {
 	State                       State
 	Type, Group, ErrorContains  string
 	CreatedAfter, CreatedBefore time.Time
-	// All must be set for a job without any other filter.
+	// All confirms that a job applies to every task of the queue. It is required if no other filter is set.
 	All bool
 }
 
-// Tasks yields the matching tasks, oldest first. It ends after the first error.
+// Tasks yields the matching tasks, oldest first. It stops after the first error.
 func (q *Queues) Tasks(ctx context.Context, f Filter) iter.Seq2[*Task, error] {
 	return conn.Pages("", func(token string) ([]*Task, string, error) {
-		r, err := q.listTasks(ctx, f, token, 0)
-		return tasksOf(r.GetTasks()), r.GetNextPageToken(), err
+		resp, err := q.listTasks(ctx, f, token, 0)
+		return tasksOf(resp.GetTasks()), resp.GetNextPageToken(), err
 	})
 }
 
 // Count returns the number of matching tasks. With other filters than State and Type, it has to list the tasks, which is
 // slow in a large queue.
 func (q *Queues) Count(ctx context.Context, f Filter) (int, error) {
-	r, err := q.listTasks(ctx, f, "", 1)
-	for n := 0; err == nil; r, err = q.listTasks(ctx, f, r.NextPageToken, 0) {
-		if r.Total != nil {
-			return int(*r.Total), nil
+	resp, err := q.listTasks(ctx, f, "", 1)
+	for n := 0; err == nil; resp, err = q.listTasks(ctx, f, resp.NextPageToken, 0) {
+		if resp.Total != nil {
+			return int(*resp.Total), nil
 		}
-		if n += len(r.Tasks); r.NextPageToken == "" {
+		if n += len(resp.Tasks); resp.NextPageToken == "" {
 			return n, nil
 		}
 	}
@@ -219,7 +219,7 @@ func (q *Queues) StartJobFor(ctx context.Context, a Action, f Filter, ids []stri
 func (q *Queues) startJob(ctx context.Context, a Action, f Filter, limit int, ids []string) (*Job, error) {
 	return conn.Call(ctx, q.c, conn.NotIdempotent, q.api().StartJob, &pb.JobRequest{
 		Queue: f.Queue, State: string(f.State), Type: f.Type, Group: f.Group, ErrorContains: f.ErrorContains,
-		CreatedAfter: timestamp(f.CreatedAfter), CreatedBefore: timestamp(f.CreatedBefore), Action: string(a), Limit: unlessZero(count(limit)),
+		CreatedAfter: timestamp(f.CreatedAfter), CreatedBefore: timestamp(f.CreatedBefore), Action: string(a), Limit: nilIfZero(clampUint32(limit)),
 		TaskIds: ids, All: f.All,
 	})
 }

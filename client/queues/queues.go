@@ -42,16 +42,16 @@ func New(c *conn.Conn) *Queues { return &Queues{c} }
 
 // Enqueue adds a task and returns its id. If its unique key is taken, the error is an ErrDuplicate.
 func (q *Queues) Enqueue(ctx context.Context, t NewTask) (id string, err error) {
-	if len(t.Payload) > maxPayload {
-		return "", fmt.Errorf("%w: the payload has %d bytes, at most %d are allowed", conn.ErrInvalid, len(t.Payload), maxPayload)
+	if len(t.Payload) > maxPayloadBytes {
+		return "", fmt.Errorf("%w: the payload has %d bytes, at most %d are allowed", conn.ErrInvalid, len(t.Payload), maxPayloadBytes)
 	}
 	if t.TraceContext == nil {
 		t.TraceContext = q.traceContext(ctx)
 	}
 
-	var r pb.EnqueueResponse
-	err = q.onShard(ctx, q.c.ShardOf(t.Queue), pb.FrameEnqueue, t.proto(), &r)
-	return r.TaskId, err
+	var resp pb.EnqueueResponse
+	err = q.callShard(ctx, q.c.ShardOf(t.Queue), pb.FrameEnqueue, t.proto(), &resp)
+	return resp.TaskId, err
 }
 
 // traceContext returns the default for the TraceContext of new tasks.
@@ -68,10 +68,11 @@ type Enqueued struct {
 	Err error
 }
 
-// Limits for one part of a batch. They leave room in the frame for the fields that the node adds to each task.
+// Limits for one chunk of a batch, which is sent as one request. They leave room in the frame for the fields that the node adds
+// to each task.
 const (
-	partTasks = 500
-	partBytes = 128 << 10
+	maxChunkTasks = 500
+	maxChunkBytes = 128 << 10
 )
 
 // EnqueueBatch adds any number of tasks to a queue, in order. Their Queue may be empty. It always returns one result for
@@ -80,12 +81,12 @@ const (
 // A batch is not atomic. An invalid or duplicate task does not affect the others. If the cluster becomes unavailable,
 // the remaining tasks are not sent, and fail with client.ErrUnavailable.
 func (q *Queues) EnqueueBatch(ctx context.Context, queue string, tasks []NewTask) ([]Enqueued, error) {
-	tasks = traced(tasks, q.traceContext(ctx))
+	tasks = withTraceContext(tasks, q.traceContext(ctx))
 	results := make([]Enqueued, len(tasks))
 	for done := 0; done < len(tasks); {
-		part := firstPart(tasks[done:])
-		err := q.enqueuePart(ctx, queue, part, results[done:done+len(part)])
-		done += len(part)
+		chunk := firstChunk(tasks[done:])
+		err := q.enqueueChunk(ctx, queue, chunk, results[done:done+len(chunk)])
+		done += len(chunk)
 
 		if err != nil && !errors.Is(err, conn.ErrInvalid) {
 			notSent := fmt.Errorf("%w: not sent, because an earlier part of the batch failed", conn.ErrUnavailable)
@@ -103,35 +104,35 @@ func (q *Queues) EnqueueBatch(ctx context.Context, queue string, tasks []NewTask
 	return results, nil
 }
 
-// firstPart returns the longest prefix of tasks that fits into a frame, but at least one task.
-func firstPart(tasks []NewTask) (part []*pb.NewTask) {
+// firstChunk returns the longest prefix of tasks that fits into a frame, but at least one task.
+func firstChunk(tasks []NewTask) (chunk []*pb.NewTask) {
 	size := 0
-	for i := range min(len(tasks), partTasks) {
+	for i := range min(len(tasks), maxChunkTasks) {
 		t := tasks[i].proto()
-		if size += proto.Size(t); size > partBytes && i > 0 {
+		if size += proto.Size(t); size > maxChunkBytes && i > 0 {
 			break
 		}
-		part = append(part, t)
+		chunk = append(chunk, t)
 	}
-	return part
+	return chunk
 }
 
-// enqueuePart fills in results. It returns an error if the whole part failed.
-func (q *Queues) enqueuePart(ctx context.Context, queue string, part []*pb.NewTask, results []Enqueued) error {
-	var r pb.EnqueueBatchResponse
-	err := q.onShard(ctx, q.c.ShardOf(queue), pb.FrameEnqueueBatch, &pb.EnqueueBatchRequest{Queue: queue, Tasks: part}, &r)
-	if err == nil && len(r.Results) != len(part) {
-		err = fmt.Errorf("%w: %d results for %d tasks", conn.ErrOutcomeUnknown, len(r.Results), len(part))
+// enqueueChunk enqueues one chunk of a batch and fills in results. It returns an error if the whole chunk failed.
+func (q *Queues) enqueueChunk(ctx context.Context, queue string, chunk []*pb.NewTask, results []Enqueued) error {
+	var resp pb.EnqueueBatchResponse
+	err := q.callShard(ctx, q.c.ShardOf(queue), pb.FrameEnqueueBatch, &pb.EnqueueBatchRequest{Queue: queue, Tasks: chunk}, &resp)
+	if err == nil && len(resp.Results) != len(chunk) {
+		err = fmt.Errorf("%w: %d results for %d tasks", conn.ErrOutcomeUnknown, len(resp.Results), len(chunk))
 	}
 
 	for i := range results {
 		switch {
 		case err != nil:
 			results[i].Err = err
-		case r.Results[i].TaskId != "":
-			results[i].ID = r.Results[i].TaskId
+		case resp.Results[i].TaskId != "":
+			results[i].ID = resp.Results[i].TaskId
 		default:
-			results[i].Err = batchError(r.Results[i])
+			results[i].Err = batchError(resp.Results[i])
 		}
 	}
 
@@ -150,11 +151,11 @@ func batchError(r *pb.EnqueueResult) error {
 
 // Task returns a task with its timeline. If there is none, the error is a client.ErrNotFound.
 func (q *Queues) Task(ctx context.Context, id string) (*Task, error) {
-	r, err := conn.Call(ctx, q.c, conn.QuickRead, pb.NewTasksClient(q.c).GetTask, &pb.TaskRequest{TaskId: id})
+	resp, err := conn.Call(ctx, q.c, conn.QuickRead, pb.NewTasksClient(q.c).GetTask, &pb.TaskRequest{TaskId: id})
 	if err != nil {
 		return nil, err
 	}
-	return taskOf(r), nil
+	return taskOf(resp), nil
 }
 
 // Await blocks until a task is finished and returns it with its Result or Error. Check its State, which need not be Completed.
@@ -166,13 +167,13 @@ func (q *Queues) Await(ctx context.Context, id string) (*Task, error) {
 		return nil, fmt.Errorf("%w: %q is not the id of a task", conn.ErrInvalid, id)
 	}
 
-	request := &pb.AwaitTaskRequest{TaskId: id, WaitSeconds: new(longPoll.Seconds())}
+	req := &pb.AwaitTaskRequest{TaskId: id, WaitSeconds: new(longPollTimeout.Seconds())}
 	for {
 		var t *pb.Task
-		begun := time.Now()
+		start := time.Now()
 
-		err := q.c.LongPoll(ctx, q.c.ShardAt(parsed.Slot()), longPoll, func(ctx context.Context, node grpc.ClientConnInterface) (err error) {
-			t, err = pb.NewTasksClient(node).AwaitTask(ctx, request)
+		err := q.c.LongPoll(ctx, q.c.ShardAt(parsed.Slot()), longPollTimeout, func(ctx context.Context, node grpc.ClientConnInterface) (err error) {
+			t, err = pb.NewTasksClient(node).AwaitTask(ctx, req)
 			return err
 		})
 
@@ -183,7 +184,7 @@ func (q *Queues) Await(ctx context.Context, id string) (*Task, error) {
 			return nil, err
 		}
 
-		if sleep.For(ctx, minPoll-time.Since(begun)) != nil || ctx.Err() != nil {
+		if sleep.For(ctx, minPollInterval-time.Since(start)) != nil || ctx.Err() != nil {
 			return nil, fmt.Errorf("holdfast: wait for task %s: %w", id, ctx.Err())
 		}
 	}
@@ -200,12 +201,12 @@ type Outcome struct {
 
 // Cancel ends an unfinished task. If the task is running, its worker learns this with the next heartbeat.
 func (q *Queues) Cancel(ctx context.Context, id string) (Outcome, error) {
-	return q.change(ctx, pb.FrameCancel, &pb.TaskRequest{TaskId: id})
+	return q.changeTask(ctx, pb.FrameCancel, &pb.TaskRequest{TaskId: id})
 }
 
 // Retry makes a task due now, and resets the attempts of a finished task. Running and completed tasks are rejected.
 func (q *Queues) Retry(ctx context.Context, id string) (Outcome, error) {
-	return q.change(ctx, pb.FrameRetry, &pb.TaskRequest{TaskId: id})
+	return q.changeTask(ctx, pb.FrameRetry, &pb.TaskRequest{TaskId: id})
 }
 
 // Update has the changes to a task. Fields that are zero keep their value.
@@ -217,18 +218,18 @@ type Update struct {
 
 // Update changes an unfinished task that is not running. Other tasks are rejected with a client.ErrConflict.
 func (q *Queues) Update(ctx context.Context, id string, u Update) (Outcome, error) {
-	return q.change(ctx, pb.FrameUpdateTask, &pb.UpdateTaskRequest{TaskId: id, Priority: unlessZero(count(u.Priority)), RunAt: timestamp(u.RunAt)})
+	return q.changeTask(ctx, pb.FrameUpdateTask, &pb.UpdateTaskRequest{TaskId: id, Priority: nilIfZero(clampUint32(u.Priority)), RunAt: timestamp(u.RunAt)})
 }
 
 // EndLease takes a running task from a worker that is known to be dead, and makes it due now. It needs the role admin. If the
 // worker is alive after all, the task runs twice at the same time.
 func (q *Queues) EndLease(ctx context.Context, id string) (Outcome, error) {
-	return q.change(ctx, pb.FrameRetry, &pb.TaskRequest{TaskId: id, Force: true})
+	return q.changeTask(ctx, pb.FrameRetry, &pb.TaskRequest{TaskId: id, Force: true})
 }
 
 // DeleteTask deletes a task that is not running.
 func (q *Queues) DeleteTask(ctx context.Context, id string) error {
-	_, err := q.change(ctx, pb.FrameDeleteTask, &pb.TaskRequest{TaskId: id})
+	_, err := q.changeTask(ctx, pb.FrameDeleteTask, &pb.TaskRequest{TaskId: id})
 	return err
 }
 
@@ -237,32 +238,34 @@ type taskRequest interface {
 	GetTaskId() string
 }
 
-func (q *Queues) change(ctx context.Context, op uint32, request taskRequest) (Outcome, error) {
-	var r pb.Outcome
-	err := q.onTask(ctx, op, request, &r)
-	return Outcome{State: State(r.State), RunAt: timeOf(r.RunAt), Repeated: r.Repeated}, err
+// changeTask executes an operation that modifies one task, and returns the task's new state.
+func (q *Queues) changeTask(ctx context.Context, op uint32, req taskRequest) (Outcome, error) {
+	var resp pb.Outcome
+	err := q.callForTask(ctx, op, req, &resp)
+	return Outcome{State: State(resp.State), RunAt: timeOf(resp.RunAt), Repeated: resp.Repeated}, err
 }
 
-func (q *Queues) onTask(ctx context.Context, op uint32, request taskRequest, response proto.Message) error {
-	id, ok := pb.ParseID(request.GetTaskId())
+// callForTask executes an operation on the shard that owns the task. The task's ID contains its slot.
+func (q *Queues) callForTask(ctx context.Context, op uint32, req taskRequest, resp proto.Message) error {
+	id, ok := pb.ParseID(req.GetTaskId())
 	if !ok {
-		return fmt.Errorf("%w: %q is not the id of a task", conn.ErrInvalid, request.GetTaskId())
+		return fmt.Errorf("%w: %q is not the id of a task", conn.ErrInvalid, req.GetTaskId())
 	}
-	return q.onShard(ctx, q.c.ShardAt(id.Slot()), op, request, response)
+	return q.callShard(ctx, q.c.ShardAt(id.Slot()), op, req, resp)
 }
 
-func (q *Queues) onShard(ctx context.Context, shard, op uint32, request, response proto.Message) error {
-	return typed(q.c.ExecuteInto(ctx, shard, conn.Op{Type: pb.TypeID, Number: op}, request, response))
+func (q *Queues) callShard(ctx context.Context, shard, op uint32, req, resp proto.Message) error {
+	return convertError(q.c.ExecuteInto(ctx, shard, conn.Op{Type: pb.TypeID, Number: op}, req, resp))
 }
 
-// typed converts the rejections that have their own error value in this package.
-func typed(err error) error {
-	if r, ok := errors.AsType[*conn.RejectedError](err); ok {
-		switch r.Reason {
+// convertError converts a rejection from the cluster to ErrLeaseLost or a *DuplicateError, if it is one of those.
+func convertError(err error) error {
+	if rejected, ok := errors.AsType[*conn.RejectedError](err); ok {
+		switch rejected.Reason {
 		case "LEASE_LOST":
 			return ErrLeaseLost
 		case "DUPLICATE":
-			return &DuplicateError{Holder: r.Holder}
+			return &DuplicateError{Holder: rejected.Holder}
 		}
 	}
 	return err

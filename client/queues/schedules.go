@@ -34,9 +34,10 @@ func (q *Queues) PutSchedule(ctx context.Context, s NewSchedule) (*Schedule, err
 	return q.putSchedule(ctx, s, false)
 }
 
+// putSchedule implements PutSchedule. If keepQueue is true, it fails instead of replacing a schedule of another queue.
 func (q *Queues) putSchedule(ctx context.Context, s NewSchedule, keepQueue bool) (*Schedule, error) {
 	return conn.Call(ctx, q.c, conn.Keyed, q.schedules().PutSchedule, &pb.PutScheduleRequest{
-		Name: s.Name, Cron: s.Cron, Zone: s.Zone, Task: s.Task.proto(), CatchUp: optional(s.CatchUp, count), KeepQueue: keepQueue,
+		Name: s.Name, Cron: s.Cron, Zone: s.Zone, Task: s.Task.proto(), CatchUp: optional(s.CatchUp, clampUint32), KeepQueue: keepQueue,
 	})
 }
 
@@ -45,7 +46,7 @@ func (q *Queues) Schedule(ctx context.Context, name string) (*Schedule, error) {
 	return conn.Call(ctx, q.c, conn.QuickRead, q.schedules().GetSchedule, &pb.ScheduleRequest{Name: name})
 }
 
-// DeleteSchedule deletes a schedule. Its tasks stay.
+// DeleteSchedule deletes a schedule. Tasks that it has already enqueued are not affected.
 func (q *Queues) DeleteSchedule(ctx context.Context, name string) error {
 	_, err := conn.Call(ctx, q.c, conn.NotIdempotent, q.schedules().DeleteSchedule, &pb.ScheduleRequest{Name: name})
 	return err
@@ -64,27 +65,27 @@ func (q *Queues) ResumeSchedule(ctx context.Context, name string) (*Schedule, er
 // RunSchedule enqueues the task of a schedule now, even if the schedule is paused, and returns the task's id. The scheduled times
 // do not change.
 func (q *Queues) RunSchedule(ctx context.Context, name string) (id string, err error) {
-	r, err := conn.Call(ctx, q.c, conn.NotIdempotent, q.schedules().RunSchedule, &pb.ScheduleRequest{Name: name})
-	return r.GetTaskId(), typed(err)
+	resp, err := conn.Call(ctx, q.c, conn.NotIdempotent, q.schedules().RunSchedule, &pb.ScheduleRequest{Name: name})
+	return resp.GetTaskId(), convertError(err)
 }
 
-// Schedules yields the schedules whose names begin with prefix, by name. It ends after the first error.
+// Schedules yields the schedules whose names begin with prefix, ordered by name. It stops after the first error.
 func (q *Queues) Schedules(ctx context.Context, prefix string) iter.Seq2[*Schedule, error] {
 	return conn.Pages("", func(token string) ([]*Schedule, string, error) {
-		r, err := conn.Call(ctx, q.c, conn.QuickRead, q.schedules().ListSchedules, &pb.ListSchedulesRequest{Prefix: prefix, PageToken: token})
-		return r.GetSchedules(), r.GetNextPageToken(), err
+		resp, err := conn.Call(ctx, q.c, conn.QuickRead, q.schedules().ListSchedules, &pb.ListSchedulesRequest{Prefix: prefix, PageToken: token})
+		return resp.GetSchedules(), resp.GetNextPageToken(), err
 	})
 }
 
 // Preview returns the next n occurrences of a cron expression. If after is zero, it starts from now.
 func (q *Queues) Preview(ctx context.Context, cron, zone string, after time.Time, n int) ([]time.Time, error) {
-	r, err := conn.Call(ctx, q.c, conn.QuickRead, q.schedules().Preview, &pb.PreviewRequest{Cron: cron, Zone: zone, After: timestamp(after), Next: count(n)})
+	resp, err := conn.Call(ctx, q.c, conn.QuickRead, q.schedules().Preview, &pb.PreviewRequest{Cron: cron, Zone: zone, After: timestamp(after), Next: clampUint32(n)})
 	if err != nil {
 		return nil, err
 	}
 
-	times := make([]time.Time, len(r.Times))
-	for i, text := range r.Times {
+	times := make([]time.Time, len(resp.Times))
+	for i, text := range resp.Times {
 		if times[i], err = time.Parse(time.RFC3339, text); err != nil {
 			return nil, fmt.Errorf("holdfast: invalid response: %w", err)
 		}

@@ -6,7 +6,7 @@ import (
 	"sync"
 )
 
-const maxLease = 1000 // tasks in one request
+const maxTasksPerLease = 1000 // tasks in one request
 
 // slots divides a worker's concurrency among its queues. A queue reserves concurrency slots before it requests tasks, so that
 // leased tasks start immediately.
@@ -14,28 +14,28 @@ const maxLease = 1000 // tasks in one request
 // A slot is freed when the handler returns, before the outcome is reported. Otherwise the tasks of an unavailable shard would
 // occupy all slots. As backpressure, a queue with too many unreported outcomes gets no slots.
 type slots struct {
-	limit  int
-	strict bool
-	queues []*queueSlots
+	limit       int  // WorkerConfig.Concurrency
+	strictOrder bool // WorkerConfig.StrictOrder
+	queues      []*queueSlots
 
 	mu       sync.Mutex
-	running  int
-	reserved int
+	running  int           // slots held by handlers
+	reserved int           // slots held by pending lease requests
 	waiting  []*queueSlots // in the order in which they are served
 }
 
 // queueSlots is one queue's use of the slots. Its counters are guarded by slots.mu.
 type queueSlots struct {
 	s          *slots
-	rank       int
-	granted    chan int
-	reserved   int
-	unreported int
-	active     bool // the queue probably has tasks, so in strict order later queues wait for it
+	rank       int      // index in slots.queues
+	granted    chan int // delivers the result of reserve
+	reserved   int      // slots held by this queue's pending lease request
+	unreported int      // tasks whose outcome has not been sent to the cluster yet
+	active     bool     // the queue probably has tasks, so in strict order later queues wait for it
 }
 
 func newSlots(limit, queues int, strict bool) *slots {
-	s := &slots{limit: limit, strict: strict}
+	s := &slots{limit: limit, strictOrder: strict}
 	for i := range queues {
 		s.queues = append(s.queues, &queueSlots{s: s, rank: i, granted: make(chan int, 1), active: true})
 	}
@@ -53,26 +53,27 @@ func (s *slots) update(change func()) {
 		if free <= 0 || i < 0 {
 			return
 		}
-		if !s.strict {
+		if !s.strictOrder {
 			free = max(free/len(s.waiting), 1)
 		}
 
 		q := s.waiting[i]
 		s.waiting = slices.Delete(s.waiting, i, i+1)
-		q.setReserved(min(free, maxLease))
+		q.setReserved(min(free, maxTasksPerLease))
 		q.granted <- q.reserved
 	}
 }
 
+// eligible reports whether q may be granted slots: it is not congested and, in strict order, no earlier queue can use them.
 func (s *slots) eligible(q *queueSlots) bool {
-	if s.strict && slices.ContainsFunc(s.queues[:q.rank], func(p *queueSlots) bool { return p.active && !p.congested() }) {
+	if s.strictOrder && slices.ContainsFunc(s.queues[:q.rank], func(p *queueSlots) bool { return p.active && !p.congested() }) {
 		return false
 	}
 	return !q.congested()
 }
 
 // congested reports whether the queue has far more unreported outcomes than it would have with a healthy shard.
-func (q *queueSlots) congested() bool { return q.unreported-maxLease > q.s.limit }
+func (q *queueSlots) congested() bool { return q.unreported-maxTasksPerLease > q.s.limit }
 
 func (q *queueSlots) setReserved(n int) {
 	q.s.reserved += n - q.reserved
@@ -94,7 +95,7 @@ func (q *queueSlots) reserve(ctx context.Context) int {
 	}
 }
 
-// start ends the reservation, and takes slots for as many of n tasks as possible.
+// start releases the queue's reservation and takes slots for up to n leased tasks. It returns how many of them got a slot.
 func (q *queueSlots) start(n int) (started int) {
 	q.s.update(func() {
 		q.setReserved(0)
@@ -106,13 +107,13 @@ func (q *queueSlots) start(n int) (started int) {
 	return started
 }
 
-// handled frees the slot of a task.
-func (q *queueSlots) handled() {
+// handlerReturned frees the slot of a task whose handler has returned.
+func (q *queueSlots) handlerReturned() {
 	q.s.update(func() {
 		q.s.running--
 		q.unreported++
 	})
 }
 
-// reported records that the worker is done with a task.
-func (q *queueSlots) reported() { q.s.update(func() { q.unreported-- }) }
+// outcomeReported records that the worker is done with a task.
+func (q *queueSlots) outcomeReported() { q.s.update(func() { q.unreported-- }) }

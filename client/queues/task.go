@@ -22,7 +22,7 @@ type NewTask struct {
 	// The task does not start before RunAt, or before Delay has passed. Set at most one.
 	RunAt time.Time
 	Delay time.Duration
-	// No attempt starts from ExpiresAt on, or after ExpiresIn has passed. Set at most one.
+	// No attempt starts at or after ExpiresAt, or after ExpiresIn has passed. Set at most one.
 	ExpiresAt time.Time
 	ExpiresIn time.Duration
 	// MaxAttempts is the number of failures and expired leases after which the task is dead. The default is the queue's
@@ -47,7 +47,7 @@ type NewTask struct {
 	FairnessKey string
 	// Attributes are passed to the worker. They are the message attributes of SQS.
 	Attributes map[string]*Attribute
-	// Requires has the labels that a worker must have.
+	// Requires lists the labels that a worker must have to lease the task.
 	Requires map[string]string
 	// DependsOn lists the tasks that must finish first: their ids, or in a workflow also their names.
 	DependsOn []string
@@ -149,7 +149,7 @@ type Task struct {
 	// RunSchedule.
 	Schedule   string
 	Occurrence time.Time
-	// Timeline has the first transition and the latest ones. Leased tasks come without it.
+	// Timeline has the first transition and the latest ones. It is not set on tasks returned by Lease.
 	Timeline []*Transition
 }
 
@@ -163,16 +163,16 @@ type (
 
 func (t *NewTask) proto() *pb.NewTask {
 	return &pb.NewTask{
-		Queue: t.Queue, Type: t.Type, Payload: t.Payload, Priority: unlessZero(count(t.Priority)),
-		RunAt: timestamp(t.RunAt), Delay: t.Delay.Seconds(), ExpiresAt: timestamp(t.ExpiresAt), ExpiresIn: unlessZero(t.ExpiresIn.Seconds()),
-		MaxAttempts: unlessZero(count(t.MaxAttempts)), Backoff: t.Backoff.proto(), Timeout: unlessZero(t.Timeout.Seconds()),
+		Queue: t.Queue, Type: t.Type, Payload: t.Payload, Priority: nilIfZero(clampUint32(t.Priority)),
+		RunAt: timestamp(t.RunAt), Delay: t.Delay.Seconds(), ExpiresAt: timestamp(t.ExpiresAt), ExpiresIn: nilIfZero(t.ExpiresIn.Seconds()),
+		MaxAttempts: nilIfZero(clampUint32(t.MaxAttempts)), Backoff: t.Backoff.proto(), Timeout: nilIfZero(t.Timeout.Seconds()),
 		Group: t.Group, UniqueKey: t.UniqueKey, UniqueWindow: t.UniqueWindow.Seconds(), Requires: t.Requires,
 		DependsOn: t.DependsOn, OnFailure: string(t.OnFailure), OnUnknown: string(t.OnUnknown), Name: t.Name,
 		TraceContext: t.TraceContext, Replace: t.Replace, FairnessKey: t.FairnessKey, Attributes: t.Attributes,
 	}
 }
 
-func protos(tasks []NewTask) []*pb.NewTask {
+func tasksToProto(tasks []NewTask) []*pb.NewTask {
 	list := make([]*pb.NewTask, len(tasks))
 	for i := range tasks {
 		list[i] = tasks[i].proto()
@@ -187,18 +187,18 @@ func (b *Backoff) proto() *pb.Backoff {
 
 	atLeastZero := func(v float64) float64 { return max(v, 0) }
 	return &pb.Backoff{
-		Initial: optional(unlessZero(b.Initial.Seconds()), atLeastZero), Multiplier: unlessZero(b.Multiplier),
-		Max: unlessZero(b.Max.Seconds()), Jitter: optional(unlessZero(b.Jitter), atLeastZero),
+		Initial: optional(nilIfZero(b.Initial.Seconds()), atLeastZero), Multiplier: nilIfZero(b.Multiplier),
+		Max: nilIfZero(b.Max.Seconds()), Jitter: optional(nilIfZero(b.Jitter), atLeastZero),
 	}
 }
 
 func taskOf(t *pb.Task) *Task {
 	return &Task{
 		ID: t.TaskId, Queue: t.Queue, Type: t.Type, Payload: t.Payload, Priority: int(t.Priority), State: State(t.State),
-		Attempt: int(t.Attempt), MaxAttempts: int(t.MaxAttempts), Timeout: duration(t.Timeout), Group: t.Group, UniqueKey: t.UniqueKey,
+		Attempt: int(t.Attempt), MaxAttempts: int(t.MaxAttempts), Timeout: fromSeconds(t.Timeout), Group: t.Group, UniqueKey: t.UniqueKey,
 		Requires: t.Requires, TraceContext: t.TraceContext,
 		CreatedAt: timeOf(t.CreatedAt), RunAt: timeOf(t.RunAt), FinishedAt: timeOf(t.FinishedAt), ExpiresAt: timeOf(t.ExpiresAt),
-		LeaseToken: t.LeaseToken, Fence: t.Fence, LeaseLeft: duration(t.LeaseSeconds), TimeoutLeft: duration(t.TimeoutSecondsLeft),
+		LeaseToken: t.LeaseToken, Fence: t.Fence, LeaseLeft: fromSeconds(t.LeaseSeconds), TimeoutLeft: fromSeconds(t.TimeoutSecondsLeft),
 		LeaseExpiresAt: timeOf(t.LeaseExpiresAt), WorkerID: t.WorkerId, CancelRequested: t.CancelRequested,
 		Result: t.Result, Error: t.Error, WorkflowID: t.WorkflowId, Name: t.Name, Dependencies: t.Dependencies,
 		Schedule: t.Schedule, Occurrence: timeOf(t.Occurrence), Timeline: t.Timeline,
@@ -214,16 +214,17 @@ func tasksOf(tasks []*pb.Task) []*Task {
 	return list
 }
 
-// count converts n without wrapping around to a small number. Negative numbers become the largest one.
-func count(n int) uint32 { return uint32(min(uint64(n), math.MaxUint32)) }
+// clampUint32 converts n to a uint32. Negative and too large values become math.MaxUint32 instead of wrapping around to a small number.
+func clampUint32(n int) uint32 { return uint32(min(uint64(n), math.MaxUint32)) }
 
-func unlessZero[T uint32 | float64](v T) *T {
+func nilIfZero[T uint32 | float64](v T) *T {
 	if v == 0 {
 		return nil
 	}
 	return new(v)
 }
 
+// optional returns a pointer to convert(*v), or nil if v is nil.
 func optional[T, U any](v *T, convert func(T) U) *U {
 	if v == nil {
 		return nil
@@ -231,7 +232,7 @@ func optional[T, U any](v *T, convert func(T) U) *U {
 	return new(convert(*v))
 }
 
-func duration(seconds float64) time.Duration {
+func fromSeconds(seconds float64) time.Duration {
 	return time.Duration(math.Round(seconds*1000)) * time.Millisecond
 }
 

@@ -45,6 +45,7 @@ func JSON[T any](h func(ctx context.Context, t *Task, payload T) error) Handler 
 // Postpone returns an error with which a handler asks to run again after d, without using up an attempt.
 func Postpone(d time.Duration) error { return postponed(max(d, 0)) }
 
+// postponed is the outcome that releases a task for the given delay without using up an attempt.
 type postponed time.Duration
 
 func (p postponed) Error() string { return "postponed by " + time.Duration(p).String() }
@@ -57,13 +58,13 @@ type WorkerConfig struct {
 	StrictOrder bool
 	// Concurrency is the number of handlers that run at the same time. The default is 10.
 	Concurrency int
-	// Lease is how long the tasks of a crashed worker stay leased. The worker sends a heartbeat after each third of it,
-	// so handlers may run longer. The default is 30 seconds.
+	// Lease is how long the tasks of a crashed worker stay leased. The worker renews a lease each time a third of it
+	// has passed, so handlers may run longer. The default is 30 seconds.
 	Lease time.Duration
 	// StopTimeout is the grace period for running handlers after the context of Run is done. The default is 10 seconds. A negative
 	// value cancels them immediately.
 	StopTimeout time.Duration
-	// Labels are compared with NewTask.Requires.
+	// Labels describe the worker. It gets only tasks whose NewTask.Requires they satisfy.
 	Labels map[string]string
 	// Schedules are periodic tasks that Run stores with PutSchedule. Any number of workers may have the same ones. They
 	// stay in the cluster until DeleteSchedule is called. Their queue defaults to the first of Queues. Names are shared by
@@ -71,17 +72,17 @@ type WorkerConfig struct {
 	Schedules []NewSchedule
 	// ID appears in the timelines of tasks. The default is host name and process id.
 	ID string
-	// Logger defaults to slog.Default(). It gets neither payloads nor the errors of handlers, which are in Task.Error.
+	// Logger defaults to slog.Default(). Payloads and handler errors are never logged; see Task.Error for the errors.
 	Logger *slog.Logger
 }
 
 // Worker leases tasks and runs their handlers. Register handlers and middleware before calling Run.
 type Worker struct {
-	q          *Queues
-	cfg        WorkerConfig
-	handlers   map[string]Handler
-	fallback   Handler
-	middleware []Middleware
+	q              *Queues
+	cfg            WorkerConfig
+	handlers       map[string]Handler
+	defaultHandler Handler
+	middleware     []Middleware
 }
 
 // NewWorker returns a worker without handlers.
@@ -107,15 +108,15 @@ func (w *Worker) Handle(taskType string, h Handler) {
 }
 
 // HandleDefault registers the handler of all other types. Without it, the worker leaves such tasks to other workers.
-func (w *Worker) HandleDefault(h Handler) { w.fallback = h }
+func (w *Worker) HandleDefault(h Handler) { w.defaultHandler = h }
 
 // Use adds middleware to all handlers. The first one is the outermost.
 func (w *Worker) Use(m ...Middleware) { w.middleware = append(w.middleware, m...) }
 
 // The phases of a shutdown after StopTimeout has passed.
 const (
-	handlerGrace = 2 * time.Second // for cancelled handlers to return
-	reportGrace  = 5 * time.Second // for the last calls to the cluster
+	handlerGracePeriod = 2 * time.Second // for cancelled handlers to return
+	reportGracePeriod  = 5 * time.Second // for the last calls to the cluster
 )
 
 // run is the state of one call of Worker.Run.
@@ -123,20 +124,20 @@ type run struct {
 	q       *Queues
 	cfg     WorkerConfig
 	handler Handler
-	types   []string // nil means all
+	types   []string // task types to lease; nil means all
 
-	// A shutdown cancels these contexts in this order.
-	leasing   context.Context // the worker takes new tasks
-	handling  context.Context // handlers may keep running
-	awaiting  context.Context // the worker waits for handlers to return
-	reporting context.Context // the worker calls the cluster
+	// A shutdown cancels these contexts in order. Each comment says what continues until that context is canceled.
+	leasingCtx context.Context // the worker takes new tasks
+	handlerCtx context.Context // handlers may keep running
+	awaitCtx   context.Context // the worker waits for handlers to return
+	reportCtx  context.Context // the worker calls the cluster
 
-	stop      context.CancelFunc // ends leasing
-	work      sync.WaitGroup
-	fatal     atomic.Pointer[error]
-	abandoned atomic.Int64 // handlers that did not return
-	hung      atomic.Int64 // handlers whose context ended more than hungAfter ago
-	running   sync.Map     // task id → *atomic.Bool for each running handler; true if it is ignoring cancellation
+	stopLeasing context.CancelFunc // cancels leasingCtx
+	wg          sync.WaitGroup
+	fatalErr    atomic.Pointer[error]
+	abandoned   atomic.Int64 // handlers that did not return
+	hung        atomic.Int64 // handlers whose context ended more than hungTimeout ago
+	running     sync.Map     // task id → *atomic.Bool for each running handler; true if it is ignoring cancellation
 }
 
 // Run processes tasks until ctx is done, and keeps retrying during cluster outages. It returns early only if the configuration is
@@ -146,43 +147,49 @@ type run struct {
 // their tasks without using up an attempt. It returns at most 7 seconds later. The result is nil unless a handler ignores its
 // context and is still running. That handler's task is released too, so the process should exit.
 func (w *Worker) Run(ctx context.Context) error {
-	if err := w.check(); err != nil {
+	if err := w.validate(); err != nil {
 		return err
 	}
+
 	r := &run{q: w.q, cfg: w.cfg, handler: w.route}
 	for _, m := range slices.Backward(w.middleware) {
 		r.handler = m(r.handler)
 	}
-	if w.fallback == nil {
+	if w.defaultHandler == nil {
 		r.types = slices.Sorted(maps.Keys(w.handlers))
 	}
+
 	var cancelHandlers, abandonHandlers, cancelCalls context.CancelCauseFunc
-	r.reporting, cancelCalls = context.WithCancelCause(context.WithoutCancel(ctx))
+	r.reportCtx, cancelCalls = context.WithCancelCause(context.WithoutCancel(ctx))
 	defer cancelCalls(nil)
-	r.awaiting, abandonHandlers = context.WithCancelCause(r.reporting)
-	r.handling, cancelHandlers = context.WithCancelCause(r.awaiting)
-	r.leasing, r.stop = context.WithCancel(ctx)
-	defer r.stop()
+	r.awaitCtx, abandonHandlers = context.WithCancelCause(r.reportCtx)
+	r.handlerCtx, cancelHandlers = context.WithCancelCause(r.awaitCtx)
+	r.leasingCtx, r.stopLeasing = context.WithCancel(ctx)
+	defer r.stopLeasing()
 
 	for _, s := range w.cfg.Schedules {
-		r.work.Go(func() { r.putSchedule(s) })
+		r.wg.Go(func() { r.putSchedule(s) })
 	}
+
 	slots := newSlots(w.cfg.Concurrency, len(w.cfg.Queues), w.cfg.StrictOrder)
 	for i, name := range w.cfg.Queues {
-		r.work.Go(func() { r.fetch(name, slots.queues[i]) })
+		r.wg.Go(func() { r.fetch(name, slots.queues[i]) })
 	}
+
 	select {
-	case <-r.leasing.Done():
+	case <-r.leasingCtx.Done():
 	case <-w.q.c.Done():
 		r.abort(conn.ErrClosed)
 	}
 
+	// Shut down in phases: cancel the handlers, stop waiting for them, and finally cancel the remaining calls to the cluster.
 	timeout := min(max(w.cfg.StopTimeout, 0), 365*24*time.Hour) // the sums must not overflow
 	defer time.AfterFunc(timeout, func() { cancelHandlers(ErrStopped) }).Stop()
-	defer time.AfterFunc(timeout+handlerGrace, func() { abandonHandlers(ErrStopped) }).Stop()
-	defer time.AfterFunc(timeout+handlerGrace+reportGrace, func() { cancelCalls(ErrStopped) }).Stop()
-	r.work.Wait()
-	if err := r.fatal.Load(); err != nil {
+	defer time.AfterFunc(timeout+handlerGracePeriod, func() { abandonHandlers(ErrStopped) }).Stop()
+	defer time.AfterFunc(timeout+handlerGracePeriod+reportGracePeriod, func() { cancelCalls(ErrStopped) }).Stop()
+	r.wg.Wait()
+
+	if err := r.fatalErr.Load(); err != nil {
 		return *err
 	}
 	if n := r.abandoned.Load(); n > 0 {
@@ -191,11 +198,11 @@ func (w *Worker) Run(ctx context.Context) error {
 	return nil
 }
 
-func (w *Worker) check() error {
+func (w *Worker) validate() error {
 	switch {
 	case len(w.cfg.Queues) == 0:
 		return fmt.Errorf("%w: the worker has no queues", conn.ErrInvalid)
-	case len(w.handlers) == 0 && w.fallback == nil:
+	case len(w.handlers) == 0 && w.defaultHandler == nil:
 		return fmt.Errorf("%w: the worker has no handlers; call Handle before Run", conn.ErrInvalid)
 	case w.cfg.Concurrency < 0:
 		return fmt.Errorf("%w: the worker's concurrency is negative", conn.ErrInvalid)
@@ -209,21 +216,22 @@ func (w *Worker) route(ctx context.Context, t *Task) error {
 	if h := w.handlers[t.Type]; h != nil {
 		return h(ctx, t)
 	}
-	return w.fallback(ctx, t)
+	return w.defaultHandler(ctx, t)
 }
 
 // abort stops the worker. Run returns the first such error.
 func (r *run) abort(err error) {
-	r.fatal.CompareAndSwap(nil, &err)
-	r.stop()
+	r.fatalErr.CompareAndSwap(nil, &err)
+	r.stopLeasing()
 }
 
+// putSchedule stores one of WorkerConfig.Schedules, retrying until it succeeds or the worker stops.
 func (r *run) putSchedule(s NewSchedule) {
 	s.Task.Queue = cmp.Or(s.Task.Queue, r.cfg.Queues[0])
 	for failures := 0; ; failures++ {
-		_, err := r.q.putSchedule(r.leasing, s, true)
+		_, err := r.q.putSchedule(r.leasingCtx, s, true)
 		switch {
-		case err == nil || r.leasing.Err() != nil:
+		case err == nil || r.leasingCtx.Err() != nil:
 			return
 		case isNonRetryable(err), errors.Is(err, conn.ErrConflict):
 			r.abort(fmt.Errorf("schedule %q: %w", s.Name, err))
@@ -231,6 +239,6 @@ func (r *run) putSchedule(s NewSchedule) {
 		case failures == 0:
 			r.cfg.Logger.Warn("cannot store a schedule, retrying", "schedule", s.Name, "error", err)
 		}
-		_ = sleep.For(r.leasing, backoff(failures, maxErrorPause))
+		_ = sleep.For(r.leasingCtx, backoff(failures, maxErrorBackoff))
 	}
 }

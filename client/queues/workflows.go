@@ -17,8 +17,8 @@ func (q *Queues) workflows() pb.WorkflowsClient { return pb.NewWorkflowsClient(q
 // Submit enqueues all tasks of a workflow, or none. Each needs a Name and a Queue. If a workflow with this id and the
 // same tasks exists, Submit returns it.
 func (q *Queues) Submit(ctx context.Context, id string, tasks []NewTask) (*Workflow, error) {
-	tasks = traced(tasks, q.traceContext(ctx))
-	return conn.Call(ctx, q.c, conn.Idempotent, q.workflows().Submit, &pb.SubmitRequest{WorkflowId: id, Tasks: protos(tasks)})
+	tasks = withTraceContext(tasks, q.traceContext(ctx))
+	return conn.Call(ctx, q.c, conn.Idempotent, q.workflows().Submit, &pb.SubmitRequest{WorkflowId: id, Tasks: tasksToProto(tasks)})
 }
 
 // Workflow returns a workflow with the states of its tasks.
@@ -30,11 +30,11 @@ func (q *Queues) Workflow(ctx context.Context, id string) (*Workflow, error) {
 type WorkflowSummary = pb.WorkflowSummary
 
 // Workflows yields the workflows whose ids begin with prefix, in no particular order. state is running, completed, failed or
-// cancelled, or empty for all. It ends after the first error.
+// cancelled, or empty for all. It stops after the first error.
 func (q *Queues) Workflows(ctx context.Context, prefix, state string) iter.Seq2[*WorkflowSummary, error] {
 	return conn.Pages("", func(token string) ([]*WorkflowSummary, string, error) {
-		r, err := conn.Call(ctx, q.c, conn.QuickRead, q.workflows().ListWorkflows, &pb.ListWorkflowsRequest{Prefix: prefix, State: state, PageToken: token})
-		return r.GetWorkflows(), r.GetNextPageToken(), err
+		resp, err := conn.Call(ctx, q.c, conn.QuickRead, q.workflows().ListWorkflows, &pb.ListWorkflowsRequest{Prefix: prefix, State: state, PageToken: token})
+		return resp.GetWorkflows(), resp.GetNextPageToken(), err
 	})
 }
 

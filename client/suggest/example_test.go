@@ -30,8 +30,8 @@ func Example() {
 	}
 
 	found, err := shop.Complete(ctx, "macbok")
-	for _, one := range found {
-		fmt.Println(one.Text)
+	for _, suggestion := range found {
+		fmt.Println(suggestion.Text)
 	}
 
 	fmt.Println(err, shop.Report(ctx, &suggest.Event{Type: suggest.Clicked, Text: "MacBook Air", User: "ann", Position: 1}))

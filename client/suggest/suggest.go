@@ -28,7 +28,7 @@ type (
 	Result = pb.Suggestions
 	// Suggestion is a single suggested phrase.
 	Suggestion = pb.Suggestion
-	// Event is something that a user has done with a phrase.
+	// Event records that a phrase was searched for, shown, clicked or led to a conversion.
 	Event = pb.SuggestEvent
 	// Rule is a ban, a pin or a boost.
 	Rule = pb.SuggestRule
@@ -68,24 +68,24 @@ type Index struct {
 // New is used by package client. Applications call client.Client.Suggest instead.
 func New(c *conn.Conn, index string) *Index { return &Index{c, pb.NewSuggestClient(c), index} }
 
-func (x *Index) ref() *pb.SuggestIndexRequest { return &pb.SuggestIndexRequest{Index: x.name} }
+func (x *Index) indexRequest() *pb.SuggestIndexRequest { return &pb.SuggestIndexRequest{Index: x.name} }
 
 // Put creates the index, or replaces its settings. If settings is nil, the defaults are used.
 func (x *Index) Put(ctx context.Context, settings *Settings) (*Settings, error) {
-	q := &Settings{}
-	proto.Merge(q, settings)
-	q.Index = x.name
-	return conn.Call(ctx, x.c, conn.Idempotent, x.api.PutIndex, q)
+	req := &Settings{}
+	proto.Merge(req, settings)
+	req.Index = x.name
+	return conn.Call(ctx, x.c, conn.Idempotent, x.api.PutIndex, req)
 }
 
 // Get returns the settings.
 func (x *Index) Get(ctx context.Context) (*Settings, error) {
-	return conn.Call(ctx, x.c, conn.ReadOnly, x.api.GetIndex, x.ref())
+	return conn.Call(ctx, x.c, conn.ReadOnly, x.api.GetIndex, x.indexRequest())
 }
 
 // Delete deletes the index with its phrases, rules and users.
 func (x *Index) Delete(ctx context.Context) error {
-	_, err := conn.Call(ctx, x.c, conn.NotIdempotent, x.api.DeleteIndex, x.ref())
+	_, err := conn.Call(ctx, x.c, conn.NotIdempotent, x.api.DeleteIndex, x.indexRequest())
 	return err
 }
 
@@ -97,10 +97,10 @@ func (x *Index) Complete(ctx context.Context, text string) ([]*Suggestion, error
 
 // Query is like Complete, but also accepts a user, a limit and alternative transcriptions.
 func (x *Index) Query(ctx context.Context, query *Query) (*Result, error) {
-	q := &Query{}
-	proto.Merge(q, query)
-	q.Index = x.name
-	return conn.Call(ctx, x.c, conn.QuickRead, x.api.Complete, q)
+	req := &Query{}
+	proto.Merge(req, query)
+	req.Index = x.name
+	return conn.Call(ctx, x.c, conn.QuickRead, x.api.Complete, req)
 }
 
 // Import adds or replaces any number of phrases, using as many requests as needed. Existing phrases keep their search counts.
@@ -116,15 +116,15 @@ func (x *Index) Import(ctx context.Context, phrases ...*Phrase) (*Imported, erro
 			req.Phrases, size = append(req.Phrases, next), size+proto.Size(next)
 		}
 
-		r, err := conn.Call(ctx, x.c, conn.Keyed, x.api.PutPhrases, req)
+		resp, err := conn.Call(ctx, x.c, conn.Keyed, x.api.PutPhrases, req)
 		if err != nil {
 			return all, err
 		}
 
-		for _, rejected := range r.Rejected {
+		for _, rejected := range resp.Rejected {
 			rejected.Number += uint32(done)
 		}
-		all.Stored, all.Rejected, done = all.Stored+r.Stored, append(all.Rejected, r.Rejected...), done+len(req.Phrases)
+		all.Stored, all.Rejected, done = all.Stored+resp.Stored, append(all.Rejected, resp.Rejected...), done+len(req.Phrases)
 	}
 
 	return all, nil
@@ -134,8 +134,8 @@ func (x *Index) Import(ctx context.Context, phrases ...*Phrase) (*Imported, erro
 // they are banned.
 func (x *Index) DeletePhrases(ctx context.Context, texts ...string) error {
 	const textsPerCall = 2000
-	for some := range slices.Chunk(texts, textsPerCall) {
-		if _, err := conn.Call(ctx, x.c, conn.Keyed, x.api.DeletePhrases, &pb.DeleteSuggestPhrasesRequest{Index: x.name, Texts: some}); err != nil {
+	for chunk := range slices.Chunk(texts, textsPerCall) {
+		if _, err := conn.Call(ctx, x.c, conn.Keyed, x.api.DeletePhrases, &pb.DeleteSuggestPhrasesRequest{Index: x.name, Texts: chunk}); err != nil {
 			return err
 		}
 	}
@@ -153,24 +153,24 @@ func (x *Index) Stats(ctx context.Context, days int) (*Stats, error) {
 	return conn.Call(ctx, x.c, conn.ReadOnly, x.api.GetStats, &pb.SuggestStatsRequest{Index: x.name, Days: uint32(days)})
 }
 
-// StatsOf returns the totals of a phrase.
+// StatsOf returns the total counts of one phrase.
 func (x *Index) StatsOf(ctx context.Context, text string) (*Stats, error) {
 	return conn.Call(ctx, x.c, conn.ReadOnly, x.api.GetStats, &pb.SuggestStatsRequest{Index: x.name, Text: text})
 }
 
 // PutRule creates or replaces a rule. It returns when all live nodes apply it.
 func (x *Index) PutRule(ctx context.Context, rule *Rule) error {
-	q := &Rule{}
-	proto.Merge(q, rule)
-	q.Index = x.name
-	_, err := conn.Call(ctx, x.c, conn.Keyed, x.api.PutRule, q)
+	req := &Rule{}
+	proto.Merge(req, rule)
+	req.Index = x.name
+	_, err := conn.Call(ctx, x.c, conn.Keyed, x.api.PutRule, req)
 	return err
 }
 
 // Rules returns all rules, by name.
 func (x *Index) Rules(ctx context.Context) ([]*Rule, error) {
-	r, err := conn.Call(ctx, x.c, conn.ReadOnly, x.api.ListRules, x.ref())
-	return r.GetRules(), err
+	resp, err := conn.Call(ctx, x.c, conn.ReadOnly, x.api.ListRules, x.indexRequest())
+	return resp.GetRules(), err
 }
 
 // DeleteRule deletes a rule.
@@ -196,7 +196,8 @@ func (x *Index) DeleteUser(ctx context.Context, user string) error {
 	return err
 }
 
-// Ticket returns a ticket with which a browser gets suggestions and reports events as one user. With a ttl of 0, it lasts an hour.
+// Ticket returns a short-lived signed token with which a browser can get suggestions and report events as one user. A ttl of 0
+// means one hour.
 func (x *Index) Ticket(ctx context.Context, user string, ttl time.Duration) (*Ticket, error) {
 	return conn.Call(ctx, x.c, conn.Idempotent, x.api.CreateTicket, &pb.SuggestTicketRequest{Index: x.name, User: user, Ttl: ttl.Seconds()})
 }

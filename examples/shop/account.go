@@ -9,8 +9,8 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
 )
 
-// plainWord matches user names and order IDs that are valid in every data type.
-var plainWord = regexp.MustCompile(`^[\pL\pN][\pL\pN._@-]{0,39}$`)
+// validName matches user names and order IDs that are valid in every data type.
+var validName = regexp.MustCompile(`^[\pL\pN][\pL\pN._@-]{0,39}$`)
 
 // userOf returns the logged-in user, or "" for an anonymous visitor.
 func userOf(r *http.Request) string {
@@ -23,7 +23,7 @@ func userOf(r *http.Request) string {
 // logIn accepts any user name without authentication. A real shop would check a password first.
 func (s *shop) logIn(w http.ResponseWriter, r *http.Request) error {
 	login := sessions.Login{UserID: r.FormValue("user")}
-	if !plainWord.MatchString(login.UserID) {
+	if !validName.MatchString(login.UserID) {
 		return client.ErrInvalid
 	}
 

@@ -51,30 +51,33 @@ func run(ctx context.Context, addr, listen string) error {
 		return err
 	}
 	defer c.Close()
+
 	if err := setUp(ctx, c); err != nil {
 		return fmt.Errorf("create the settings: %w", err)
 	}
+
 	listener, err := new(net.ListenConfig).Listen(ctx, "tcp", listen)
 	if err != nil {
 		return err
 	}
+
 	s := &shop{holdfast: c, guard: httpsession.New(c.Sessions()), url: "http://" + listener.Addr().String()}
 	s.guard.Optional = true // anonymous visitors may browse
 	s.guard.Secure = false  // the example has no TLS
 	server := &http.Server{Handler: s.routes(), ReadHeaderTimeout: 10 * time.Second}
 	fmt.Println("the shop is at", s.url)
 
-	parts, ctx := errgroup.WithContext(ctx)
-	context.AfterFunc(ctx, func() { _ = server.Close() }) // Serve reports the end
-	parts.Go(func() error { return s.work(ctx) })
-	parts.Go(func() error { return s.pushMetrics(ctx) })
-	parts.Go(func() error {
+	group, ctx := errgroup.WithContext(ctx)
+	context.AfterFunc(ctx, func() { _ = server.Close() }) // makes Serve return
+	group.Go(func() error { return s.runWorker(ctx) })
+	group.Go(func() error { return s.pushMetrics(ctx) })
+	group.Go(func() error {
 		if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
 			return err
 		}
 		return nil
 	})
-	return parts.Wait()
+	return group.Wait()
 }
 
 func (s *shop) routes() http.Handler {

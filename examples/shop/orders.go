@@ -32,13 +32,14 @@ func (s *shop) buy(w http.ResponseWriter, r *http.Request) error {
 	switch {
 	case err != nil:
 		return err
-	case !plainWord.MatchString(o.ID):
+	case !validName.MatchString(o.ID):
 		return client.ErrInvalid
 	case o.User == "":
 		http.Error(w, "Please log in first.", http.StatusUnauthorized)
 		return nil
 	}
 
+	// Reserve one unit. The decrement is atomic and is not applied if the stock would become negative.
 	sale, err := s.holdfast.Counters().Add(ctx, stockKey(o.Product), -1, counters.Min(0))
 	if err != nil {
 		return err
@@ -49,14 +50,14 @@ func (s *shop) buy(w http.ResponseWriter, r *http.Request) error {
 		return nil
 	}
 
-	err = s.place(ctx, o)
-	if err != nil && !errors.Is(err, client.ErrOutcomeUnknown) { // the order was definitely not created
+	err = s.placeOrder(ctx, o)
+	if err != nil && !errors.Is(err, client.ErrOutcomeUnknown) { // no order was created, so put the unit back in stock
 		if _, err := s.holdfast.Counters().Add(ctx, stockKey(o.Product), 1); err != nil {
 			return err
 		}
 	}
 
-	if err := unlessExists(err); err != nil { // a form may be sent twice
+	if err := ignoreConflict(err); err != nil { // a form may be sent twice
 		return err
 	}
 
@@ -64,8 +65,8 @@ func (s *shop) buy(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
-// place enqueues the order for the workers and records an activity event.
-func (s *shop) place(ctx context.Context, o order) error {
+// placeOrder enqueues the order for the workers and records an activity event.
+func (s *shop) placeOrder(ctx context.Context, o order) error {
 	payload, err := json.Marshal(o)
 	if err != nil {
 		return err
@@ -83,14 +84,15 @@ func (s *shop) place(ctx context.Context, o order) error {
 	return nil
 }
 
-// work runs a worker that fulfils orders until ctx is done.
-func (s *shop) work(ctx context.Context) error {
+// runWorker runs a worker that fulfils orders until ctx is done.
+func (s *shop) runWorker(ctx context.Context) error {
 	w := s.holdfast.Queues().NewWorker(queues.WorkerConfig{Queues: []string{name}})
 	w.Handle("order", queues.JSON(s.fulfil))
 	return w.Run(ctx)
 }
 
-// fulfil may run more than once for an order. The idempotency keys ensure a single invoice and a single notification.
+// fulfil uploads the invoice of an order and notifies the customer. It may run more than once for an order, so idempotency
+// keys ensure a single invoice and a single notification.
 func (s *shop) fulfil(ctx context.Context, t *queues.Task, o order) error {
 	text := strings.NewReader(fmt.Sprintf("Invoice for %s\n\n%s: %d euros\n", o.User, o.Product, catalog()[o.Product]))
 	options := files.UploadOptions{Name: "Invoice for " + o.Product, Owner: o.User, Key: "invoice-" + t.ID}

@@ -30,8 +30,8 @@ func productOf(r *http.Request) (string, error) {
 	return product, nil
 }
 
-// unlessExists returns err, or nil if err only says that the object already exists.
-func unlessExists(err error) error {
+// ignoreConflict returns err, or nil if err only says that the object already exists.
+func ignoreConflict(err error) error {
 	if errors.Is(err, client.ErrConflict) {
 		return nil
 	}
@@ -55,7 +55,7 @@ func setUp(ctx context.Context, c *client.Client) error {
 	_, projectErr := c.Activity(name).Put(ctx, nil)
 
 	_, indexErr := c.Suggest(name).Put(ctx, &suggest.Settings{Language: "en"})
-	if err := errors.Join(unlessExists(policyErr), unlessExists(flagErr), templateErr, spaceErr, projectErr, indexErr); err != nil {
+	if err := errors.Join(ignoreConflict(policyErr), ignoreConflict(flagErr), templateErr, spaceErr, projectErr, indexErr); err != nil {
 		return err
 	}
 

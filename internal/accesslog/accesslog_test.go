@@ -27,7 +27,7 @@ func TestParse(t *testing.T) {
 		"unclosed request": `1.2.3.4 - - [17/May/2015:10:05:03 +0000] "GET / HTTP/1.1 200 1`,
 	} {
 		if _, err := Parse(line); err == nil {
-			t.Errorf("%s: accepted", name)
+			t.Errorf("%s: Parse succeeded, want an error", name)
 		}
 	}
 

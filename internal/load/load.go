@@ -44,31 +44,31 @@ type Result struct {
 // Run generates the load until Load.Duration has passed or ctx ends.
 func (l Load) Run(ctx context.Context, do Work) Result {
 	begin := time.Now()
-	times := make([]histogram, min(l.Callers, histograms))
+	latencies := make([]histogram, min(l.Callers, maxHistograms))
 
-	tallies := make([]tally, l.Callers)
-	var running sync.WaitGroup
+	stats := make([]callerStats, l.Callers)
+	var wg sync.WaitGroup
 	for caller := range l.Callers {
-		running.Go(func() { tallies[caller] = l.caller(ctx, begin, caller, do, &times[caller%len(times)]) })
+		wg.Go(func() { stats[caller] = l.runCaller(ctx, begin, caller, do, &latencies[caller%len(latencies)]) })
 	}
-	running.Wait()
+	wg.Wait()
 
 	r := Result{Duration: max(0, min(time.Since(begin)-l.Warmup, l.Duration))}
-	for i := range tallies {
-		t := &tallies[i]
-		r.Ops += t.done
+	for i := range stats {
+		t := &stats[i]
+		r.Ops += t.ops
 		r.Errors += t.errors
 		r.Unknown += t.unknown
 		r.Max = max(r.Max, t.max)
 
 		if r.SampleError == nil {
-			r.SampleError = t.failure
+			r.SampleError = t.lastErr
 		}
 	}
 
 	var all histogram
-	for i := range times {
-		all.merge(&times[i])
+	for i := range latencies {
+		all.merge(&latencies[i])
 	}
 
 	quantile := func(q float64) time.Duration { return min(all.quantile(q), r.Max) }
@@ -79,18 +79,18 @@ func (l Load) Run(ctx context.Context, do Work) Result {
 	return r
 }
 
-// tally contains the results of one caller.
-type tally struct {
-	done, errors, unknown uint64
-	max                   time.Duration
-	failure               error // the last error
+// callerStats contains the results of one caller.
+type callerStats struct {
+	ops, errors, unknown uint64
+	max                  time.Duration
+	lastErr              error // the last error
 }
 
-// caller runs the loop of one caller.
-func (l Load) caller(ctx context.Context, begin time.Time, caller int, do Work, h *histogram) (t tally) {
-	from := begin.Add(l.Warmup)
-	to := begin.Add(l.Warmup + l.Duration)
-	next := l.keys(caller)
+// runCaller runs the loop of one caller.
+func (l Load) runCaller(ctx context.Context, begin time.Time, caller int, do Work, h *histogram) (t callerStats) {
+	measureStart := begin.Add(l.Warmup)
+	measureEnd := begin.Add(l.Warmup + l.Duration)
+	nextKey := l.keyGenerator(caller)
 
 	sample := max(l.Sample, 1)
 	start := time.Now()
@@ -105,19 +105,19 @@ func (l Load) caller(ctx context.Context, begin time.Time, caller int, do Work, 
 			start = time.Now()
 		}
 
-		if !start.Before(to) || ctx.Err() != nil {
+		if !start.Before(measureEnd) || ctx.Err() != nil {
 			return t
 		}
 
-		err := do(ctx, caller, next())
+		err := do(ctx, caller, nextKey())
 		if err != nil && ctx.Err() != nil {
 			return t // the run was interrupted, so this is not an error of the cluster
 		}
 
 		switch {
-		case start.Before(from):
+		case start.Before(measureStart): // warm-up
 		case err == nil:
-			t.done++
+			t.ops++
 			if n%sample == 0 || l.PerSecond > 0 {
 				d := time.Since(start)
 				h.add(d)
@@ -125,23 +125,24 @@ func (l Load) caller(ctx context.Context, begin time.Time, caller int, do Work, 
 			}
 		case l.Unknown != nil && l.Unknown(err):
 			t.unknown++
-			t.failure = err
+			t.lastErr = err
 		default:
 			t.errors++
-			t.failure = err
+			t.lastErr = err
 		}
 	}
 }
 
-// keys returns a function that returns the next key.
-func (l Load) keys(caller int) func() int {
+// keyGenerator returns a function that returns the next key.
+func (l Load) keyGenerator(caller int) func() int {
 	keys := max(l.Keys, 1)
 	if l.Zipf > 1 {
 		z := rand.NewZipf(rand.New(rand.NewPCG(uint64(caller), 1)), l.Zipf, 1, uint64(keys-1))
 		return func() int { return int(z.Uint64()) }
 	}
 
-	// Each caller goes through the keys with its own step, which is faster than a random generator.
+	// Each caller goes through the keys with its own stride, which is faster than a random generator. The prime 7919
+	// spreads the callers' starting points.
 	key := caller * 7919 % keys
 	step := 1 + 2*(caller%50)
 	return func() int {
@@ -153,10 +154,11 @@ func (l Load) keys(caller int) func() int {
 // histogram counts latencies. Each power of two has 32 buckets, so the error of a quantile is at most about 3 %.
 type histogram struct{ buckets [64 * 32]atomic.Uint64 }
 
-// histograms is the maximum number of histograms. One per caller would not fit in the CPU caches, and a single shared one
+// maxHistograms is the maximum number of histograms. One per caller would not fit in the CPU caches, and a single shared one
 // would be contended.
-const histograms = 8
+const maxHistograms = 8
 
+// bucketOf returns the index of the bucket for d, which depends on the magnitude of d and its six most significant bits.
 func bucketOf(d time.Duration) int {
 	v := uint64(max(d, 0))
 	if v < 32 {
@@ -166,8 +168,8 @@ func bucketOf(d time.Duration) int {
 	return (shift+1)*32 + int(v>>shift) - 32
 }
 
-// bucketTop returns the largest duration in a bucket.
-func bucketTop(b int) time.Duration {
+// bucketUpperBound returns the largest duration in a bucket.
+func bucketUpperBound(b int) time.Duration {
 	if b < 32 {
 		return time.Duration(b)
 	}
@@ -193,7 +195,7 @@ func (h *histogram) quantile(q float64) time.Duration {
 	rank := min(uint64(q*float64(count))+1, count)
 	for i := range h.buckets {
 		if seen += h.buckets[i].Load(); seen > 0 && seen >= rank {
-			return bucketTop(i)
+			return bucketUpperBound(i)
 		}
 	}
 	return 0 // the histogram is empty

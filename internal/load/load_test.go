@@ -12,9 +12,9 @@ import (
 
 func TestHistogramQuantilesAreAtMost4PercentTooHigh(t *testing.T) {
 	for _, d := range []time.Duration{0, 1, 31, 32, 33, 63, 64, 1000, 123456, time.Millisecond, 3 * time.Second, time.Hour} {
-		top := bucketTop(bucketOf(d))
+		top := bucketUpperBound(bucketOf(d))
 		if top < d || float64(top) > float64(d)*1.04+1 {
-			t.Errorf("%v is in the bucket that ends at %v", d, top)
+			t.Errorf("upper bound of the bucket for %v = %v, want at most 4 percent more", d, top)
 		}
 	}
 
@@ -24,7 +24,7 @@ func TestHistogramQuantilesAreAtMost4PercentTooHigh(t *testing.T) {
 	}
 
 	if p := h.quantile(0.5); p < 500*time.Microsecond || p > 520*time.Microsecond {
-		t.Errorf("median %v", p)
+		t.Errorf("quantile(0.5) = %v, want 500µs to 520µs", p)
 	}
 	if p := h.quantile(1); p < time.Millisecond || p > 1040*time.Microsecond {
 		t.Errorf("maximum %v, want about 1ms", p)
@@ -34,14 +34,14 @@ func TestHistogramQuantilesAreAtMost4PercentTooHigh(t *testing.T) {
 	}
 }
 
-func TestRunExcludesTheWarmUpAndReportsErrors(t *testing.T) {
+func TestRunExcludesWarmupAndReportsErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := Load{Callers: 4, Keys: 10, Warmup: time.Second, Duration: 2 * time.Second}
 		boom := errors.New("boom")
 		r := l.Run(t.Context(), func(_ context.Context, caller, key int) error {
 			time.Sleep(10 * time.Millisecond)
 			if key < 0 || key >= 10 {
-				t.Errorf("key %d", key)
+				t.Errorf("key = %d, want 0 to 9", key)
 			}
 			if caller == 3 {
 				return boom
@@ -49,11 +49,11 @@ func TestRunExcludesTheWarmUpAndReportsErrors(t *testing.T) {
 			return nil
 		})
 		if r.Ops != 600 || r.Errors != 200 || r.PerSecond != 300 || !errors.Is(r.SampleError, boom) {
-			t.Errorf("got %+v", r)
+			t.Errorf("Run() = %+v, want 600 operations at 300 ops/s and 200 errors", r)
 		}
 
 		if r.P50 < 10*time.Millisecond || r.P50 > 11*time.Millisecond {
-			t.Errorf("median %v", r.P50)
+			t.Errorf("P50 = %v, want 10ms to 11ms", r.P50)
 		}
 	})
 }
@@ -72,7 +72,7 @@ func TestInterruptedRunReturnsItsResults(t *testing.T) {
 }
 
 // If the cluster hangs for a second, the latencies must include the operations that were due in that second.
-func TestLatenciesAtAFixedRateIncludeDelayedOperations(t *testing.T) {
+func TestFixedRateLatencyIncludesQueueingDelay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := 0
 		l := Load{Callers: 1, Keys: 1, Duration: 10 * time.Second, PerSecond: 100}
@@ -83,7 +83,7 @@ func TestLatenciesAtAFixedRateIncludeDelayedOperations(t *testing.T) {
 			return nil
 		})
 		if r.Ops != 1000 || r.P50 > time.Millisecond || r.P95 < 400*time.Millisecond || r.Max < time.Second {
-			t.Errorf("got %+v", r)
+			t.Errorf("Run() = %+v, want 1000 operations whose P95 and Max include the stall", r)
 		}
 	})
 }

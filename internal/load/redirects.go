@@ -12,7 +12,7 @@ import (
 )
 
 const (
-	browser      = "Mozilla/5.0 (X11; Linux x86_64; rv:128.0) Gecko/20100101 Firefox/128.0"
+	userAgent    = "Mozilla/5.0 (X11; Linux x86_64; rv:128.0) Gecko/20100101 Firefox/128.0"
 	visitTimeout = 10 * time.Second
 )
 
@@ -35,13 +35,13 @@ func RedirectsTLS(addrs, codes []string, callers int, config *tls.Config) (work 
 	visitors := make([]visitor, callers)
 	for i := range visitors {
 		visitors[i].dial = dial
-		visitors[i].at = i % len(addrs)
+		visitors[i].addrIndex = i % len(addrs)
 	}
 
 	work = func(ctx context.Context, caller, key int) (err error) {
 		v := &visitors[caller]
 		for range len(addrs) + 1 { // try the first address twice: its server may have restarted since the last request
-			if err = v.visit(ctx, addrs[v.at], codes[key]); err == nil {
+			if err = v.visit(ctx, addrs[v.addrIndex], codes[key]); err == nil {
 				return nil
 			}
 
@@ -49,7 +49,7 @@ func RedirectsTLS(addrs, codes []string, callers int, config *tls.Config) (work 
 			if errors.Is(err, errNoRedirect) || ctx.Err() != nil {
 				return err
 			}
-			v.at = (v.at + 1) % len(addrs)
+			v.addrIndex = (v.addrIndex + 1) % len(addrs)
 		}
 		return err
 	}
@@ -63,8 +63,9 @@ func RedirectsTLS(addrs, codes []string, callers int, config *tls.Config) (work 
 
 var errNoRedirect = errors.New("want 302")
 
+// visitor is the HTTP connection of one caller.
 type visitor struct {
-	at        int // index of its address
+	addrIndex int // index of the current server in addrs
 	dial      func(ctx context.Context, network, addr string) (net.Conn, error)
 	conn      net.Conn // nil until the next visit
 	responses *bufio.Reader
@@ -81,7 +82,7 @@ func (v *visitor) visit(ctx context.Context, addr, code string) (err error) {
 	if err := v.conn.SetDeadline(time.Now().Add(visitTimeout)); err != nil {
 		return err
 	}
-	if _, err := fmt.Fprintf(v.conn, "GET /%s HTTP/1.1\r\nHost: %s\r\nUser-Agent: %s\r\n\r\n", code, addr, browser); err != nil {
+	if _, err := fmt.Fprintf(v.conn, "GET /%s HTTP/1.1\r\nHost: %s\r\nUser-Agent: %s\r\n\r\n", code, addr, userAgent); err != nil {
 		return err
 	}
 

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestVisitorsMoveOnOnlyIfTheirServerIsUnavailable(t *testing.T) {
+func TestRedirectsFailOverOnlyIfServerIsUnavailable(t *testing.T) {
 	redirect := http.RedirectHandler("/target", http.StatusFound)
 	first := httptest.NewServer(http.NotFoundHandler())
 	second := httptest.NewServer(redirect)

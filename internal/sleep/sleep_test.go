@@ -8,36 +8,36 @@ import (
 	"time"
 )
 
-func TestForEndsAfterItsTimeOrWithItsContext(t *testing.T) {
+func TestForReturnsAfterDurationOrCancellation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 		defer cancel()
 
 		for _, step := range []struct {
-			asked, slept time.Duration
-			err          error
+			requested, slept time.Duration
+			err              error
 		}{
 			{-time.Second, 0, nil},
 			{time.Second, time.Second, nil},
 			{time.Hour, 2 * time.Second, context.DeadlineExceeded},
 			{0, 0, context.DeadlineExceeded},
 		} {
-			begun := time.Now()
-			err := For(ctx, step.asked)
-			if slept := time.Since(begun); slept != step.slept || !errors.Is(err, step.err) {
-				t.Errorf("For(%v) took %v and returned %v, want %v and %v", step.asked, slept, err, step.slept, step.err)
+			start := time.Now()
+			err := For(ctx, step.requested)
+			if slept := time.Since(start); slept != step.slept || !errors.Is(err, step.err) {
+				t.Errorf("For(%v) took %v and returned %v, want %v and %v", step.requested, slept, err, step.slept, step.err)
 			}
 		}
 	})
 }
 
-func TestJitteredWaitsBetweenHalfAndAllOfItsTime(t *testing.T) {
+func TestJitteredSleepsBetweenHalfAndFullDuration(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		times := make(map[time.Duration]bool)
 		for range 100 {
-			begun := time.Now()
+			start := time.Now()
 			err := Jittered(t.Context(), time.Second)
-			slept := time.Since(begun)
+			slept := time.Since(start)
 			if err != nil || slept < time.Second/2 || slept > time.Second {
 				t.Fatalf("slept %v with error %v, want 0.5 to 1 s", slept, err)
 			}
@@ -50,7 +50,7 @@ func TestJitteredWaitsBetweenHalfAndAllOfItsTime(t *testing.T) {
 	})
 }
 
-func TestLoopsWithDifferentPeriodsTickTogether(t *testing.T) {
+func TestUntilTickAlignsDifferentPeriods(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		time.Sleep(870 * time.Millisecond) // the clock of the bubble began at a full second
 		if short, long := UntilTick(250*time.Millisecond), UntilTick(time.Second); short != 130*time.Millisecond || long != short {

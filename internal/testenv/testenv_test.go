@@ -2,7 +2,7 @@ package testenv
 
 import "testing"
 
-// recorder notes how a test ended first, instead of ending it.
+// recorder is a testing.TB that records the first call of Fatalf or Skipf instead of stopping the test.
 type recorder struct {
 	testing.TB
 	ended string
@@ -17,7 +17,7 @@ func (r *recorder) end(how string) {
 func (r *recorder) Fatalf(string, ...any) { r.end("failed") }
 func (r *recorder) Skipf(string, ...any)  { r.end("skipped") }
 
-func TestAMissingProgramFailsOnlyIfToolsAreRequired(t *testing.T) {
+func TestNeedProgramFailsOnlyIfToolsAreRequired(t *testing.T) {
 	for required, want := range map[string]string{"": "skipped", "1": "failed"} {
 		t.Setenv("HOLDFAST_REQUIRE_TOOLS", required)
 		r := &recorder{TB: t}

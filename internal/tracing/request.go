@@ -13,18 +13,18 @@ import (
 // Request is a client request. Its span is created only in Begin, once the request is authorized and its operation is known,
 // so unauthenticated clients cannot create spans and no client can choose span names.
 type Request struct {
-	protocol string
-	parent   trace.SpanContext
-	arrived  time.Time
-	begun    atomic.Bool
-	span     atomic.Pointer[trace.Span] // nil unless it is sampled
+	protocol  string
+	parent    trace.SpanContext
+	arrivedAt time.Time
+	begun     atomic.Bool
+	span      atomic.Pointer[trace.Span] // nil unless it is sampled
 }
 
 type requestKey struct{}
 
 // Accept records the arrival of a request. An invalid traceparent is ignored. The caller must call End or EndCall.
 func Accept(ctx context.Context, protocol, traceparent string) (context.Context, *Request) {
-	r := &Request{protocol: protocol, parent: parse(traceparent), arrived: time.Now()}
+	r := &Request{protocol: protocol, parent: parse(traceparent), arrivedAt: time.Now()}
 	return context.WithValue(ctx, requestKey{}, r), r
 }
 
@@ -45,16 +45,16 @@ func (t *Tracer) Begin(ctx context.Context, operation string) context.Context {
 		return ctx
 	}
 
-	_, span := t.requests.Start(under(r.parent), operation, trace.WithSpanKind(trace.SpanKindServer),
-		trace.WithTimestamp(r.arrived), trace.WithAttributes(keyProtocol.String(r.protocol)))
+	_, span := t.requests.Start(contextWithParent(r.parent), operation, trace.WithSpanKind(trace.SpanKindServer),
+		trace.WithTimestamp(r.arrivedAt), trace.WithAttributes(keyProtocol.String(r.protocol)))
 	if span.SpanContext().IsSampled() {
 		r.span.Store(&span)
 	}
 	return r.Callers().Context(ctx)
 }
 
-// sampled returns the request's span, or nil. Like all methods of Request, it accepts a nil receiver.
-func (r *Request) sampled() trace.Span {
+// sampledSpan returns the request's span, or nil. Like all methods of Request, it accepts a nil receiver.
+func (r *Request) sampledSpan() trace.Span {
 	if r != nil {
 		if span := r.span.Load(); span != nil {
 			return *span
@@ -65,7 +65,7 @@ func (r *Request) sampled() trace.Span {
 
 // Callers returns the request's span if it is sampled.
 func (r *Request) Callers() Callers {
-	if span := r.sampled(); span != nil {
+	if span := r.sampledSpan(); span != nil {
 		return Callers{span.SpanContext()}
 	}
 	return nil
@@ -73,9 +73,9 @@ func (r *Request) Callers() Callers {
 
 // End ends the request with a protocol-specific status code. failed indicates a server error rather than a client error.
 func (r *Request) End(code string, failed bool) {
-	if span := r.sampled(); span != nil {
+	if span := r.sampledSpan(); span != nil {
 		span.SetAttributes(keyCode.String(code))
-		end(span, failed)
+		endSpan(span, failed)
 	}
 }
 
@@ -91,7 +91,7 @@ func (r *Request) EndCall(code codes.Code) {
 
 // Observe adds a value to a histogram. If the request is sampled, its trace becomes the exemplar.
 func (r *Request) Observe(histogram prometheus.Observer, value float64) {
-	if span := r.sampled(); span != nil {
+	if span := r.sampledSpan(); span != nil {
 		if h, ok := histogram.(prometheus.ExemplarObserver); ok {
 			h.ObserveWithExemplar(value, prometheus.Labels{"trace_id": span.SpanContext().TraceID().String()})
 			return

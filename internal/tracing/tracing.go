@@ -61,17 +61,17 @@ func (t *Tracer) Callers(ctx context.Context) Callers {
 // Step is a part of the work, with a span for each caller. It is nil if there are no callers.
 type Step []trace.Span
 
-// Step starts a step in a shard.
+// Step starts a span with the given name and shard under each of the Callers in ctx.
 func (t *Tracer) Step(ctx context.Context, name string, shard uint32) Step {
 	var s Step
 	for _, caller := range t.Callers(ctx) {
-		_, span := t.steps.Start(under(caller), name, trace.WithAttributes(keyShard.Int64(int64(shard))))
+		_, span := t.steps.Start(contextWithParent(caller), name, trace.WithAttributes(keyShard.Int64(int64(shard))))
 		s = append(s, span)
 	}
 	return s
 }
 
-func under(parent trace.SpanContext) context.Context {
+func contextWithParent(parent trace.SpanContext) context.Context {
 	return trace.ContextWithSpanContext(context.Background(), parent)
 }
 
@@ -84,14 +84,14 @@ func (s Step) Context(ctx context.Context) context.Context {
 	return c.Context(ctx)
 }
 
-// End ends the step. It only records whether err is nil.
+// End ends the step's spans, and marks them as failed if err is not nil. The error's text is not recorded.
 func (s Step) End(err error) {
 	for _, span := range s {
-		end(span, err != nil)
+		endSpan(span, err != nil)
 	}
 }
 
-func end(span trace.Span, failed bool) {
+func endSpan(span trace.Span, failed bool) {
 	if failed {
 		span.SetStatus(codes.Error, "")
 	}
@@ -131,5 +131,5 @@ func (t *Tracer) Entry(e Entry, waiting Step) {
 		apply.End(trace.WithTimestamp(e.Applied))
 	}
 
-	end(entry, e.Index == 0)
+	endSpan(entry, e.Index == 0)
 }

@@ -43,7 +43,7 @@ func TestWorkWithoutCallersAllocatesNothing(t *testing.T) {
 	}
 }
 
-func TestAFailedEntryLinksToAllItsCallersAndHasNoApply(t *testing.T) {
+func TestFailedEntryLinksCallersAndHasNoApplySpan(t *testing.T) {
 	tracer, spans := newTracer()
 	want := callers(3)
 	tracer.Entry(Entry{Proposed: time.Now()}, tracer.Step(want.Context(t.Context()), "propose", 1))
@@ -58,7 +58,7 @@ func TestAFailedEntryLinksToAllItsCallersAndHasNoApply(t *testing.T) {
 	}
 }
 
-func TestTheFirstCallersReachAnotherNode(t *testing.T) {
+func TestSendPropagatesAtMostMaxCallers(t *testing.T) {
 	tracer, _ := newTracer()
 	sent, _ := metadata.FromOutgoingContext(tracer.Send(callers(200).Context(t.Context())))
 	got := tracer.Callers(tracer.Receive(metadata.NewIncomingContext(t.Context(), sent)))
@@ -67,7 +67,7 @@ func TestTheFirstCallersReachAnotherNode(t *testing.T) {
 	}
 }
 
-func TestAHeaderOfAnySizeIsAccepted(t *testing.T) {
+func TestReceiveAcceptsHeaderOfAnySize(t *testing.T) {
 	tracer, _ := newTracer()
 	for size, want := range map[int]int{0: 0, 23: 0, 47: 1, 1 << 20: MaxCallers} {
 		ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(callersHeader, strings.Repeat("x", size)))

@@ -30,10 +30,10 @@ type Double struct {
 	t     testing.TB
 	apply func(*pb.Update) error
 
-	mu        sync.Mutex
-	offset    time.Duration // shard time minus local time
-	loaded    map[eval.Name]*eval.Item
-	overrides map[string]map[string]any // values by flag and targeting key; "" stands for all other targeting keys
+	mu          sync.Mutex
+	clockOffset time.Duration // shard time minus local time
+	loaded      map[eval.Name]*eval.Item
+	overrides   map[string]map[string]any // values by flag and targeting key; "" stands for all other targeting keys
 }
 
 // New returns an empty set, in which evaluations return their defaults.
@@ -48,10 +48,10 @@ func New(t testing.TB) *Double {
 func (d *Double) Load(path string) {
 	d.t.Helper()
 	text, err := os.ReadFile(path)
-	d.check(err)
+	d.must(err)
 
 	items, err := eval.ParseDocument(text)
-	d.check(err)
+	d.must(err)
 
 	d.change(func() {
 		for _, item := range items {
@@ -81,8 +81,8 @@ func (d *Double) SetFor(key, targetingKey string, value any) {
 // Reset removes the overrides of a flag.
 func (d *Double) Reset(key string) { d.change(func() { delete(d.overrides, key) }) }
 
-// Advance moves the time of rollouts forward.
-func (d *Double) Advance(by time.Duration) { d.change(func() { d.offset += by }) }
+// Advance moves the clock that rollouts and time-based rules read forward by the given duration.
+func (d *Double) Advance(by time.Duration) { d.change(func() { d.clockOffset += by }) }
 
 // change calls edit and publishes the result as the next revision.
 func (d *Double) change(edit func()) {
@@ -97,12 +97,12 @@ func (d *Double) change(edit func()) {
 		all[name] = d.definition(name, values)
 	}
 
-	u := &pb.Update{Snapshot: true, Revision: d.Revision() + 1, TimeMs: time.Now().Add(d.offset).UnixMilli()}
+	u := &pb.Update{Snapshot: true, Revision: d.Revision() + 1, TimeMs: time.Now().Add(d.clockOffset).UnixMilli()}
 	for name, item := range all {
 		u.Items = append(u.Items, &pb.Item{Kind: string(name.Kind), Key: name.Key, Definition: item.JSON, KilledVariant: item.Killed})
 	}
 
-	d.check(d.apply(u))
+	d.must(d.apply(u))
 }
 
 type object = map[string]any
@@ -113,42 +113,42 @@ func (d *Double) definition(name eval.Name, values map[string]any) *eval.Item {
 	d.t.Helper()
 	var loaded struct{ Variants object }
 	if item, ok := d.loaded[name]; ok {
-		d.check(json.Unmarshal([]byte(item.JSON), &loaded))
+		d.must(json.Unmarshal([]byte(item.JSON), &loaded))
 	}
 
 	variants := object{}
 	flag := object{"state": "ENABLED", "variants": variants, "defaultVariant": nil}
 	var branches []any
-	for i, who := range slices.Sorted(maps.Keys(values)) {
+	for i, targetingKey := range slices.Sorted(maps.Keys(values)) {
 		variant := fmt.Sprint("override-", i)
-		for _, known := range slices.Sorted(maps.Keys(loaded.Variants)) {
-			if bytes.Equal(d.encode(loaded.Variants[known]), d.encode(values[who])) {
-				variant = known
+		for _, loadedName := range slices.Sorted(maps.Keys(loaded.Variants)) {
+			if bytes.Equal(d.encode(loaded.Variants[loadedName]), d.encode(values[targetingKey])) {
+				variant = loadedName
 			}
 		}
 
-		variants[variant] = values[who]
-		if who == "" {
+		variants[variant] = values[targetingKey]
+		if targetingKey == "" {
 			flag["defaultVariant"] = variant
 		} else {
-			branches = append(branches, object{"===": []any{object{"var": "targetingKey"}, who}}, variant)
+			branches = append(branches, object{"===": []any{object{"var": "targetingKey"}, targetingKey}}, variant)
 			flag["targeting"] = object{"if": branches}
 		}
 	}
 
 	item, err := eval.Parse(name, d.encode(flag))
-	d.check(err)
+	d.must(err)
 	return item
 }
 
 func (d *Double) encode(v any) []byte {
 	d.t.Helper()
 	text, err := json.Marshal(v)
-	d.check(err)
+	d.must(err)
 	return text
 }
 
-func (d *Double) check(err error) {
+func (d *Double) must(err error) {
 	d.t.Helper()
 	if err != nil {
 		d.t.Fatalf("flagstest: %v", err)

@@ -10,22 +10,22 @@ import (
 	"github.com/holdfastdb/holdfast/client/flags"
 )
 
-// emit sends events for the changes since the given status, until stop is called. Changes are coalesced while the reader
+// emit sends events for the changes since lastStatus, until stop is called. Changes are coalesced while the reader
 // of events is busy, so a slow reader never blocks the watch.
-func emit(f *flags.Flags, told flags.Status, events chan<- openfeature.Event) (stop func()) {
-	pending := make(chan []string, 1)
-	pending <- nil // the status may have changed already
+func emit(f *flags.Flags, lastStatus flags.Status, events chan<- openfeature.Event) (stop func()) {
+	pendingKeys := make(chan []string, 1)
+	pendingKeys <- nil // the status may have changed already
 
-	unobserve := f.OnUpdate(func(u flags.Update) {
+	stopObserving := f.OnUpdate(func(u flags.Update) {
 		var keys []string
 		select {
-		case keys = <-pending:
+		case keys = <-pendingKeys:
 		default:
 		}
 
 		keys = append(keys, u.Flags...)
 		slices.Sort(keys)
-		pending <- slices.Compact(keys)
+		pendingKeys <- slices.Compact(keys)
 	})
 
 	ctx, cancel := context.WithCancel(context.Background())
@@ -33,15 +33,15 @@ func emit(f *flags.Flags, told flags.Status, events chan<- openfeature.Event) (s
 	sender.Go(func() {
 		for {
 			select {
-			case keys := <-pending:
+			case keys := <-pendingKeys:
 				status := f.Status(ctx)
-				for _, e := range eventsOf(told, status, keys) {
+				for _, e := range eventsOf(lastStatus, status, keys) {
 					select {
 					case events <- e:
 					case <-ctx.Done():
 					}
 				}
-				told = status
+				lastStatus = status
 			case <-ctx.Done():
 				return
 			}
@@ -49,12 +49,13 @@ func emit(f *flags.Flags, told flags.Status, events chan<- openfeature.Event) (s
 	})
 
 	return func() {
-		unobserve()
+		stopObserving()
 		cancel()
 		sender.Wait()
 	}
 }
 
+// eventsOf returns the OpenFeature events for a transition between two statuses in which the given flags changed.
 func eventsOf(before, now flags.Status, changed []string) (events []openfeature.Event) {
 	add := func(t openfeature.EventType, details openfeature.ProviderEventDetails) {
 		details.EventMetadata = map[string]any{"revision": int64(now.Revision)}

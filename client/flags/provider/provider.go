@@ -66,28 +66,28 @@ func (p *Provider) Shutdown() {
 }
 
 // BooleanEvaluation implements openfeature.FeatureProvider.
-func (p *Provider) BooleanEvaluation(ctx context.Context, key string, fallback bool, who openfeature.FlattenedContext) openfeature.BoolResolutionDetail {
-	return resolution(p.flags.BoolDetails(ctx, key, fallback, who))
+func (p *Provider) BooleanEvaluation(ctx context.Context, key string, fallback bool, evalCtx openfeature.FlattenedContext) openfeature.BoolResolutionDetail {
+	return resolution(p.flags.BoolDetails(ctx, key, fallback, evalCtx))
 }
 
 // StringEvaluation implements openfeature.FeatureProvider.
-func (p *Provider) StringEvaluation(ctx context.Context, key string, fallback string, who openfeature.FlattenedContext) openfeature.StringResolutionDetail {
-	return resolution(p.flags.StringDetails(ctx, key, fallback, who))
+func (p *Provider) StringEvaluation(ctx context.Context, key string, fallback string, evalCtx openfeature.FlattenedContext) openfeature.StringResolutionDetail {
+	return resolution(p.flags.StringDetails(ctx, key, fallback, evalCtx))
 }
 
 // IntEvaluation implements openfeature.FeatureProvider.
-func (p *Provider) IntEvaluation(ctx context.Context, key string, fallback int64, who openfeature.FlattenedContext) openfeature.IntResolutionDetail {
-	return resolution(p.flags.IntDetails(ctx, key, fallback, who))
+func (p *Provider) IntEvaluation(ctx context.Context, key string, fallback int64, evalCtx openfeature.FlattenedContext) openfeature.IntResolutionDetail {
+	return resolution(p.flags.IntDetails(ctx, key, fallback, evalCtx))
 }
 
 // FloatEvaluation implements openfeature.FeatureProvider.
-func (p *Provider) FloatEvaluation(ctx context.Context, key string, fallback float64, who openfeature.FlattenedContext) openfeature.FloatResolutionDetail {
-	return resolution(p.flags.FloatDetails(ctx, key, fallback, who))
+func (p *Provider) FloatEvaluation(ctx context.Context, key string, fallback float64, evalCtx openfeature.FlattenedContext) openfeature.FloatResolutionDetail {
+	return resolution(p.flags.FloatDetails(ctx, key, fallback, evalCtx))
 }
 
 // ObjectEvaluation implements openfeature.FeatureProvider.
-func (p *Provider) ObjectEvaluation(ctx context.Context, key string, fallback any, who openfeature.FlattenedContext) openfeature.InterfaceResolutionDetail {
-	return resolution(flags.ObjectDetails(ctx, p.flags, key, fallback, who))
+func (p *Provider) ObjectEvaluation(ctx context.Context, key string, fallback any, evalCtx openfeature.FlattenedContext) openfeature.InterfaceResolutionDetail {
+	return resolution(flags.ObjectDetails(ctx, p.flags, key, fallback, evalCtx))
 }
 
 // Track implements openfeature.Tracker. It records an event for the targeting key in the experiment of the flag named by the
@@ -96,7 +96,7 @@ func (p *Provider) ObjectEvaluation(ctx context.Context, key string, fallback an
 //
 // Track waits for the cluster, so that a conversion cannot overtake its exposure. It logs errors. To handle them, use
 // Expose and Convert of flags.Flags.
-func (p *Provider) Track(ctx context.Context, event string, who openfeature.EvaluationContext, details openfeature.TrackingEventDetails) {
+func (p *Provider) Track(ctx context.Context, event string, evalCtx openfeature.EvaluationContext, details openfeature.TrackingEventDetails) {
 	key, _ := details.Attribute("flag").(string)
 	if key == "" {
 		return
@@ -105,9 +105,9 @@ func (p *Provider) Track(ctx context.Context, event string, who openfeature.Eval
 	var err error
 	if event == "exposure" {
 		variant, _ := details.Attribute("variant").(string)
-		_, err = p.flags.Expose(ctx, key, who.TargetingKey(), variant)
+		_, err = p.flags.Expose(ctx, key, evalCtx.TargetingKey(), variant)
 	} else {
-		_, err = p.flags.Convert(ctx, key, who.TargetingKey(), event)
+		_, err = p.flags.Convert(ctx, key, evalCtx.TargetingKey(), event)
 	}
 
 	if err != nil && !errors.Is(err, conn.ErrNotFound) {
@@ -115,6 +115,7 @@ func (p *Provider) Track(ctx context.Context, event string, who openfeature.Eval
 	}
 }
 
+// resolution converts an evaluation result to its OpenFeature form.
 func resolution[T any](d flags.Details[T]) (r openfeature.GenericResolutionDetail[T]) {
 	r.Value = d.Value
 	r.Variant = d.Variant

@@ -48,7 +48,7 @@ func TestOpenFeatureGetsValuesErrorsAndEvents(t *testing.T) {
 	}
 }
 
-func TestASlowReaderMissesNoChangeAndDelaysNone(t *testing.T) {
+func TestEventsAreCoalescedForSlowReader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := flagstest.New(t)
 		p := New(d.Flags)
@@ -68,15 +68,15 @@ func TestASlowReaderMissesNoChangeAndDelaysNone(t *testing.T) {
 	})
 }
 
-func TestEventsFollowTheStatus(t *testing.T) {
-	away := errors.New("away")
-	none := flags.Status{Err: away}
+func TestEventsForStatusTransitions(t *testing.T) {
+	errUnreachable := errors.New("away")
+	notReady := flags.Status{Err: errUnreachable}
 
-	stale := flags.Status{Ready: true, Err: away}
+	stale := flags.Status{Ready: true, Err: errUnreachable}
 	current := flags.Status{Ready: true}
 	for statuses, want := range map[[2]flags.Status]string{
-		{none, none}: "", {stale, stale}: "", {current, current}: "",
-		{none, current}: "PROVIDER_READY", {stale, current}: "PROVIDER_READY", {current, stale}: "PROVIDER_STALE",
+		{notReady, notReady}: "", {stale, stale}: "", {current, current}: "",
+		{notReady, current}: "PROVIDER_READY", {stale, current}: "PROVIDER_READY", {current, stale}: "PROVIDER_STALE",
 	} {
 		var got string
 		for _, e := range eventsOf(statuses[0], statuses[1], nil) {

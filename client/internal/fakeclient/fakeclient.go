@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
-// Dial returns a client that is closed at the end of the test. Without addresses, it knows the first node.
+// Dial returns a client that is closed at the end of the test. If addrs is empty, the first node is the seed address.
 func Dial(f *fake.Cluster, timeout time.Duration, addrs ...string) *client.Client {
 	f.T.Helper()
 	c, err := client.Dial(f.T.Context(), client.Config{Addrs: f.Seeds(addrs...), Timeout: timeout, Dial: f.Dial})

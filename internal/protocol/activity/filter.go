@@ -11,16 +11,16 @@ import (
 
 // ParseFilter parses FIELD=VALUE. The other operators are !=, >, < and ^= (prefix). The value null matches a missing value.
 func ParseFilter(text string) (*pb.ActivityFilter, error) {
-	at := strings.IndexAny(text, "=!^<>")
-	for _, sign := range [...][2]string{{"=", "eq"}, {"!=", "ne"}, {"^=", "prefix"}, {">", "gt"}, {"<", "lt"}} {
-		value, hasSign := strings.CutPrefix(text[max(at, 0):], sign[0])
+	opIndex := strings.IndexAny(text, "=!^<>")
+	for _, op := range [...][2]string{{"=", "eq"}, {"!=", "ne"}, {"^=", "prefix"}, {">", "gt"}, {"<", "lt"}} {
+		value, hasOp := strings.CutPrefix(text[max(opIndex, 0):], op[0])
 
 		// Reject >=, => and <>, whose second character would otherwise silently become part of the value.
-		if at <= 0 || !hasSign || strings.IndexAny(value, "=<>") == 0 {
+		if opIndex <= 0 || !hasOp || strings.IndexAny(value, "=<>") == 0 {
 			continue
 		}
 
-		f := &pb.ActivityFilter{Field: strings.TrimSpace(text[:at]), Op: sign[1], Value: structpb.NewStringValue(strings.TrimSpace(value))}
+		f := &pb.ActivityFilter{Field: strings.TrimSpace(text[:opIndex]), Op: op[1], Value: structpb.NewStringValue(strings.TrimSpace(value))}
 		if f.Value.GetStringValue() == "null" {
 			f.Value = structpb.NewNullValue()
 		}
@@ -30,7 +30,7 @@ func ParseFilter(text string) (*pb.ActivityFilter, error) {
 	return nil, fmt.Errorf("condition %q: use FIELD=VALUE, or !=, >, < or ^= for a prefix, as in properties.plan=pro", text)
 }
 
-// ParseFilters is like ParseFilter, for a list.
+// ParseFilters parses each text with ParseFilter.
 func ParseFilters(texts []string) ([]*pb.ActivityFilter, error) {
 	filters := make([]*pb.ActivityFilter, len(texts))
 	for i, text := range texts {

@@ -14,23 +14,23 @@ import (
 
 // RewriteJSON adapts the standard protobuf JSON of a response: the list in a query result becomes "rows", and event properties
 // become objects instead of strings.
-func RewriteJSON(response proto.Message, usual []byte) ([]byte, error) {
+func RewriteJSON(response proto.Message, standardJSON []byte) ([]byte, error) {
 	switch r := response.(type) {
 	case *pb.ActivityAnswer:
 		if r.Kind == pb.Experiment {
-			return fmt.Appendf(nil, `{"kind":%q,"variants":%s,"crossovers":%d}`, r.Kind, gjson.GetBytes(usual, "variants").Raw, r.Crossovers), nil
+			return fmt.Appendf(nil, `{"kind":%q,"variants":%s,"crossovers":%d}`, r.Kind, gjson.GetBytes(standardJSON, "variants").Raw, r.Crossovers), nil
 		}
-		return fmt.Appendf(nil, `{"kind":%q,"rows":%s}`, r.Kind, gjson.GetBytes(usual, r.Kind).Raw), nil
+		return fmt.Appendf(nil, `{"kind":%q,"rows":%s}`, r.Kind, gjson.GetBytes(standardJSON, r.Kind).Raw), nil
 	case *pb.ActivityPerson, *pb.ActivityStreamResponse, *pb.ActivityEvent:
-		return unquoteProperties(usual)
+		return unquoteProperties(standardJSON)
 	}
-	return usual, nil
+	return standardJSON, nil
 }
 
 // unquoteProperties replaces the string value of each "properties" member with the JSON that it contains, without rounding numbers.
-func unquoteProperties(usual []byte) ([]byte, error) {
+func unquoteProperties(standardJSON []byte) ([]byte, error) {
 	var text bytes.Buffer
-	in := jsontext.NewDecoder(bytes.NewBuffer(usual))
+	in := jsontext.NewDecoder(bytes.NewBuffer(standardJSON))
 	out := jsontext.NewEncoder(&text, jsontext.AllowDuplicateNames(true))
 	for isProperties := false; ; {
 		token, err := in.ReadToken()

@@ -61,9 +61,9 @@ func Unmarshal(b []byte, m proto.Message) error {
 	return proto.Unmarshal(b, m)
 }
 
-// maxPooled is the largest message size that uses gRPC's buffer pool. The next size class is a megabyte, and gRPC zeroes a
+// maxPooledBytes is the largest message size that uses gRPC's buffer pool. The next size class is a megabyte, and gRPC zeroes a
 // buffer before each use.
-const maxPooled = 32 << 10
+const maxPooledBytes = 32 << 10
 
 // GRPC is the codec for grpc.ForceCodecV2 and grpc.ForceServerCodecV2.
 type GRPC struct{}
@@ -91,8 +91,8 @@ func (r releaser) Put(b *[]byte) {
 	r.released()
 }
 
-// minTracked is the smallest buffer capacity that gRPC returns to a pool.
-const minTracked = 1<<10 + 1
+// minTrackedBytes is the smallest buffer capacity that gRPC returns to a pool.
+const minTrackedBytes = 1<<10 + 1
 
 func (t Tracked) marshal() (mem.BufferSlice, error) {
 	b, err := Marshal(t.Message)
@@ -101,12 +101,12 @@ func (t Tracked) marshal() (mem.BufferSlice, error) {
 		return nil, err
 	}
 
-	if cap(b) >= minTracked {
+	if cap(b) >= minTrackedBytes {
 		return mem.BufferSlice{mem.NewBuffer(&b, releaser{mem.NopBufferPool{}, t.Released})}, nil
 	}
 
 	pool := mem.DefaultBufferPool()
-	larger := pool.Get(minTracked)
+	larger := pool.Get(minTrackedBytes)
 	*larger = append((*larger)[:0], b...)
 	return mem.BufferSlice{mem.NewBuffer(larger, releaser{pool, t.Released})}, nil
 }
@@ -123,7 +123,7 @@ func (GRPC) Marshal(v any) (mem.BufferSlice, error) {
 	}
 
 	size := m.SizeVT()
-	if mem.IsBelowBufferPoolingThreshold(size) || size > maxPooled {
+	if mem.IsBelowBufferPoolingThreshold(size) || size > maxPooledBytes {
 		b := make([]byte, size)
 		if _, err := m.MarshalToSizedBufferVT(b); err != nil {
 			return nil, err
@@ -144,7 +144,7 @@ func (GRPC) Marshal(v any) (mem.BufferSlice, error) {
 // response to a malformed request.
 type Target struct {
 	Message any
-	// Repair returns a corrected encoding of a message that cannot be decoded. It may be nil.
+	// Repair, if not nil, is called when decoding fails. It returns a corrected encoding, which is decoded instead.
 	Repair func([]byte) []byte
 	// Admit, if not nil, is called before a large message is decoded, with the encoded size and the estimated decoded size in
 	// bytes. If it returns an error, the message is not decoded.
@@ -157,7 +157,7 @@ type Target struct {
 // admit returns an error if the message must not be decoded.
 func (t *Target) admit(data mem.BufferSlice) error {
 	m, ok := t.Message.(proto.Message)
-	if !ok || data.Len() <= max(maxUncounted, t.Unseen) {
+	if !ok || data.Len() <= max(maxUncheckedBytes, t.Unseen) {
 		return nil
 	}
 

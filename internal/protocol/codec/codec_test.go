@@ -28,17 +28,17 @@ func messages() map[string]proto.Message {
 	}
 }
 
-func TestEncodingEqualsThatOfTheProtobufLibrary(t *testing.T) {
+func TestEncodingMatchesProtobufLibrary(t *testing.T) {
 	for name, m := range messages() {
 		t.Run(name, func(t *testing.T) {
-			own, err := codec.Marshal(m)
+			ours, err := codec.Marshal(m)
 			if err != nil {
 				t.Fatal(err)
 			}
 
-			again := m.ProtoReflect().New().Interface()
-			if err := proto.Unmarshal(own, again); err != nil || !proto.Equal(m, again) {
-				t.Errorf("the protobuf library decodes %v, %v", again, err)
+			decoded := m.ProtoReflect().New().Interface()
+			if err := proto.Unmarshal(ours, decoded); err != nil || !proto.Equal(m, decoded) {
+				t.Errorf("the protobuf library decodes %v, %v", decoded, err)
 			}
 
 			theirs, err := proto.Marshal(m)
@@ -46,31 +46,31 @@ func TestEncodingEqualsThatOfTheProtobufLibrary(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			again = m.ProtoReflect().New().Interface()
-			if err := codec.Unmarshal(theirs, again); err != nil || !proto.Equal(m, again) {
-				t.Errorf("Unmarshal decodes %v, %v", again, err)
+			decoded = m.ProtoReflect().New().Interface()
+			if err := codec.Unmarshal(theirs, decoded); err != nil || !proto.Equal(m, decoded) {
+				t.Errorf("Unmarshal decodes %v, %v", decoded, err)
 			}
 
 			appended, err := codec.Append([]byte("before"), m)
-			if err != nil || !bytes.Equal(appended, append([]byte("before"), own...)) {
+			if err != nil || !bytes.Equal(appended, append([]byte("before"), ours...)) {
 				t.Errorf("Append returns %q, %v", appended, err)
 			}
 
 			slices, err := codec.GRPC{}.Marshal(m)
-			if err != nil || !bytes.Equal(slices.Materialize(), own) {
+			if err != nil || !bytes.Equal(slices.Materialize(), ours) {
 				t.Errorf("GRPC.Marshal returns %q, %v", slices.Materialize(), err)
 			}
 
-			again = m.ProtoReflect().New().Interface()
-			if err := (codec.GRPC{}).Unmarshal(mem.BufferSlice{mem.SliceBuffer(theirs)}, again); err != nil || !proto.Equal(m, again) {
-				t.Errorf("GRPC.Unmarshal decodes %v, %v", again, err)
+			decoded = m.ProtoReflect().New().Interface()
+			if err := (codec.GRPC{}).Unmarshal(mem.BufferSlice{mem.SliceBuffer(theirs)}, decoded); err != nil || !proto.Equal(m, decoded) {
+				t.Errorf("GRPC.Unmarshal decodes %v, %v", decoded, err)
 			}
 		})
 	}
 }
 
 // gRPC reuses buffers, so old content must not appear in messages of any size.
-func TestReusedBuffersOfGRPCAreOverwritten(t *testing.T) {
+func TestMarshalOverwritesPooledBuffers(t *testing.T) {
 	for _, size := range []int{1, 300, 2 << 10, 30 << 10, 40 << 10, 2 << 20} {
 		for fill := range byte(3) {
 			m := &corepb.FrameRequest{Client: make([]byte, 16), Shard: 1, Ops: []*corepb.Op{{Request: bytes.Repeat([]byte{fill}, size)}}}
@@ -88,7 +88,7 @@ func TestReusedBuffersOfGRPCAreOverwritten(t *testing.T) {
 	}
 }
 
-func TestAppendDoesNotAllocateIfThereIsRoom(t *testing.T) {
+func TestAppendReusesBufferCapacity(t *testing.T) {
 	buf := make([]byte, 0, 1024)
 	got, err := codec.Append(buf, messages()["response"])
 	if err != nil || &got[0] != &buf[:1][0] {
@@ -96,18 +96,18 @@ func TestAppendDoesNotAllocateIfThereIsRoom(t *testing.T) {
 	}
 }
 
-// known returns m without unknown fields, because the generated functions drop those of timestamps.
-func known(t *testing.T, m proto.Message) proto.Message {
+// withoutUnknownFields returns m without unknown fields, because the generated functions drop those of timestamps.
+func withoutUnknownFields(t *testing.T, m proto.Message) proto.Message {
 	b, err := proto.Marshal(m)
 	if err != nil {
 		t.Fatalf("a message that both decoders accepted cannot be encoded: %v", err)
 	}
 
-	again := m.ProtoReflect().New().Interface()
-	if err := (proto.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(b, again); err != nil {
+	decoded := m.ProtoReflect().New().Interface()
+	if err := (proto.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(b, decoded); err != nil {
 		t.Fatal(err)
 	}
-	return again
+	return decoded
 }
 
 func FuzzUnmarshal(f *testing.F) {
@@ -123,16 +123,16 @@ func FuzzUnmarshal(f *testing.F) {
 		// If both decoders accept the input, they must decode the same message.
 		for _, empty := range []proto.Message{&corepb.FrameRequest{}, &corepb.PackedFrame{}, &corepb.FrameResponse{}, &limitspb.CheckRequest{}, &limitspb.CheckResponse{}, &limitspb.LeaseRequest{}} {
 			theirs := empty.ProtoReflect().New().Interface()
-			own := empty.ProtoReflect().New().Interface()
-			if codec.Unmarshal(b, own) != nil || proto.Unmarshal(b, theirs) != nil {
+			ours := empty.ProtoReflect().New().Interface()
+			if codec.Unmarshal(b, ours) != nil || proto.Unmarshal(b, theirs) != nil {
 				// The generated functions return an error for known fields with another type, which the protobuf
 				// library treats as unknown fields. And they accept strings that are not UTF-8, which the services
 				// reject.
 				continue
 			}
 
-			if !proto.Equal(known(t, theirs), known(t, own)) {
-				t.Fatalf("%T: %v, want %v", empty, own, theirs)
+			if !proto.Equal(withoutUnknownFields(t, theirs), withoutUnknownFields(t, ours)) {
+				t.Fatalf("%T: %v, want %v", empty, ours, theirs)
 			}
 		}
 	})
@@ -179,11 +179,11 @@ func TestRequestsWithTooManyItemsAreNotDecoded(t *testing.T) {
 	}
 
 	for items, want := range map[int]int{1 << 17: 1 << 17, 1<<17 + 1: 0} {
-		var q corepb.FrameRequest
-		target := &codec.Target{Message: &q}
+		var req corepb.FrameRequest
+		target := &codec.Target{Message: &req}
 		err := codec.GRPC{}.Unmarshal(mem.BufferSlice{mem.SliceBuffer(bytes.Repeat(item, items))}, target)
-		if err != nil || len(q.Ops) != want || (target.Err != nil) != (want == 0) {
-			t.Errorf("%d items: got %d and errors %v, %v; want %d", items, len(q.Ops), err, target.Err, want)
+		if err != nil || len(req.Ops) != want || (target.Err != nil) != (want == 0) {
+			t.Errorf("%d items: got %d and errors %v, %v; want %d", items, len(req.Ops), err, target.Err, want)
 		}
 	}
 }

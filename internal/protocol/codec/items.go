@@ -21,10 +21,10 @@ const (
 	// MessageMemory is the estimate per message, and ValueMemory the estimate per value of any other type.
 	MessageMemory = 384
 	ValueMemory   = 32
-	// copies is the number of copies of a request's bytes in memory: as received, decoded, and in commands.
-	copies = 3
-	// maxUncounted is the largest encoded size that needs little memory regardless of its content.
-	maxUncounted = 1 << 10
+	// requestCopies is the number of copies of a request's bytes in memory: as received, decoded, and in commands.
+	requestCopies = 3
+	// maxUncheckedBytes is the largest encoded size that needs little memory regardless of its content.
+	maxUncheckedBytes = 1 << 10
 )
 
 // sizeEstimate counts the elements of an encoded message, to estimate its decoded size.
@@ -39,7 +39,7 @@ type sizeEstimate struct {
 func MemoryOf(b []byte, m proto.Message) (bytes int64, _ error) {
 	var c sizeEstimate
 	err := c.count(b, m.ProtoReflect().Descriptor(), 0)
-	return int64(copies*len(b) + c.messages*MessageMemory + c.values*ValueMemory), err
+	return int64(requestCopies*len(b) + c.messages*MessageMemory + c.values*ValueMemory), err
 }
 
 func (c *sizeEstimate) count(b []byte, d protoreflect.MessageDescriptor, depth int) error {

@@ -26,32 +26,32 @@ func TestPackedFrameMatchesFrameRequest(t *testing.T) {
 		}
 	}
 
-	for _, q := range []*pb.FrameRequest{
+	for _, req := range []*pb.FrameRequest{
 		{},
 		{
 			Client: []byte("0123456789abcdef"), Shard: 3, Seq: 1 << 40, AckUpTo: 5, DeadlineMs: 1_700_000_000_000, Query: true, Id: 9, TimeoutMs: 500,
 			Ops: []*pb.Op{{Type: 1, Method: 2, Request: []byte("one")}, {}, {Type: 300, Request: make([]byte, 300)}},
 		},
 	} {
-		bytesOf, err := codec.Marshal(q)
+		encoded, err := codec.Marshal(req)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		var p pb.PackedFrame
-		if err := codec.Unmarshal(bytes.Clone(bytesOf), &p); err != nil || len(p.Ops) != len(q.Ops) {
-			t.Fatalf("%v is decoded with %d operations, error %v", q, len(p.Ops), err)
+		if err := codec.Unmarshal(bytes.Clone(encoded), &p); err != nil || len(p.Ops) != len(req.Ops) {
+			t.Fatalf("%v is decoded with %d operations, error %v", req, len(p.Ops), err)
 		}
 
 		for i, packed := range p.Ops {
 			var o pb.Op
-			if err := codec.Unmarshal(packed, &o); err != nil || !proto.Equal(&o, q.Ops[i]) {
-				t.Errorf("operation %d: got %v, %v; want %v", i, &o, err, q.Ops[i])
+			if err := codec.Unmarshal(packed, &o); err != nil || !proto.Equal(&o, req.Ops[i]) {
+				t.Errorf("operation %d: got %v, %v; want %v", i, &o, err, req.Ops[i])
 			}
 		}
 
-		if again, err := codec.Marshal(&p); err != nil || !bytes.Equal(again, bytesOf) {
-			t.Errorf("%x is encoded again as %x, %v", bytesOf, again, err)
+		if again, err := codec.Marshal(&p); err != nil || !bytes.Equal(again, encoded) {
+			t.Errorf("%x is encoded again as %x, %v", encoded, again, err)
 		}
 	}
 }

@@ -10,17 +10,18 @@ import (
 	"strings"
 )
 
-// digits is the length of the shortest integers that a float64 may be unable to represent exactly.
-const digits = 16
+// minInexactDigits is the length of the shortest integers that a float64 may be unable to represent exactly.
+const minInexactDigits = 16
 
 // CheckJSON returns an error if a JSON text has an integer that a float64 cannot hold. It ignores syntax errors.
 func CheckJSON(text []byte) error {
-	run := 0
+	// Most texts have no long run of digits, and need not be parsed.
+	digitRun := 0
 	for _, c := range text {
-		if run++; c < '0' || c > '9' {
-			run = 0
+		if digitRun++; c < '0' || c > '9' {
+			digitRun = 0
 		}
-		if run == digits {
+		if digitRun == minInexactDigits {
 			return checkTokens(text)
 		}
 	}
@@ -44,39 +45,39 @@ func checkTokens(text []byte) error {
 
 // Check returns an error if v is or contains an integer that a float64 cannot hold.
 func Check(v any) error {
-	var whole *big.Int
+	var integer *big.Int
 	switch v := v.(type) {
 	case map[string]any:
-		for _, one := range v {
-			if err := Check(one); err != nil {
+		for _, element := range v {
+			if err := Check(element); err != nil {
 				return err
 			}
 		}
 	case []any:
-		for _, one := range v {
-			if err := Check(one); err != nil {
+		for _, element := range v {
+			if err := Check(element); err != nil {
 				return err
 			}
 		}
 	case int:
-		whole = big.NewInt(int64(v))
+		integer = big.NewInt(int64(v))
 	case int64:
-		whole = big.NewInt(v)
+		integer = big.NewInt(v)
 	case uint:
-		whole = new(big.Int).SetUint64(uint64(v))
+		integer = new(big.Int).SetUint64(uint64(v))
 	case uint64:
-		whole = new(big.Int).SetUint64(v)
+		integer = new(big.Int).SetUint64(v)
 	case json.Number:
 		if !strings.ContainsAny(v.String(), ".eE") {
-			whole, _ = new(big.Int).SetString(v.String(), 10)
+			integer, _ = new(big.Int).SetString(v.String(), 10)
 		}
 	}
 
-	if whole == nil {
+	if integer == nil {
 		return nil
 	}
-	if _, accuracy := new(big.Float).SetInt(whole).Float64(); accuracy != big.Exact {
-		return fmt.Errorf("the number %.64s would be rounded: send it as a string", whole.String())
+	if _, accuracy := new(big.Float).SetInt(integer).Float64(); accuracy != big.Exact {
+		return fmt.Errorf("the number %.64s would be rounded: send it as a string", integer.String())
 	}
 	return nil
 }

@@ -12,15 +12,17 @@ import (
 
 // XForwardedFor returns a function that reads the last address in the X-Forwarded-For header that is not in proxies.
 func XForwardedFor(proxies ...netip.Prefix) func(*http.Request) string {
-	return behind(proxies, "X-Forwarded-For", Parse)
+	return clientAddrFunc(proxies, "X-Forwarded-For", Parse)
 }
 
 // RFC7239 is like XForwardedFor, but reads the Forwarded header.
 func RFC7239(proxies ...netip.Prefix) func(*http.Request) string {
-	return behind(proxies, "Forwarded", forwardedFor)
+	return clientAddrFunc(proxies, "Forwarded", forwardedFor)
 }
 
-func behind(proxies []netip.Prefix, header string, parse func(string) (netip.Addr, bool)) func(*http.Request) string {
+// clientAddrFunc returns a function that starts at the connection's address and walks a header from right to left for as long as the
+// address belongs to a trusted proxy.
+func clientAddrFunc(proxies []netip.Prefix, header string, parse func(string) (netip.Addr, bool)) func(*http.Request) string {
 	return func(r *http.Request) string {
 		client, ok := Parse(r.RemoteAddr)
 		if !ok {

@@ -17,14 +17,14 @@ import (
 
 // These limits bound the cost of an explanation, which parses the JSON again at each nesting level.
 const (
-	maxText  = 512 << 10
-	maxDepth = 4
+	maxTextBytes = 512 << 10
+	maxDepth     = 4
 )
 
 // Explain improves err, the error that protojson returned when decoding text into m. It returns err unchanged if it has no
 // better explanation.
 func Explain(err error, text []byte, m proto.Message) error {
-	if err == nil || len(text) > maxText || !json.Valid(text) {
+	if err == nil || len(text) > maxTextBytes || !json.Valid(text) {
 		return err
 	}
 	return cmp.Or(checkMessage(text, m.ProtoReflect(), nil), err)
@@ -32,14 +32,14 @@ func Explain(err error, text []byte, m proto.Message) error {
 
 // UnknownField returns the error for a name that is not a field of d.
 func UnknownField(name string, d protoreflect.MessageDescriptor) error {
-	return fmt.Errorf("unknown field %.100q: use %s", name, object(d))
+	return fmt.Errorf("unknown field %.100q: use %s", name, describeMessage(d))
 }
 
 func checkMessage(text []byte, m protoreflect.Message, path []string) error {
 	d := m.Descriptor()
 	in := json.NewDecoder(bytes.NewReader(text))
 	if first, _ := in.Token(); first != json.Delim('{') {
-		return fmt.Errorf("invalid value for %s: use %s", cmp.Or(strings.Join(path, "."), "the request"), object(d))
+		return fmt.Errorf("invalid value for %s: use %s", cmp.Or(strings.Join(path, "."), "the request"), describeMessage(d))
 	}
 
 	for in.More() {
@@ -76,9 +76,9 @@ func checkField(value []byte, m protoreflect.Message, f protoreflect.FieldDescri
 		return checkList(value, m.NewField(f).List().NewElement().Message(), path)
 	}
 
-	want := expected(f)
+	want := describeField(f)
 	err := protojson.Unmarshal(fmt.Appendf(nil, "{%q:%s}", f.TextName(), value), m.New().Interface())
-	if err == nil || want == "" || !wrongType(err) {
+	if err == nil || want == "" || !isTypeError(err) {
 		return nil
 	}
 
@@ -88,9 +88,9 @@ func checkField(value []byte, m protoreflect.Message, f protoreflect.FieldDescri
 	return fmt.Errorf("invalid value for %s: use %s", strings.Join(path, "."), want)
 }
 
-// wrongType reports whether err is about the type or range of a value. Other errors of protojson, such as those for
+// isTypeError reports whether err is about the type or range of a value. Other errors of protojson, such as those for
 // invalid UTF-8 and duplicate keys, are clear as they are.
-func wrongType(err error) bool {
+func isTypeError(err error) bool {
 	return strings.Contains(err.Error(), "unexpected token") || strings.Contains(err.Error(), " value")
 }
 
@@ -108,8 +108,8 @@ func checkList(text []byte, item protoreflect.Message, path []string) error {
 	return err
 }
 
-// expected describes the values of a field. It returns "" for types without a short description.
-func expected(f protoreflect.FieldDescriptor) string {
+// describeField describes the values of a field. It returns "" for types without a short description.
+func describeField(f protoreflect.FieldDescriptor) string {
 	var container string
 	if f.IsMap() {
 		container, f = "an object in which each value is ", f.MapValue()
@@ -139,7 +139,7 @@ func expected(f protoreflect.FieldDescriptor) string {
 	return ""
 }
 
-func object(d protoreflect.MessageDescriptor) string {
+func describeMessage(d protoreflect.MessageDescriptor) string {
 	names := make([]string, d.Fields().Len())
 	for i := range names {
 		names[i] = d.Fields().Get(i).TextName()

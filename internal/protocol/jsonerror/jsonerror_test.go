@@ -9,7 +9,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 )
 
-func TestExplainNamesTheFieldAndWhatToSend(t *testing.T) {
+func TestExplainNamesFieldAndExpectedType(t *testing.T) {
 	task := func(fields string) string { return `{"follow_ups":[{"backoff":null}, {` + fields + `}]}` }
 	for text, want := range map[string]string{
 		`[]`:                          "the request: use an object with the fields task_id, ",
@@ -25,10 +25,10 @@ func TestExplainNamesTheFieldAndWhatToSend(t *testing.T) {
 		task(`"requires":{"a":true}`): "requires: use an object in which each value is a string",
 
 		// These keep the error of protojson.
-		`{`:                                 "unexpected EOF",
-		task(`"type":"a","type":"b"`):       "duplicate field",
-		task("\"type\":\"\xff\""):           "invalid UTF-8",
-		strings.Repeat(" ", maxText) + `[]`: "unexpected token",
+		`{`:                                      "unexpected EOF",
+		task(`"type":"a","type":"b"`):            "duplicate field",
+		task("\"type\":\"\xff\""):                "invalid UTF-8",
+		strings.Repeat(" ", maxTextBytes) + `[]`: "unexpected token",
 	} {
 		m := &pb.CompleteRequest{}
 		if err := Explain(protojson.Unmarshal([]byte(text), m), []byte(text), m); err == nil || !strings.Contains(err.Error(), want) {

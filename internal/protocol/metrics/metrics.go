@@ -11,13 +11,13 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
 )
 
-// Step returns the distance between the points of a range. If given is 0, there are about 250.
-func Step(start, end time.Time, given time.Duration) time.Duration {
-	const usualSteps = 250
-	if given != 0 {
-		return given
+// Step returns the step of a range query: requested, or if that is 0, a whole number of seconds that gives about 250 points.
+func Step(start, end time.Time, requested time.Duration) time.Duration {
+	const defaultSteps = 250
+	if requested != 0 {
+		return requested
 	}
-	return max(end.Sub(start)/usualSteps, time.Second).Truncate(time.Second)
+	return max(end.Sub(start)/defaultSteps, time.Second).Truncate(time.Second)
 }
 
 // The names that need no quotes.
@@ -27,7 +27,7 @@ var escaper = strings.NewReplacer(`\`, `\\`, `"`, `\"`, "\n", `\n`)
 
 func quote(text string) string { return `"` + escaper.Replace(text) + `"` }
 
-// Name returns the labels of a series as PromQL and OpenMetrics write them.
+// Name formats the labels of a series in PromQL and OpenMetrics notation, such as up{job="api"}.
 func Name(labels map[string]string) string {
 	const nameLabel = "__name__"
 	metric := labels[nameLabel]

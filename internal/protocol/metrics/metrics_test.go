@@ -2,7 +2,7 @@ package metrics
 
 import "testing"
 
-func TestANameIsQuotedOnlyWhereItMustBe(t *testing.T) {
+func TestNameQuotesOnlyIfNecessary(t *testing.T) {
 	for want, labels := range map[string]map[string]string{
 		`{}`:                    nil,
 		`a:b`:                   {"__name__": "a:b"},
@@ -11,7 +11,7 @@ func TestANameIsQuotedOnlyWhereItMustBe(t *testing.T) {
 		`{instance="host:900"}`: {"instance": "host:900"},
 	} {
 		if got := Name(labels); got != want {
-			t.Errorf("got %s, want %s", got, want)
+			t.Errorf("Name() = %s, want %s", got, want)
 		}
 	}
 }

@@ -27,6 +27,7 @@ func Unescape(cell string) string {
 	return changeFormulas(cell, func(formula string) string { return strings.TrimPrefix(formula, "'") })
 }
 
+// changeFormulas splits a cell after each separator, and applies change to the parts that could be formulas.
 func changeFormulas(cell string, change func(string) string) string {
 	var changed strings.Builder
 	for formula := formulaAtStart; cell != ""; formula = formulaWithin {

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-func TestOnlyTheCurrentDeadlineEndsARead(t *testing.T) {
+func TestReadIgnoresStaleDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := Listen(16)
 		go l.Accept()
@@ -18,7 +18,7 @@ func TestOnlyTheCurrentDeadlineEndsARead(t *testing.T) {
 		}
 		began := time.Now()
 		c.SetReadDeadline(began.Add(time.Minute))
-		// This is what the timer of a removed deadline does if it runs late.
+		// Simulate the timer of a cleared deadline firing late.
 		c.(*conn).Conn.SetReadDeadline(began)
 
 		_, err = c.Read(make([]byte, 1))

@@ -26,8 +26,8 @@ import (
 const (
 	// closeTimeout is how long Close tries to send the last spans.
 	closeTimeout = 500 * time.Millisecond
-	// logPause is the minimum time between two logged failures.
-	logPause = time.Minute
+	// minLogInterval is the minimum time between two logged failures.
+	minLogInterval = time.Minute
 )
 
 // Exporter sends spans in the background, and drops them when its queue is full. A nil Exporter means that tracing is off.
@@ -47,7 +47,7 @@ func Open(ctx context.Context, log *slog.Logger) (*Exporter, error) {
 	if kind != "" && kind != "otlp" {
 		return nil, errors.New("OTEL_TRACES_EXPORTER must be otlp or none")
 	}
-	if err := check(); err != nil {
+	if err := validateEnv(); err != nil {
 		return nil, err
 	}
 
@@ -57,7 +57,7 @@ func Open(ctx context.Context, log *slog.Logger) (*Exporter, error) {
 	}
 
 	aborted, abort := context.WithCancel(context.Background())
-	s := &sender{SpanExporter: client, aborted: aborted, log: log}
+	s := &sender{SpanExporter: client, abortCtx: aborted, log: log}
 	return &Exporter{queue: sdk.NewBatchSpanProcessor(s), sender: s, abort: abort}, nil
 }
 
@@ -69,18 +69,18 @@ func setting(suffix string) (name, value string) {
 	return name, strings.TrimSpace(os.Getenv(name))
 }
 
-// check rejects values that would make the library panic, spin, or export to the wrong address.
-func check() error {
+// validateEnv rejects values that would make the library panic, spin, or export to the wrong address.
+func validateEnv() error {
 	if name, endpoint := setting("ENDPOINT"); endpoint != "" {
 		if u, err := url.Parse(endpoint); err != nil || u.Host == "" || (u.Scheme != "http" && u.Scheme != "https") {
 			return fmt.Errorf("%s must be a URL such as http://localhost:4318", name)
 		}
 	}
 
-	const most = 1_000_000
+	const maxValue = 1_000_000
 	for _, name := range []string{"OTEL_BSP_MAX_QUEUE_SIZE", "OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "OTEL_BSP_SCHEDULE_DELAY"} {
-		if n, err := strconv.Atoi(cmp.Or(os.Getenv(name), "1")); err != nil || n < 1 || n > most {
-			return fmt.Errorf("%s must be a number from 1 to %d", name, most)
+		if n, err := strconv.Atoi(cmp.Or(os.Getenv(name), "1")); err != nil || n < 1 || n > maxValue {
+			return fmt.Errorf("%s must be a number from 1 to %d", name, maxValue)
 		}
 	}
 	return nil
@@ -130,26 +130,26 @@ func (e *Exporter) Close() {
 // sender makes exports abortable, and logs their errors, which would otherwise go to the library's global handler.
 type sender struct {
 	sdk.SpanExporter
-	aborted context.Context
-	log     *slog.Logger
-	failing atomic.Bool
-	logged  time.Time
+	abortCtx   context.Context
+	log        *slog.Logger
+	failing    atomic.Bool // the last export failed
+	lastLogged time.Time
 }
 
 // ExportSpans implements sdk.SpanExporter. It is not called concurrently.
 func (s *sender) ExportSpans(ctx context.Context, spans []sdk.ReadOnlySpan) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer context.AfterFunc(s.aborted, cancel)()
+	defer context.AfterFunc(s.abortCtx, cancel)()
 
-	err := s.aborted.Err()
+	err := s.abortCtx.Err()
 	if err == nil {
 		err = s.SpanExporter.ExportSpans(ctx, spans)
 	}
 
 	s.failing.Store(err != nil)
-	if err != nil && time.Since(s.logged) >= logPause {
-		s.logged = time.Now()
+	if err != nil && time.Since(s.lastLogged) >= minLogInterval {
+		s.lastLogged = time.Now()
 		s.log.Warn("cannot export spans", "error", err)
 	}
 	return nil

@@ -6,14 +6,14 @@ import (
 	"strings"
 )
 
-// maxChain is the largest number of items in a chain of prerequisites and segments.
-const maxChain = 64
+// maxChainLength is the largest number of items in a chain of prerequisites and segments.
+const maxChainLength = 64
 
 // Check validates the references in a set after a write that put or removed the changed items. It detects missing items and
 // variants, cycles, and chains that are too long. Its errors are of type *Error, and have a JSON pointer but no line number;
 // see Error.Locate.
 func (s *Set) Check(changed []Name) error {
-	c := checker{set: s, heights: map[Name]int{}, affected: map[Name]bool{}}
+	c := checker{set: s, chainLengths: map[Name]int{}, usersChecked: map[Name]bool{}}
 	for _, name := range changed {
 		if err := c.checkChanged(name); err != nil {
 			return err
@@ -21,51 +21,53 @@ func (s *Set) Check(changed []Name) error {
 	}
 
 	for _, name := range changed {
-		if err := c.checkUsers(name); err != nil {
+		if err := c.checkDependents(name); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
+// checker walks the references between items depth-first.
 type checker struct {
-	set      *Set
-	path     []Name        // the items that are being visited
-	heights  map[Name]int  // the longest chain from each visited item
-	affected map[Name]bool // items whose users have been visited
+	set          *Set
+	path         []Name        // the items that are being visited
+	chainLengths map[Name]int  // the longest chain from each visited item
+	usersChecked map[Name]bool // items whose dependents have been visited
 }
 
 func errorf(name Name, pointer, format string, args ...any) error {
 	return &Error{Name: name, Pointer: pointer, Message: fmt.Sprintf(format, args...)}
 }
 
+// checkChanged checks the references of an item that was written, or that nothing still refers to an item that was removed.
 func (c *checker) checkChanged(name Name) error {
 	if item := c.set.Get(name); item != nil {
 		return c.visit(item)
 	}
 
-	for _, user := range c.set.Users(name) {
-		for _, u := range c.set.Get(user).uses {
+	for _, dependent := range c.set.Users(name) {
+		for _, u := range c.set.Get(dependent).refs {
 			if u.Name == name {
-				return errorf(user, u.pointer, "still uses %s; remove this reference first", name)
+				return errorf(dependent, u.pointer, "still uses %s; remove this reference first", name)
 			}
 		}
 	}
 	return nil
 }
 
-// checkUsers checks the items that depend on an item. They may now require a missing variant or have too long a chain.
-func (c *checker) checkUsers(name Name) error {
-	if c.affected[name] {
+// checkDependents checks the items that depend on an item. They may now require a missing variant or have too long a chain.
+func (c *checker) checkDependents(name Name) error {
+	if c.usersChecked[name] {
 		return nil
 	}
 
-	c.affected[name] = true
-	for _, user := range c.set.Users(name) {
-		if err := c.visit(c.set.Get(user)); err != nil {
+	c.usersChecked[name] = true
+	for _, dependent := range c.set.Users(name) {
+		if err := c.visit(c.set.Get(dependent)); err != nil {
 			return err
 		}
-		if err := c.checkUsers(user); err != nil {
+		if err := c.checkDependents(dependent); err != nil {
 			return err
 		}
 	}
@@ -74,46 +76,47 @@ func (c *checker) checkUsers(name Name) error {
 
 // visit checks an item and all that it depends on.
 func (c *checker) visit(item *Item) error {
-	if c.heights[item.Name] > 0 {
+	if c.chainLengths[item.Name] > 0 {
 		return nil
 	}
 
 	c.path = append(c.path, item.Name)
-	below := 0
-	for _, u := range item.uses {
+	longestChain := 0
+	for _, u := range item.refs {
 		used := c.set.Get(u.Name)
 		switch start := slices.Index(c.path, u.Name); {
 		case used == nil:
 			return errorf(item.Name, u.pointer, "%s does not exist", u.Name)
 		case start >= 0:
-			return c.cycle(append(c.path[start:], u.Name))
-		case len(c.path)+max(c.heights[u.Name], 1) > maxChain:
-			return errorf(item.Name, u.pointer, "the chain of references from %s has more than %d items", c.path[0], maxChain)
+			return c.cycleError(append(c.path[start:], u.Name))
+		case len(c.path)+max(c.chainLengths[u.Name], 1) > maxChainLength:
+			return errorf(item.Name, u.pointer, "the chain of references from %s has more than %d items", c.path[0], maxChainLength)
 		}
 
 		if err := c.visit(used); err != nil {
 			return err
 		}
-		below = max(below, c.heights[u.Name])
+		longestChain = max(longestChain, c.chainLengths[u.Name])
 	}
 
 	c.path = c.path[:len(c.path)-1]
-	c.heights[item.Name] = below + 1
+	c.chainLengths[item.Name] = longestChain + 1
 	return c.checkVariants(item)
 }
 
-// cycle returns the error for a path that ends where it starts.
-func (c *checker) cycle(path []Name) error {
+// cycleError returns the error for a path that ends where it starts.
+func (c *checker) cycleError(path []Name) error {
 	keys := make([]string, len(path))
 	for i, name := range path {
 		keys[i] = name.Key
 	}
 
 	first := c.set.Get(path[0])
-	pointer := first.uses[slices.Index(first.Uses(), path[1])].pointer
+	pointer := first.refs[slices.Index(first.Uses(), path[1])].pointer
 	return errorf(first.Name, pointer, "the references form a cycle: %s", strings.Join(keys, " -> "))
 }
 
+// checkVariants checks that the variants named by a flag's kill switch and prerequisites exist.
 func (c *checker) checkVariants(item *Item) error {
 	if item.flag == nil {
 		return nil

@@ -12,15 +12,15 @@ import (
 
 const schemaURL = "https://flagd.dev/schema/v0/flags.json"
 
-// documentNesting allows for the two levels above a definition.
-const documentNesting = maxNesting + 2
+// maxDocumentNesting is the nesting limit of a document, in which definitions are two levels below the root.
+const maxDocumentNesting = maxNesting + 2
 
 // ParseDocument reads a flagd document with Holdfast's extensions, and returns its settings (if it has any), segments
 // and flags. Its errors are of type *Error. Set.Check validates references.
 func ParseDocument(text []byte) ([]*Item, error) {
 	entries, err := readDocument(text)
 	if err != nil {
-		return nil, located(Name{}, text, err)
+		return nil, withPosition(Name{}, text, err)
 	}
 
 	items := make([]*Item, len(entries))
@@ -29,7 +29,7 @@ func ParseDocument(text []byte) ([]*Item, error) {
 			if at, ok := errors.AsType[*jsonvalue.Error](err); ok {
 				at.Pointer = e.inDocument(at.Pointer)
 			}
-			return nil, located(e.name, text, err)
+			return nil, withPosition(e.name, text, err)
 		}
 		entries[i] = entry{} // the parsed JSON is much larger than the item
 	}
@@ -42,7 +42,8 @@ func (e *Error) Locate(definition []byte) {
 	e.Line, e.Column = jsonvalue.Locate(definition, e.Pointer)
 }
 
-// LocateInDocument is like Locate for a whole document. It does nothing if the document lacks the item that the error names.
+// LocateInDocument adds the line and column to an error from Check, given the whole document. It does nothing if the document
+// lacks the item that the error names.
 func (e *Error) LocateInDocument(document []byte) {
 	entries, _ := readDocument(document) // an invalid document has no entries
 	for _, entry := range entries {
@@ -56,15 +57,16 @@ func (e *Error) LocateInDocument(document []byte) {
 // entry is a definition in a document.
 type entry struct {
 	field
-	name   Name
-	killed string
+	name          Name
+	killedVariant string
 }
 
+// isEvaluator reports whether the entry is one of flagd's shared rules ($evaluators), which become segments.
 func (e entry) isEvaluator() bool { return strings.HasPrefix(e.pointer, "/$evaluators/") }
 
 func (e entry) compile() (*Item, error) {
 	item, err := compile(e.name, e.value)
-	item.Killed = e.killed
+	item.Killed = e.killedVariant
 	if err == nil && e.isEvaluator() && item.definition() == nil { // as a segment, the rule is one level deeper
 		return nil, jsonvalue.Errorf("", "lists and objects are nested too deeply")
 	}
@@ -87,13 +89,16 @@ var documentFields = []string{"$schema", "flags", "metadata", "$evaluators", "$s
 // IsDocumentField reports whether a document may have a field of that name.
 func IsDocumentField(name string) bool { return slices.Contains(documentFields, name) }
 
+// readDocument splits a document into its definitions without compiling them.
 func readDocument(text []byte) ([]entry, error) {
-	v, err := jsonvalue.Parse(text, documentNesting)
+	v, err := jsonvalue.Parse(text, maxDocumentNesting)
 	if err != nil {
 		return nil, err
 	}
+
 	p := &parser{}
 	o := p.object(field{value: v}, documentFields...)
+
 	var entries []entry
 	if split, metadata := o.values["$split"], o.values["metadata"]; split != nil || metadata != nil {
 		entries = append(entries, entry{name: Name{Kind: Settings}, field: field{value: map[string]any{"split": split, "metadata": metadata}}})
@@ -112,13 +117,15 @@ func readDocument(text []byte) ([]entry, error) {
 		}
 		byName[e.name] = &entries[i]
 	}
+
 	for _, kill := range p.entries(Flag, o.get("$killed")) {
 		if e := byName[kill.name]; e != nil {
-			e.killed = p.required(kill.field)
+			e.killedVariant = p.requiredString(kill.field)
 		} else {
 			p.failf(kill.pointer, "%s is not in the document", kill.name)
 		}
 	}
+
 	if p.err != nil {
 		return nil, p.err
 	}
@@ -144,7 +151,7 @@ func (p *parser) flagEntries(f field) (entries []entry) {
 
 	for _, element := range p.list(f, math.MaxInt) {
 		fields := optional[map[string]any](p, element)
-		entries = append(entries, entry{name: Name{Flag, p.required(field{fields["key"], element.pointer + "/key"})}, field: element})
+		entries = append(entries, entry{name: Name{Flag, p.requiredString(field{fields["key"], element.pointer + "/key"})}, field: element})
 		delete(fields, "key")
 	}
 	return entries
@@ -153,15 +160,15 @@ func (p *parser) flagEntries(f field) (entries []entry) {
 // Document returns the set as compact JSON that ParseDocument reads. It has everything but the revisions.
 func (s *Set) Document() []byte { return s.document(schemaURL) }
 
-// ownerMark precedes the name of the set in a cache file. It is a fragment of the schema URL, so other readers ignore it.
-const ownerMark = schemaURL + "#set="
+// ownerPrefix precedes the name of the set in a cache file. It is a fragment of the schema URL, so other readers ignore it.
+const ownerPrefix = schemaURL + "#set="
 
 // DocumentOf is like Document, and also records the name of the set.
-func (s *Set) DocumentOf(name string) []byte { return s.document(ownerMark + name) }
+func (s *Set) DocumentOf(name string) []byte { return s.document(ownerPrefix + name) }
 
 // OwnerOf returns the name that DocumentOf has recorded in a document, or "".
 func OwnerOf(document []byte) string {
-	rest, marked := bytes.CutPrefix(document, []byte(`{"$schema":"`+ownerMark))
+	rest, marked := bytes.CutPrefix(document, []byte(`{"$schema":"`+ownerPrefix))
 	if !marked {
 		return ""
 	}
@@ -207,7 +214,7 @@ func (s *Set) document(schema string) []byte {
 	return []byte(document.object())
 }
 
-// members builds a JSON object of values that are JSON already.
+// members builds a JSON object from values that are already encoded.
 type members []string
 
 func (m *members) add(key, value string) {

@@ -50,14 +50,14 @@ func (s *Set) Evaluate(key string, context map[string]any, now time.Time) Result
 	return s.evaluate(key, context, now, nil, nil)
 }
 
-// The budget of EvaluateAll starts at bulkSteps and grows with each flag, so expensive flags cannot make cheap ones fail.
-const bulkSteps, bulkStepsPerFlag = 25_000_000, 500
+// The budget of EvaluateAll starts at initialBulkSteps and grows with each flag, so expensive flags cannot make cheap ones fail.
+const initialBulkSteps, bulkStepsPerFlag = 25_000_000, 500
 
 // EvaluateAll yields the results of all flags in key order. The flags share a budget of evaluation steps, and a flag that needs
 // more than the remaining budget fails with CodeGeneral.
 func (s *Set) EvaluateAll(context map[string]any, now time.Time) iter.Seq2[string, Result] {
 	return func(yield func(string, Result) bool) {
-		budget := bulkSteps
+		budget := initialBulkSteps
 		for item := range s.All(Flag, "") {
 			budget += bulkStepsPerFlag
 			if !yield(item.Key, s.evaluate(item.Key, context, now, nil, &budget)) {
@@ -90,22 +90,22 @@ func (s *Set) Trace(key string, context map[string]any, now time.Time) (Result, 
 	return r, trace
 }
 
-var evaluations = sync.Pool{New: func() any { return new(evaluation) }}
+var evaluationPool = sync.Pool{New: func() any { return new(evaluation) }}
 
 // evaluate implements all entry points. trace and budget may be nil.
 func (s *Set) evaluate(key string, context map[string]any, now time.Time, trace *logic.Trace, budget *int) Result {
 	item := s.Get(Name{Flag, key})
 	if item == nil {
-		return failure(CodeFlagNotFound, fmt.Sprintf("%s does not exist", Name{Flag, key}), s.Metadata())
+		return errorResult(CodeFlagNotFound, fmt.Sprintf("%s does not exist", Name{Flag, key}), s.Metadata())
 	}
 
 	metadata := s.metadataOf(item)
-	d, isFixed := item.fixed(trace)
+	d, isStatic := item.staticDecision(trace)
 	split := false
 
 	// Only a flag with rules needs the interpreter, whose state is pooled to avoid an allocation.
-	if !isFixed {
-		e, _ := evaluations.Get().(*evaluation)
+	if !isStatic {
+		e, _ := evaluationPool.Get().(*evaluation)
 		e.set = s
 		e.Library = e
 		e.Context = context
@@ -113,15 +113,15 @@ func (s *Set) evaluate(key string, context map[string]any, now time.Time, trace 
 		e.OldSplit = s.oldSplit()
 		e.Trace = trace
 
-		d = e.decideWithin(item.flag, budget)
+		d = e.decideWithBudget(item.flag, budget)
 		split = e.split
 		err := e.Err()
 
 		*e = evaluation{}
-		evaluations.Put(e)
+		evaluationPool.Put(e)
 
 		if err != nil {
-			return failure(codeOf(err), err.Error(), metadata)
+			return errorResult(codeOf(err), err.Error(), metadata)
 		}
 	}
 
@@ -132,13 +132,13 @@ func (s *Set) evaluate(key string, context map[string]any, now time.Time, trace 
 		return Result{Reason: d.reason, Metadata: metadata}
 	}
 	if d.variant == "" {
-		return failure(CodeGeneral, "the result of the targeting rule is not the name of a variant", metadata)
+		return errorResult(CodeGeneral, "the result of the targeting rule is not the name of a variant", metadata)
 	}
 
-	return failure(CodeGeneral, fmt.Sprintf("%s has no variant %.64q", item.Name, d.variant), metadata)
+	return errorResult(CodeGeneral, fmt.Sprintf("%s has no variant %.64q", item.Name, d.variant), metadata)
 }
 
-func failure(code, details string, metadata map[string]any) Result {
+func errorResult(code, details string, metadata map[string]any) Result {
 	return Result{Reason: ReasonError, ErrorCode: code, ErrorDetails: details, Metadata: metadata}
 }
 
@@ -166,9 +166,11 @@ type mergedMetadata struct {
 	values   map[string]any
 }
 
-// maxCachedMetadata keeps large settings from being stored once for every flag.
-const maxCachedMetadata = 8
+// maxCachedMetadataKeys is the largest number of set-level metadata keys for which merged metadata is cached. The cache holds a copy
+// per flag.
+const maxCachedMetadataKeys = 8
 
+// metadataOf returns the set's metadata, overridden by that of the flag.
 func (s *Set) metadataOf(item *Item) map[string]any {
 	settings := s.Get(Name{Kind: Settings})
 	switch {
@@ -178,14 +180,14 @@ func (s *Set) metadataOf(item *Item) map[string]any {
 		return settings.metadata
 	}
 
-	if merged := item.flag.merged.Load(); merged != nil && merged.settings == settings {
+	if merged := item.flag.cachedMetadata.Load(); merged != nil && merged.settings == settings {
 		return merged.values
 	}
 
 	values := maps.Clone(settings.metadata)
 	maps.Copy(values, item.metadata)
-	if len(settings.metadata) <= maxCachedMetadata {
-		item.flag.merged.Store(&mergedMetadata{settings, values})
+	if len(settings.metadata) <= maxCachedMetadataKeys {
+		item.flag.cachedMetadata.Store(&mergedMetadata{settings, values})
 	}
 	return values
 }
@@ -193,8 +195,8 @@ func (s *Set) metadataOf(item *Item) map[string]any {
 // decision is the variant that a flag chose, if any, and the reason for it.
 type decision struct{ variant, reason string }
 
-// fixed returns the decision of a flag that is killed, is disabled or has no rules. ok is false if rules must be evaluated.
-func (it *Item) fixed(trace *logic.Trace) (d decision, ok bool) {
+// staticDecision returns the decision of a flag that is killed, is disabled or has no rules. ok is false if rules must be evaluated.
+func (it *Item) staticDecision(trace *logic.Trace) (d decision, ok bool) {
 	var why string
 	cause := "default"
 
@@ -209,11 +211,11 @@ func (it *Item) fixed(trace *logic.Trace) (d decision, ok bool) {
 		cause = "state"
 	case f.targeting != nil || f.rollout != nil || len(f.prerequisites) > 0:
 		return d, false
-	case f.fallback == "":
+	case f.defaultVariant == "":
 		d = decision{"", ReasonDefault}
 		why = "has no rules and no default variant"
 	default:
-		d = decision{f.fallback, ReasonStatic}
+		d = decision{f.defaultVariant, ReasonStatic}
 		why = "has no rules and serves its default variant"
 	}
 
@@ -241,8 +243,8 @@ func (e *evaluation) Rule(name string) *logic.Rule {
 	return nil
 }
 
-// decideWithin is like decide, but charges its steps to budget, unless budget is nil.
-func (e *evaluation) decideWithin(f *flag, budget *int) decision {
+// decideWithBudget is like decide, but charges its steps to budget, unless budget is nil.
+func (e *evaluation) decideWithBudget(f *flag, budget *int) decision {
 	if budget == nil {
 		return e.decide(f)
 	}
@@ -259,7 +261,7 @@ func (e *evaluation) decide(f *flag) decision {
 	for i, p := range f.prerequisites {
 		if !e.meets(p) {
 			e.Trace.Decide("prerequisite", i+1)
-			return decision{f.off, ReasonTargetingMatch}
+			return decision{f.offVariant, ReasonTargetingMatch}
 		}
 	}
 
@@ -271,8 +273,8 @@ func (e *evaluation) decide(f *flag) decision {
 			}
 
 			name, _ := logic.Name(result)
-			drawn, ok := logic.Name(e.Drawn)
-			e.split = e.depth == 0 && ok && drawn == name
+			splitVariant, ok := logic.Name(e.Drawn)
+			e.split = e.depth == 0 && ok && splitVariant == name
 			return decision{name, ReasonTargetingMatch}
 		}
 
@@ -289,7 +291,7 @@ func (e *evaluation) decide(f *flag) decision {
 	}
 
 	e.Trace.Decide("default", 0)
-	return decision{f.fallback, ReasonDefault}
+	return decision{f.defaultVariant, ReasonDefault}
 }
 
 func (e *evaluation) tracing() bool { return e.Trace != nil && e.Err() == nil }
@@ -321,7 +323,7 @@ func (e *evaluation) meets(p prerequisite) bool {
 
 // variantOf evaluates a prerequisite flag. It handles missing flags and cycles itself, because the set may not have passed Check.
 func (e *evaluation) variantOf(key string) string {
-	if e.depth == maxChain {
+	if e.depth == maxChainLength {
 		e.Fail(logic.ErrLimit)
 	}
 
@@ -330,7 +332,7 @@ func (e *evaluation) variantOf(key string) string {
 		return ""
 	}
 
-	if d, ok := item.fixed(e.Trace); ok {
+	if d, ok := item.staticDecision(e.Trace); ok {
 		return d.variant
 	}
 
@@ -359,7 +361,7 @@ func (e *evaluation) rollOut(f *flag) string {
 		return r.variant
 	}
 
-	bucket, ok := e.Bucket(r.by, f.key, rolloutBuckets)
+	bucket, ok := e.Bucket(r.bucketBy, f.key, rolloutBuckets)
 	if !ok {
 		if e.tracing() {
 			e.Trace.Addf("the context has no value to bucket by, so it is included only at 100%%")
@@ -375,5 +377,5 @@ func (e *evaluation) rollOut(f *flag) string {
 	if bucket < buckets {
 		return r.variant
 	}
-	return f.fallback
+	return f.defaultVariant
 }

@@ -35,8 +35,8 @@ func load(t testing.TB, document string) *Set {
 	return (*Set)(nil).With(1, parseItems(t, document), nil)
 }
 
-// when returns a set whose flag f is on if a condition holds.
-func when(t *testing.T, condition string) *Set {
+// setWithCondition returns a set whose flag f is on if a condition holds.
+func setWithCondition(t *testing.T, condition string) *Set {
 	t.Helper()
 	return load(t, `{"flags":{"f":{OFF,"targeting":{"if":[`+condition+`,"on","off"]}}}}`)
 }
@@ -54,14 +54,16 @@ func summary(r Result) string {
 	return strings.TrimSpace(r.Variant + " " + r.Reason + " " + r.ErrorCode)
 }
 
-func expect(t *testing.T, set *Set, key, context, want string) {
+// expectResult evaluates a flag for a JSON context, and compares "VARIANT REASON ERROR_CODE" with want.
+func expectResult(t *testing.T, set *Set, key, context, want string) {
 	t.Helper()
 	if got := summary(set.Evaluate(key, contextOf(t, context), start)); got != want {
 		t.Errorf("%s for %s: got %q, want %q", key, context, got, want)
 	}
 }
 
-func needs(keys ...string) string {
+// prerequisitesOn returns a "prerequisites" field that requires each of the flags to serve "on".
+func prerequisitesOn(keys ...string) string {
 	return `"prerequisites":[{"variant":"on","flag":"` + strings.Join(keys, `"},{"variant":"on","flag":"`) + `"}]`
 }
 
@@ -73,25 +75,25 @@ func TestSplitsAssignVariantsAsFlagdDoes(t *testing.T) {
 
 	// open-feature/flagd#2011
 	for i, key := range []string{"u1", "u2", "u3", "u4", "u5", "u6", "jörg", "用户-42", "a very long targeting key that is longer than twenty-three bytes", "👩\u200d🚀"} {
-		expect(t, set, "banner", `{"targetingKey":"`+key+`"}`, "abcbabbbbc"[i:i+1]+" TARGETING_MATCH")
+		expectResult(t, set, "banner", `{"targetingKey":"`+key+`"}`, "abcbabbbbc"[i:i+1]+" TARGETING_MATCH")
 	}
 
 	// Bucketing values of any type: open-feature/flagd#1601
 	for i, org := range strings.Fields(`42 42.0 "42" true {"id":7,"tier":"x"} {"tier":"x","id":7}`) {
-		expect(t, set, "plan", `{"org":`+org+`}`, "aacacc"[i:i+1]+" TARGETING_MATCH")
+		expectResult(t, set, "plan", `{"org":`+org+`}`, "aacacc"[i:i+1]+" TARGETING_MATCH")
 	}
 
 	// The lowest, middle and highest hashes: launchdarkly/node-server-sdk#167
 	for i, key := range []string{"5nxo1", "uhmgy", "10hw6x"} {
-		expect(t, set, "edge", `{"targetingKey":"`+key+`"}`, "abc"[i:i+1]+" TARGETING_MATCH")
+		expectResult(t, set, "edge", `{"targetingKey":"`+key+`"}`, "abc"[i:i+1]+" TARGETING_MATCH")
 	}
 
 	// Nothing to hash: open-feature/flagd#1788
 	for _, context := range strings.Fields(`{} {"targetingKey":""}`) {
-		expect(t, set, "banner", context, "b DEFAULT")
+		expectResult(t, set, "banner", context, "b DEFAULT")
 	}
 
-	expect(t, set, "plan", `{"targetingKey":"u1"}`, "b DEFAULT")
+	expectResult(t, set, "plan", `{"targetingKey":"u1"}`, "b DEFAULT")
 }
 
 // expectValues checks for which values of the attribute x the flag f is on and off. A dash leaves x out.
@@ -99,7 +101,7 @@ func expectValues(t *testing.T, set *Set, on, off string) {
 	t.Helper()
 	for want, values := range map[string]string{"on": on, "off": off} {
 		for v := range strings.FieldsSeq(values) {
-			expect(t, set, "f", strings.Replace(`{"x":`+v+`}`, `"x":-}`, "}", 1), want+" TARGETING_MATCH")
+			expectResult(t, set, "f", strings.Replace(`{"x":`+v+`}`, `"x":-}`, "}", 1), want+" TARGETING_MATCH")
 		}
 	}
 }
@@ -131,7 +133,7 @@ func TestConditions(t *testing.T) {
 		{`{"ends_with":[{"cat":["id",X]},"993"]}`, `9007199254740993`, `9007199254740992`},
 	} {
 		t.Run(test.rule, func(t *testing.T) {
-			expectValues(t, when(t, strings.ReplaceAll(test.rule, "X", `{"var":"x"}`)), test.on, test.off)
+			expectValues(t, setWithCondition(t, strings.ReplaceAll(test.rule, "X", `{"var":"x"}`)), test.on, test.off)
 		})
 	}
 }
@@ -142,22 +144,22 @@ func TestReasons(t *testing.T) {
 		"disabled":{"state":"DISABLED","variants":{"on":true},"defaultVariant":"on"},
 		"killed":{"state":"DISABLED","variants":{"on":true,"off":false},"targeting":{"var":"x"}},
 		"undecided":{"state":"ENABLED","variants":{"on":true}},
-		"after-killed":{ON,`+needs("killed")+`},
-		"after-disabled":{ON,`+needs("disabled")+`},
+		"after-killed":{ON,`+prerequisitesOn("killed")+`},
+		"after-disabled":{ON,`+prerequisitesOn("disabled")+`},
 		"sum":{OFF,"targeting":{"+":[{"var":"x"}]}},
 		"named":{"state":"ENABLED","variants":{"a":1,"\"a\"":2},"defaultVariant":"a","targeting":{"var":"x"}}}}`)
 
-	expect(t, set, "static", ``, "off STATIC")
-	expect(t, set, "disabled", ``, "DISABLED") // open-feature/java-sdk-contrib#1850
-	expect(t, set, "killed", `{"x":"on"}`, "off STATIC")
-	expect(t, set, "undecided", ``, "DEFAULT")
-	expect(t, set, "after-killed", `{"x":"on"}`, "off TARGETING_MATCH")
-	expect(t, set, "after-disabled", ``, "off TARGETING_MATCH")
-	expect(t, set, "sum", ``, "ERROR PARSE_ERROR")
-	expect(t, set, "named", ``, "a DEFAULT")
-	expect(t, set, "named", `{"x":"gold"}`, "ERROR GENERAL") // flipt-io/flipt#3412
-	expect(t, set, "named", `{"x":"\"a\""}`, `"a" TARGETING_MATCH`)
-	expect(t, nil, "other", ``, "ERROR FLAG_NOT_FOUND")
+	expectResult(t, set, "static", ``, "off STATIC")
+	expectResult(t, set, "disabled", ``, "DISABLED") // open-feature/java-sdk-contrib#1850
+	expectResult(t, set, "killed", `{"x":"on"}`, "off STATIC")
+	expectResult(t, set, "undecided", ``, "DEFAULT")
+	expectResult(t, set, "after-killed", `{"x":"on"}`, "off TARGETING_MATCH")
+	expectResult(t, set, "after-disabled", ``, "off TARGETING_MATCH")
+	expectResult(t, set, "sum", ``, "ERROR PARSE_ERROR")
+	expectResult(t, set, "named", ``, "a DEFAULT")
+	expectResult(t, set, "named", `{"x":"gold"}`, "ERROR GENERAL") // flipt-io/flipt#3412
+	expectResult(t, set, "named", `{"x":"\"a\""}`, `"a" TARGETING_MATCH`)
+	expectResult(t, nil, "other", ``, "ERROR FLAG_NOT_FOUND")
 }
 
 func TestResultsHaveExactValuesAndCurrentMetadata(t *testing.T) {
@@ -179,23 +181,23 @@ func keyList(count int) string {
 }
 
 func TestSegmentsMatchKeysOrTheirRule(t *testing.T) {
-	set := when(t, `{"$ref":"s"}`).With(2, parseItems(t,
+	set := setWithCondition(t, `{"$ref":"s"}`).With(2, parseItems(t,
 		`{"flags":{},"$segments":{"s":{"attribute":"x","keys":`+keyList(maxSegmentKeys)+`,"rule":{"===":[{"var":"x"},"admin"]}}}}`), nil)
 	expectValues(t, set, `"0" "9999" 42 "admin"`, `- "10000" "042" true ["1"]`)
 }
 
 // open-feature/flagd#1875
-func TestNestedSegmentsGiveTheSameResultOnEveryLoad(t *testing.T) {
+func TestNestedSegmentsEvaluateDeterministically(t *testing.T) {
 	const document = `{"flags":{"f":{OFF,"targeting":{"if":[{"$ref":"outer"},"on","off"]}}},
 		"$evaluators":{"inner":{"ends_with":[{"var":"email"},"@x.example"]},"outer":{"and":[{"$ref":"inner"},{"var":"paid"}]}}}`
 	for i := range 30 {
 		set := load(t, strings.ReplaceAll(document, ":", ":"+strings.Repeat(" ", i%2)))
-		expect(t, set, "f", `{"email":"a@x.example","paid":true}`, "on TARGETING_MATCH")
+		expectResult(t, set, "f", `{"email":"a@x.example","paid":true}`, "on TARGETING_MATCH")
 	}
 }
 
-// included returns which of the first users get the flag ramp.
-func included(set *Set, users int, after time.Duration) (on []int) {
+// usersInRollout returns which of the users 0 to users-1 get the variant "on" of the flag "ramp" at start+after.
+func usersInRollout(set *Set, users int, after time.Duration) (on []int) {
 	for i := range users {
 		if set.Evaluate("ramp", map[string]any{"targetingKey": fmt.Sprint("user-", i)}, start.Add(after)).Variant == "on" {
 			on = append(on, i)
@@ -205,17 +207,17 @@ func included(set *Set, users int, after time.Duration) (on []int) {
 }
 
 // thomaspoignant/go-feature-flag#4630
-func TestLinearRolloutGrowsAndStopsAtItsEnd(t *testing.T) {
+func TestLinearRolloutGrowsUntilLastStep(t *testing.T) {
 	set := load(t, `{"flags":{"ramp":{OFF,"rollout":{RAMP,"mode":"linear"}}}}`)
 	for _, after := range []time.Duration{time.Minute, 10 * time.Minute, 31 * time.Hour} {
-		if got, want := included(set, 40, after), []int{16, 22, 25, 29, 33, 34, 35, 36, 38, 39}; !slices.Equal(got, want) {
+		if got, want := usersInRollout(set, 40, after), []int{16, 22, 25, 29, 33, 34, 35, 36, 38, 39}; !slices.Equal(got, want) {
 			t.Errorf("after %v: got %v, want %v", after, got, want)
 		}
 	}
 
 	var before []int
 	for after := time.Duration(0); after <= time.Minute; after += 3 * time.Second {
-		now := included(set, 1000, after)
+		now := usersInRollout(set, 1000, after)
 		if slices.ContainsFunc(before, func(user int) bool { return !slices.Contains(now, user) }) {
 			t.Fatalf("after %v a user lost the variant", after)
 		}
@@ -227,31 +229,31 @@ func TestLinearRolloutGrowsAndStopsAtItsEnd(t *testing.T) {
 	}
 }
 
-func TestScheduledReleaseReachesAllThatTargetingDoesNotDecide(t *testing.T) {
+func TestFullRolloutAppliesUnlessTargetingMatches(t *testing.T) {
 	set := load(t, `{"flags":{"ramp":{OFF,"targeting":{"var":"x"},"rollout":{"variant":"on",
 		"steps":[{"at":"2029-01-01T00:00:00Z","percent":0},{"at":"2030-01-01T01:00:00+01:00","percent":100}]}}}}`)
-	if got := included(set, 100, -time.Millisecond); got != nil {
+	if got := usersInRollout(set, 100, -time.Millisecond); got != nil {
 		t.Errorf("before the step: got users %v, want none", got)
 	}
 
 	expectOn := "on TARGETING_MATCH"
-	expect(t, set, "ramp", `{}`, expectOn)
-	expect(t, set, "ramp", `{"targetingKey":"u"}`, expectOn)
-	expect(t, set, "ramp", `{"x":"off"}`, "off TARGETING_MATCH")
+	expectResult(t, set, "ramp", `{}`, expectOn)
+	expectResult(t, set, "ramp", `{"targetingKey":"u"}`, expectOn)
+	expectResult(t, set, "ramp", `{"x":"off"}`, "off TARGETING_MATCH")
 }
 
 // diamonds returns a document in which f0 reaches f40, and s0 reaches s40, by millions of paths.
 func diamonds() string {
 	var flags, segments strings.Builder
 	for i := range 40 {
-		fmt.Fprintf(&flags, `"f%d":{ON,%s},`, i, needs(fmt.Sprint("f", i+1), fmt.Sprint("f", i+2)))
+		fmt.Fprintf(&flags, `"f%d":{ON,%s},`, i, prerequisitesOn(fmt.Sprint("f", i+1), fmt.Sprint("f", i+2)))
 		fmt.Fprintf(&segments, `"s%d":{"and":[{"$ref":"s%d"},{"$ref":"s%[2]d"}]},`, i, i+1)
 	}
 	return `{"flags":{` + flags.String() + `"f40":{ON},"f41":{ON},"g":{OFF,"targeting":{"$ref":"s0"}}},"$evaluators":{` + segments.String() + `"s40":"on"}}`
 }
 
 // growthbook/growthbook-kotlin#221
-func TestDiamondsAreNeitherCyclesNorExponential(t *testing.T) {
+func TestDiamondDependenciesAreAcceptedAndMemoized(t *testing.T) {
 	set := load(t, diamonds())
 	if err := set.Check([]Name{{Flag, "f40"}, {Segment, "s40"}}); err != nil {
 		t.Fatal(err)
@@ -261,8 +263,8 @@ func TestDiamondsAreNeitherCyclesNorExponential(t *testing.T) {
 	for range 8 {
 		wg.Go(func() {
 			for range 100 {
-				expect(t, set, "f0", ``, "on DEFAULT")
-				expect(t, set, "g", ``, "on TARGETING_MATCH")
+				expectResult(t, set, "f0", ``, "on DEFAULT")
+				expectResult(t, set, "g", ``, "on TARGETING_MATCH")
 			}
 		})
 	}
@@ -275,7 +277,7 @@ func TestDiamondsAreNeitherCyclesNorExponential(t *testing.T) {
 }
 
 func TestExplanation(t *testing.T) {
-	set := load(t, `{"$segments":{"beta":{"keys":["ada"]}},"flags":{"base":{ON},"f":{OFF,`+needs("base")+`,"rollout":{RAMP},
+	set := load(t, `{"$segments":{"beta":{"keys":["ada"]}},"flags":{"base":{ON},"f":{OFF,`+prerequisitesOn("base")+`,"rollout":{RAMP},
 		"targeting":{"if":[{"or":[{"$ref":"beta"},{"==":[{"var":"plan"},"pro"]},{"sem_ver":[{"var":"app"},">","2.1"]}]},"on"]}}}}`)
 	_, lines := set.Explain("f", contextOf(t, `{"plan":"free","app":"2.0.1"}`), start.Add(time.Hour))
 
@@ -295,11 +297,11 @@ result: variant "off" (DEFAULT)`
 	}
 }
 
-type panicky struct{}
+type panickingMarshaler struct{}
 
-func (panicky) MarshalJSON() ([]byte, error) { panic("broken") }
+func (panickingMarshaler) MarshalJSON() ([]byte, error) { panic("broken") }
 
-func TestGoValuesCountAsTheirJSON(t *testing.T) {
+func TestGoValuesEvaluateLikeTheirJSON(t *testing.T) {
 	type plan string
 	set := load(t, `{"flags":{"f":{ABC,"targeting":{"fractional":[{"var":""},["a",2000000000]]}}}}`)
 	for _, v := range []any{
@@ -322,7 +324,7 @@ func TestGoValuesCountAsTheirJSON(t *testing.T) {
 func TestEvaluationIsBounded(t *testing.T) {
 	loop := []any{nil, nil}
 	loop[0], loop[1] = loop, loop
-	context := map[string]any{"loop": loop, "list": make([]int, 1000), "chan": make(chan int), "panics": panicky{}, "yes": true}
+	context := map[string]any{"loop": loop, "list": make([]int, 1000), "chan": make(chan int), "panics": panickingMarshaler{}, "yes": true}
 	context["self"] = map[string]any{"self": context, "a": loop}
 
 	for rule, want := range map[string]string{
@@ -335,14 +337,14 @@ func TestEvaluationIsBounded(t *testing.T) {
 		`{"some":[{"var":"list"},{"some":[{"var":"list"},{"some":[{"var":"list"},false]}]}]}`:   "ERROR GENERAL",
 		`{"reduce":[{"var":"list"},{"cat":[{"var":"accumulator"},{"var":"accumulator"}]},"x"]}`: "ERROR GENERAL",
 	} {
-		if r, _ := when(t, rule).Explain("f", context, start); summary(r) != want {
+		if r, _ := setWithCondition(t, rule).Explain("f", context, start); summary(r) != want {
 			t.Errorf("%s: got %+v, want %s", rule, r, want)
 		}
 	}
 
-	unchecked := load(t, `{"$evaluators":{"s":{"$ref":"s"}},"flags":{"f":{ON,`+needs("f")+`},"g":{ON,"targeting":{"$ref":"s"}}}}`)
-	expect(t, unchecked, "f", ``, "ERROR GENERAL")
-	expect(t, unchecked, "g", ``, "ERROR GENERAL")
+	unchecked := load(t, `{"$evaluators":{"s":{"$ref":"s"}},"flags":{"f":{ON,`+prerequisitesOn("f")+`},"g":{ON,"targeting":{"$ref":"s"}}}}`)
+	expectResult(t, unchecked, "f", ``, "ERROR GENERAL")
+	expectResult(t, unchecked, "g", ``, "ERROR GENERAL")
 }
 
 func TestCommonFlagsDoNotAllocate(t *testing.T) {

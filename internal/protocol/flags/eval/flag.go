@@ -12,18 +12,19 @@ import (
 
 const maxVariants, maxPrerequisites = 1000, 100
 
+// flag is the compiled definition of a flag.
 type flag struct {
-	key           any // a string; see logic.Machine.Run
-	enabled       bool
-	variants      []variant // by name
-	fallback, off string    // the default and the off variant; each may be empty
-	prerequisites []prerequisite
-	targeting     *logic.Rule
-	rollout       *rollout
+	key                        any // a string; see logic.Machine.Run
+	enabled                    bool
+	variants                   []variant // sorted by name
+	defaultVariant, offVariant string    // each may be empty
+	prerequisites              []prerequisite
+	targeting                  *logic.Rule
+	rollout                    *rollout
 
 	// Caches, filled on first use.
-	merged atomic.Pointer[mergedMetadata]
-	flagd  atomic.Pointer[string]
+	cachedMetadata atomic.Pointer[mergedMetadata]
+	cachedFlagd    atomic.Pointer[string]
 }
 
 type variant struct {
@@ -36,7 +37,7 @@ var onOff = []variant{{"off", "false", false}, {"on", "true", true}}
 
 type prerequisite struct{ flag, variant string }
 
-// variant returns nil if the flag has no variant of that name.
+// variant returns the variant with the given name, or nil.
 func (f *flag) variant(name string) *variant {
 	if i, ok := slices.BinarySearchFunc(f.variants, name, func(v variant, name string) int { return strings.Compare(v.name, name) }); ok {
 		return &f.variants[i]
@@ -59,13 +60,13 @@ func (p *parser) flag(root field) {
 
 	p.annotations(o)
 	f.variants = p.variants(o.get("variants"))
-	f.fallback = p.variantName(o.get("defaultVariant"))
-	if f.off = p.variantName(o.get("offVariant")); f.off == "" {
-		f.off = f.impliedOff()
+	f.defaultVariant = p.variantName(o.get("defaultVariant"))
+	if f.offVariant = p.variantName(o.get("offVariant")); f.offVariant == "" {
+		f.offVariant = f.impliedOffVariant()
 	}
 
 	f.prerequisites = p.prerequisites(o.get("prerequisites"))
-	if len(f.prerequisites) > 0 && f.off == "" {
+	if len(f.prerequisites) > 0 && f.offVariant == "" {
 		p.failf("/prerequisites", "set offVariant to the variant to serve when a prerequisite is not met")
 	}
 
@@ -84,7 +85,8 @@ func (p *parser) flag(root field) {
 	}
 }
 
-func (f *flag) impliedOff() string {
+// impliedOffVariant returns the off variant of a flag that does not set one: the variant named "off", or else one whose value is false.
+func (f *flag) impliedOffVariant() string {
 	if f.variant("off") != nil {
 		return "off"
 	}
@@ -113,7 +115,7 @@ func (p *parser) variants(f field) []variant {
 		v, pointer := values[name], jsonvalue.Member(f.pointer, name)
 		variants[i] = variant{name, jsonvalue.Format(v), v}
 		p.checkKey(pointer, name)
-		p.item.memory += elementMemory + len(variants[i].json) + valueMemory(v)
+		p.item.memoryBytes += elementMemory + len(variants[i].json) + valueMemory(v)
 
 		if _, isList := v.([]any); isList || v == nil {
 			p.failf(pointer, "must be a boolean, a string, a number or an object, not %s", logic.TypeOf(v))
@@ -135,9 +137,10 @@ func (p *parser) variantName(f field) string {
 	return name
 }
 
-// checkOutcomes finds misspelled variants in the branches of if and the shares of fractional.
+// checkOutcomes reports unknown variant names among the results of the operators "if" and "fractional".
 func (p *parser) checkOutcomes(rule field) {
-	if p.err != nil { // the rule may have operators of any length, which each pointer would repeat
+	// An invalid rule may have arbitrarily long operator names, which would be copied into every JSON pointer below.
+	if p.err != nil {
 		return
 	}
 	if _, ok := rule.value.(string); ok {
@@ -159,12 +162,12 @@ func (p *parser) checkOutcomes(rule field) {
 func (p *parser) prerequisites(f field) (list []prerequisite) {
 	for _, element := range p.list(f, maxPrerequisites) {
 		o := p.object(element, "flag", "variant")
-		name := Name{Flag, p.required(o.get("flag"))}
+		name := Name{Flag, p.requiredString(o.get("flag"))}
 		if p.used[name] {
 			p.failf(element.pointer, "%s is already a prerequisite", name)
 		}
-		p.use(name, o.get("flag").pointer)
-		list = append(list, prerequisite{name.Key, p.required(o.get("variant"))})
+		p.addReference(name, o.get("flag").pointer)
+		list = append(list, prerequisite{name.Key, p.requiredString(o.get("variant"))})
 	}
 	return list
 }

@@ -11,7 +11,7 @@ import (
 )
 
 // The bytes that may be inlined into one flag, and into all flags of a document.
-const maxInlinedPerFlag, maxInlined = 2 << 20, 16 << 20
+const maxInlinedPerFlag, maxInlinedPerDocument = 2 << 20, 16 << 20
 
 // Inlined operations and list elements are charged these sizes, which exceed their real sizes because they are slow to build.
 const operationBytes, elementBytes = 32, 4
@@ -20,16 +20,16 @@ const operationBytes, elementBytes = 32, 4
 // prerequisites, rollouts and kills become plain targeting. Flags for which that is not possible are left out.
 func (s *Set) Flagd() (document []byte, leftOut []string) {
 	var top, flags members
-	budget := maxInlined
+	budget := maxInlinedPerDocument
 	segments := map[*Item]any{}
 	for item := range s.All(Flag, "") {
-		t := translator{set: s, segments: segments, root: item, limit: min(budget, maxInlinedPerFlag)}
-		if text := t.cached(); t.failed {
+		t := translator{set: s, segments: segments, root: item, maxBytes: min(budget, maxInlinedPerFlag)}
+		if text := t.translateCached(); t.failed {
 			leftOut = append(leftOut, item.Key)
 		} else {
 			flags.add(item.Key, text)
 		}
-		budget -= t.inlined
+		budget -= t.inlinedBytes
 	}
 
 	top.add("$schema", jsonvalue.Format(schemaURL))
@@ -43,15 +43,15 @@ func (s *Set) Flagd() (document []byte, leftOut []string) {
 
 // LeftOut returns those of the given flags that Flagd omits. It ignores how much of the inlining budget other flags use.
 func (s *Set) LeftOut(keys []string) (leftOut []string) {
-	budget := maxInlined
+	budget := maxInlinedPerDocument
 	segments := map[*Item]any{}
 	for _, key := range keys {
 		if item := s.Get(Name{Flag, key}); item != nil {
-			t := translator{set: s, segments: segments, root: item, limit: min(budget, maxInlinedPerFlag)}
-			if t.cached(); t.failed {
+			t := translator{set: s, segments: segments, root: item, maxBytes: min(budget, maxInlinedPerFlag)}
+			if t.translateCached(); t.failed {
 				leftOut = append(leftOut, key)
 			}
-			budget -= t.inlined
+			budget -= t.inlinedBytes
 		}
 	}
 	return leftOut
@@ -59,12 +59,12 @@ func (s *Set) LeftOut(keys []string) (leftOut []string) {
 
 // translator converts one flag to flagd's format.
 type translator struct {
-	set            *Set
-	segments       map[*Item]any // as rules; shared by the flags of a document
-	root           *Item
-	inlined, limit int // bytes
-	depth          int
-	failed         bool
+	set                    *Set
+	segments               map[*Item]any // caches segments converted to rules; shared by the flags of a document
+	root                   *Item         // the flag that is being translated
+	inlinedBytes, maxBytes int           // size of the inlined rules so far, and its limit
+	depth                  int           // nesting of inlined items
+	failed                 bool          // flagd's format cannot express the flag
 }
 
 func call(operator string, args ...any) any { return map[string]any{operator: args} }
@@ -77,15 +77,15 @@ func nameOrNull(name string) any {
 	return name
 }
 
-// cached returns the translation of the flag. Every change needs a whole new document, so the translation of a flag without
-// dependencies is cached.
-func (t *translator) cached() string {
+// translateCached returns the translation of the flag. Every change of the set regenerates the whole document, so the
+// translation of a flag without dependencies is cached.
+func (t *translator) translateCached() string {
 	item := t.root
-	if len(item.uses) > 0 || item.Killed != "" || t.set.oldSplit() {
+	if len(item.refs) > 0 || item.Killed != "" || t.set.oldSplit() {
 		return t.translate()
 	}
 
-	if text := item.flag.flagd.Load(); text != nil {
+	if text := item.flag.cachedFlagd.Load(); text != nil {
 		return *text
 	}
 
@@ -94,7 +94,7 @@ func (t *translator) cached() string {
 		text = item.JSON // share the memory
 	}
 	if !t.failed {
-		item.flag.flagd.Store(&text)
+		item.flag.cachedFlagd.Store(&text)
 	}
 	return text
 }
@@ -103,7 +103,7 @@ func (t *translator) translate() string {
 	item, fields := t.root, t.root.definition()
 	t.checkNumbers(fields["variants"])
 	plain := map[string]any{
-		"state": fields["state"], "variants": fields["variants"], "defaultVariant": nameOrNull(cmp.Or(item.Killed, item.flag.fallback)),
+		"state": fields["state"], "variants": fields["variants"], "defaultVariant": nameOrNull(cmp.Or(item.Killed, item.flag.defaultVariant)),
 	}
 	if item.Killed != "" {
 		plain["state"] = "ENABLED"
@@ -114,10 +114,10 @@ func (t *translator) translate() string {
 		plain["metadata"] = item.metadata
 	}
 
-	if _, fixed := item.fixed(nil); !fixed {
+	if _, fixed := item.staticDecision(nil); !fixed {
 		// flagd looks a result up by its JSON text, so it does not find names that JSON escapes.
 		t.failIf(strings.ContainsAny(strings.Join(item.Variants(), ""), "\"\\<>&\u2028\u2029"))
-		rule := t.guard(item, t.choice(item, fields), item.flag.off)
+		rule := t.withPrerequisites(item, t.targetingRule(item, fields), item.flag.offVariant)
 		if _, _, ok := logic.Operation(rule); !ok {
 			rule = call("if", true, rule) // targeting must be an operation
 		}
@@ -153,11 +153,11 @@ func (t *translator) checkNumbers(v any) {
 // inline converts a referenced item to a rule with convert, or fails the translation if that would exceed the limits.
 func (t *translator) inline(name Name, convert func(*Item) any) any {
 	item := t.set.Get(name)
-	if t.failIf(item == nil || t.depth == maxChain || t.inlined+len(item.JSON) > t.limit); t.failed {
+	if t.failIf(item == nil || t.depth == maxChainLength || t.inlinedBytes+len(item.JSON) > t.maxBytes); t.failed {
 		return nil
 	}
-	if name.Kind == Flag { // unlike a segment, it is parsed for each use
-		t.inlined += len(item.JSON)
+	if name.Kind == Flag { // a flag, unlike a segment, is parsed again for each use
+		t.inlinedBytes += len(item.JSON)
 	}
 
 	t.depth++
@@ -173,25 +173,25 @@ func (t *translator) spend(part any) {
 
 	switch part := part.(type) {
 	case []any:
-		t.inlined += elementBytes * len(part)
+		t.inlinedBytes += elementBytes * len(part)
 	case json.RawMessage:
-		t.inlined += len(part)
+		t.inlinedBytes += len(part)
 	default:
 		if _, _, ok := logic.Operation(part); ok {
-			t.inlined += operationBytes
+			t.inlinedBytes += operationBytes
 		} else {
-			t.inlined += len(jsonvalue.Format(part))
+			t.inlinedBytes += len(jsonvalue.Format(part))
 		}
 	}
 
-	t.failIf(t.inlined > t.limit)
+	t.failIf(t.inlinedBytes > t.maxBytes)
 }
 
-// guard returns a rule that evaluates to met if the prerequisites of a flag are met, and to unmet otherwise.
-func (t *translator) guard(item *Item, met, unmet any) any {
+// withPrerequisites returns a rule that evaluates to met if the prerequisites of a flag are met, and to unmet otherwise.
+func (t *translator) withPrerequisites(item *Item, met, unmet any) any {
 	var conditions []any
 	for _, p := range item.flag.prerequisites {
-		conditions = append(conditions, t.inline(Name{Flag, p.flag}, func(needed *Item) any { return t.serves(needed, p.variant) }))
+		conditions = append(conditions, t.inline(Name{Flag, p.flag}, func(needed *Item) any { return t.servesRule(needed, p.variant) }))
 	}
 
 	if conditions == nil {
@@ -200,9 +200,9 @@ func (t *translator) guard(item *Item, met, unmet any) any {
 	return call("if", call("and", conditions...), met, unmet)
 }
 
-// serves returns a rule that reports whether a flag serves a variant.
-func (t *translator) serves(item *Item, variant string) any {
-	if d, ok := item.fixed(nil); ok {
+// servesRule returns a rule that reports whether a flag serves a variant.
+func (t *translator) servesRule(item *Item, variant string) any {
+	if d, ok := item.staticDecision(nil); ok {
 		return d.variant == variant
 	}
 
@@ -213,19 +213,19 @@ func (t *translator) serves(item *Item, variant string) any {
 		}
 	}
 
-	if variant == item.flag.fallback {
+	if variant == item.flag.defaultVariant {
 		results = append(results, nil)
 	}
 
 	fields := item.definition()
 	for i, result := range results {
-		results[i] = call("===", t.choice(item, fields), result)
+		results[i] = call("===", t.targetingRule(item, fields), result)
 	}
-	return t.guard(item, call("or", results...), variant == item.flag.off)
+	return t.withPrerequisites(item, call("or", results...), variant == item.flag.offVariant)
 }
 
-// choice returns the targeting and the rollout of a flag as one rule.
-func (t *translator) choice(item *Item, fields map[string]any) any {
+// targetingRule returns the targeting and the rollout of a flag as one rule.
+func (t *translator) targetingRule(item *Item, fields map[string]any) any {
 	targeting := t.rule(item, fields["targeting"])
 	r := item.flag.rollout
 	if r == nil {
@@ -233,7 +233,7 @@ func (t *translator) choice(item *Item, fields map[string]any) any {
 	}
 
 	buckets := r.bucketsRule()
-	args := []any{[]any{r.variant, buckets}, []any{nameOrNull(item.flag.fallback), call("-", rolloutBuckets, buckets)}}
+	args := []any{[]any{r.variant, buckets}, []any{nameOrNull(item.flag.defaultVariant), call("-", rolloutBuckets, buckets)}}
 
 	written, _ := fields["rollout"].(map[string]any)
 	if by := bucketingRule(written["bucketBy"]); by != nil {
@@ -264,7 +264,7 @@ func (t *translator) rule(owner *Item, rule any) any {
 	}
 
 	op, argument, ok := logic.Operation(rule)
-	foreign := owner != t.root // flagd knows only the key of the root
+	isPrerequisite := owner != t.root // in an inlined prerequisite, flagd would use the key of t.root
 	switch {
 	case !ok:
 		t.checkNumbers(rule)
@@ -277,7 +277,7 @@ func (t *translator) rule(owner *Item, rule any) any {
 			}
 			return t.rule(owner, t.segments[segment])
 		})
-	case op == "var" && foreign && argument == logic.FlagKey:
+	case op == "var" && isPrerequisite && argument == logic.FlagKey:
 		t.spend(owner.Key)
 		return owner.Key
 	}
@@ -285,9 +285,9 @@ func (t *translator) rule(owner *Item, rule any) any {
 	argument = t.rule(owner, argument)
 	switch op {
 	case "var":
-		t.failIf(foreign && argument != logic.Timestamp && logic.ReadsBuiltins(argument))
+		t.failIf(isPrerequisite && argument != logic.Timestamp && logic.ReadsBuiltins(argument))
 	case "all", "some", "none", "filter", "map", "reduce":
-		// flagd does not evaluate the elements of a list that is written in a loop, but it does in a merge.
+		// flagd does not evaluate the elements of a list literal that is passed to a loop, unless it is wrapped in "merge".
 		if args, _ := argument.([]any); len(args) > 0 {
 			if list, ok := args[0].([]any); ok {
 				args[0] = call("merge", list)
@@ -295,9 +295,9 @@ func (t *translator) rule(owner *Item, rule any) any {
 		}
 	case "fractional":
 		if settings := t.set.Get(Name{Kind: Settings}); t.set.oldSplit() {
-			t.failIf(!settings.oldProviders || foreign) // without a value, the old split also hashes the flag's key
+			t.failIf(!settings.providersUseOldSplit || isPrerequisite) // without a value, the old split also hashes the flag's key
 		}
-		t.failIf(foreign && !hasBucketingValue(argument))
+		t.failIf(isPrerequisite && !hasBucketingValue(argument))
 	case "==", "!=", "<", "<=", ">", ">=":
 		// flagd cannot compare its timestamp with the text of a time.
 		if args, _ := argument.([]any); slices.ContainsFunc(args, isTimestamp) {
@@ -312,8 +312,8 @@ func (t *translator) rule(owner *Item, rule any) any {
 	return map[string]any{op: argument}
 }
 
-// hasBucketingValue reports whether a fractional with this argument hashes a value of its own. Otherwise it hashes the
-// list of the flag key and the targeting key, which no bucketing value can imitate.
+// hasBucketingValue reports whether the arguments of "fractional" begin with an explicit value to hash. Without one, flagd hashes
+// the list [flag key, targeting key], which cannot be written as an explicit value.
 func hasBucketingValue(argument any) bool {
 	args, _ := argument.([]any)
 	if len(args) == 0 {
@@ -323,6 +323,7 @@ func hasBucketingValue(argument any) bool {
 	return !isShare
 }
 
+// segmentRule converts the definition of a segment to a plain JsonLogic rule.
 func segmentRule(fields map[string]any) any {
 	if fields["keys"] == nil {
 		return fields["rule"]
@@ -331,7 +332,8 @@ func segmentRule(fields map[string]any) any {
 	attribute, _ := fields["attribute"].(string)
 	v := variable(cmp.Or(attribute, logic.TargetingKey))
 
-	// cat turns a number into a key, but fails on booleans, and on lists and objects, which differ from themselves.
+	// "cat" converts a number to a string key, but fails on booleans, lists and objects, so those are excluded first. Lists and
+	// objects are the values for which v === v is false.
 	listed := call("and", call("!==", v, nil), call("!==", v, true), call("!==", v, false), call("===", v, v),
 		call("in", call("cat", v), json.RawMessage(jsonvalue.Format(fields["keys"]))))
 	if fields["rule"] == nil {

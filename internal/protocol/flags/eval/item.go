@@ -60,8 +60,8 @@ func (e *Error) Error() string {
 	return strings.Join(slices.DeleteFunc(parts, func(s string) bool { return s == "" }), ": ")
 }
 
-// located converts an error in text to an *Error with a line number.
-func located(name Name, text []byte, err error) error {
+// withPosition converts an error in text to an *Error with a line number.
+func withPosition(name Name, text []byte, err error) error {
 	e := &Error{Name: name, Message: err.Error()}
 	if at, ok := errors.AsType[*jsonvalue.Error](err); ok {
 		e.Pointer = at.Pointer
@@ -83,16 +83,16 @@ type Item struct {
 	Revision uint32
 	Killed   string // the variant that the kill switch serves, if it is on
 
-	notes    *notes // nil if empty
-	metadata map[string]any
-	uses     []use
-	memory   int // see Set.Memory
+	notes       *notes // nil if empty
+	metadata    map[string]any
+	refs        []reference
+	memoryBytes int // see Set.Memory
 
-	flag *flag       // of a flag
-	rule *logic.Rule // of a segment
+	flag *flag       // set only for a flag
+	rule *logic.Rule // set only for a segment
 	// For the settings: whether splits hash as in flagd 0.15, and whether the project's in-process providers do so too.
-	oldSplit, oldProviders bool
-	timed                  bool // whether it reads the time
+	oldSplit, providersUseOldSplit bool
+	dependsOnTime                  bool // the item's rules or rollout read the clock
 }
 
 type notes struct {
@@ -100,15 +100,15 @@ type notes struct {
 	owners      []string
 }
 
-// use is a reference to another item.
-type use struct {
+// reference is a reference to another item.
+type reference struct {
 	Name
-	pointer string
+	pointer string // JSON pointer to the reference in the definition
 }
 
 // Uses returns the segments and prerequisites that the item refers to directly.
 func (it *Item) Uses() (names []Name) {
-	for _, u := range it.uses {
+	for _, u := range it.refs {
 		names = append(names, u.Name)
 	}
 	return names
@@ -119,7 +119,7 @@ func (it *Item) OffVariant() string {
 	if it.flag == nil {
 		return ""
 	}
-	return it.flag.off
+	return it.flag.offVariant
 }
 
 // Variants returns the sorted names of a flag's variants.

@@ -19,7 +19,7 @@ func memoryStats() (stats runtime.MemStats) {
 	return stats
 }
 
-func TestHarmfulDefinitionsAreRejectedCheaply(t *testing.T) {
+func TestMaliciousDefinitionsAreRejectedCheaply(t *testing.T) {
 	long := strings.Repeat("x", 20_000)
 	for document, want := range map[string]string{
 		`{"flags":{"f":{ON,"targeting":{"` + long + `":` + listOf("0", 10_000) + `}}}}`: "unknown operator",
@@ -36,16 +36,16 @@ func TestHarmfulDefinitionsAreRejectedCheaply(t *testing.T) {
 func TestSlowArithmeticCountsAsManySteps(t *testing.T) {
 	const element = `{"var":""}`
 	for _, rule := range []string{`{"==":[1,` + element + `]}`, `{"<":[9,` + element + `]}`, `{"*":[0,` + element + `]}`} {
-		set := when(t, `{"some":[{"var":"x"},`+rule+`]}`)
+		set := setWithCondition(t, `{"some":[{"var":"x"},`+rule+`]}`)
 		for text, want := range map[string]string{
 			"5e-324": "ERROR GENERAL", "5E-3_24x": "ERROR GENERAL", "0." + strings.Repeat("0", 320) + "5": "ERROR GENERAL",
 			"2.5e-3": "off TARGETING_MATCH", "550e8400-e29b-41d4-a716-446655440000": "off TARGETING_MATCH",
 		} {
-			expect(t, set, "f", `{"x":`+listOf(`"`+text+`"`, 1000)+`}`, want)
+			expectResult(t, set, "f", `{"x":`+listOf(`"`+text+`"`, 1000)+`}`, want)
 		}
 	}
 
-	expect(t, when(t, `{"map":[{"var":"x"},{"%":[1e308,3e-300]}]}`), "f", `{"x":`+listOf("0", 1000)+`}`, "ERROR GENERAL")
+	expectResult(t, setWithCondition(t, `{"map":[{"var":"x"},{"%":[1e308,3e-300]}]}`), "f", `{"x":`+listOf("0", 1000)+`}`, "ERROR GENERAL")
 }
 
 func TestTinyNumbersAreRoundedCorrectly(t *testing.T) {
@@ -57,13 +57,13 @@ func TestTinyNumbersAreRoundedCorrectly(t *testing.T) {
 	}
 }
 
-func TestFlagdLimitsTheSizeAfterTranslation(t *testing.T) {
+func TestFlagdLimitsTranslatedSize(t *testing.T) {
 	key := strings.Repeat("k", maxKeyBytes)
 	const uses = `{"$segments":{"s":{"keys":[],"attribute":%q}},"flags":{"f":{ON,"targeting":{"or":%s}}}}`
 	for _, document := range []string{
 		fmt.Sprintf(uses, "a", listOf(`{"$ref":"s"}`, 20_000)),
 		fmt.Sprintf(uses, strings.Repeat("a", 10_000), listOf(`{"$ref":"s"}`, 100)),
-		`{"flags":{"f":{ON,` + needs(key) + `},"` + key + `":{ON,"targeting":{"or":` + listOf(`{"var":"$flagd.flagKey"}`, 5000) + `}}}}`,
+		`{"flags":{"f":{ON,` + prerequisitesOn(key) + `},"` + key + `":{ON,"targeting":{"or":` + listOf(`{"var":"$flagd.flagKey"}`, 5000) + `}}}}`,
 	} {
 		if text, leftOut := load(t, document).Flagd(); len(text) > maxInlinedPerFlag || strings.Join(leftOut, " ") != "f" {
 			t.Errorf("%.60s: got %d bytes without %q, want f to be left out", document, len(text), leftOut)
@@ -71,7 +71,7 @@ func TestFlagdLimitsTheSizeAfterTranslation(t *testing.T) {
 	}
 }
 
-func TestMemoryIsNearTheRealSize(t *testing.T) {
+func TestMemoryEstimateMatchesHeapUsage(t *testing.T) {
 	for _, fields := range []string{
 		`"state":"ENABLED","variants":{"a":{"a":` + listOf(`{"":{"":0}}`, 10_000) + `}}`,
 		`ON,"targeting":{"or":` + listOf("0", 50_000) + `}`,
@@ -84,7 +84,7 @@ func TestMemoryIsNearTheRealSize(t *testing.T) {
 		}
 
 		if got := set.With(2, nil, []Name{{Flag, "f"}}).Memory(); got != 0 {
-			t.Errorf("an empty set has %d bytes", got)
+			t.Errorf("Memory() of an empty set = %d, want 0", got)
 		}
 	}
 }

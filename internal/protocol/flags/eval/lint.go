@@ -14,8 +14,8 @@ var (
 	comparisons = append([]string{"==", "!="}, orderings...)
 )
 
-// Lint returns an *Error if the types of its constants mean that part of a rule can never work. It is separate from Parse
-// and runs only on writes, because Parse must keep accepting definitions that are already stored.
+// Lint returns an *Error if part of a rule can never work because a constant has the wrong type. It is separate from Parse and
+// runs only on writes, because Parse must keep accepting definitions that are already stored.
 func (it *Item) Lint() error {
 	if !strings.Contains(it.JSON, `"targeting":`) && !strings.Contains(it.JSON, `"rule":`) { // most flags have no rules
 		return nil
@@ -71,8 +71,8 @@ func (it *Item) lintOperands(rule any, pointer string) error {
 		pointer = jsonvalue.Member(pointer, op)
 		args, _ := argument.([]any)
 		for i, arg := range args {
-			if why := operandMismatch(op, args, i); why != "" {
-				return errorf(it.Name, jsonvalue.Element(pointer, i), "%s %s", logic.Describe(arg), why)
+			if problem := operandMismatch(op, args, i); problem != "" {
+				return errorf(it.Name, jsonvalue.Element(pointer, i), "%s %s", logic.Describe(arg), problem)
 			}
 		}
 		return it.lintOperands(argument, pointer)
@@ -117,6 +117,7 @@ func operandMismatch(op string, args []any, i int) string {
 	return ""
 }
 
+// isTimestamp reports whether a rule reads the variable $flagd.timestamp.
 func isTimestamp(rule any) bool {
 	op, argument, _ := logic.Operation(rule)
 	if list, _ := argument.([]any); len(list) > 0 {

@@ -29,7 +29,7 @@ func valueMemory(v any) (bytes int) {
 	return bytes
 }
 
-// ruleMemory is like valueMemory for a rule, whose operations are not kept as maps.
+// ruleMemory estimates the bytes of a compiled rule. Its operations are nodes, which are smaller than maps.
 func ruleMemory(rule any) (bytes int) {
 	if _, argument, ok := logic.Operation(rule); ok {
 		return elementMemory + ruleMemory(argument)

@@ -26,45 +26,45 @@ func setWith(t *testing.T, split, fields string) *Set {
 }
 
 const (
-	halves        = `"targeting":{"fractional":[["on",50],["off",50]]}`
-	halvesRollout = `"rollout":{"variant":"on","steps":[{"at":"2000-01-01T00:00:00Z","percent":50}]}`
+	evenSplit   = `"targeting":{"fractional":[["on",50],["off",50]]}`
+	halfRollout = `"rollout":{"variant":"on","steps":[{"at":"2000-01-01T00:00:00Z","percent":50}]}`
 )
 
 var in2030 = time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)
 
-func TestABucketingValueOfAnotherTypeIsHashedOrRejected(t *testing.T) {
+func TestNonStringTargetingKeyIsHashedOrRejected(t *testing.T) {
 	for _, c := range [][2]string{
-		{CurrentSplit, halves}, {CurrentSplit, halvesRollout}, {OlderSplit, halves},
+		{CurrentSplit, evenSplit}, {CurrentSplit, halfRollout}, {OlderSplit, evenSplit},
 		{OlderSplit, `"targeting":{"fractional":[{"var":"targetingKey"},["on",50],["off",50]]}`},
 	} {
 		set := setWith(t, c[0], c[1])
-		of := func(key any) Result { return set.Evaluate("f", map[string]any{"targetingKey": key}, in2030) }
+		evaluateFor := func(key any) Result { return set.Evaluate("f", map[string]any{"targetingKey": key}, in2030) }
 		for i := range 50 {
 			for _, key := range []any{i, uint8(i), float64(i)} {
-				if got, want := of(key), of(fmt.Sprint(i)); got.Variant != want.Variant || !got.Split {
+				if got, want := evaluateFor(key), evaluateFor(fmt.Sprint(i)); got.Variant != want.Variant || !got.Split {
 					t.Fatalf("%s with %T %v: got %+v, want %+v", c, key, key, got, want)
 				}
 			}
 		}
 
 		for _, key := range []any{true, []string{"a"}, struct{ ID int }{1}} {
-			if got := of(key); got.ErrorCode != CodeInvalidContext {
-				t.Errorf("%s with %T: got %+v", c, key, got)
+			if got := evaluateFor(key); got.ErrorCode != CodeInvalidContext {
+				t.Errorf("%s with %T: got %+v, want INVALID_CONTEXT", c, key, got)
 			}
 		}
 	}
 }
 
-func TestOnlyARandomChoiceIsASplit(t *testing.T) {
+func TestSplitIsSetOnlyIfFractionalDecides(t *testing.T) {
 	set := setWith(t, CurrentSplit, `"targeting":{"if":[{"var":"staff"},"on",{"fractional":[["on",1],["off",1]]}]}`)
 	for _, staff := range []bool{false, true} {
 		if got := set.Evaluate("f", map[string]any{"targetingKey": "ann", "staff": staff}, in2030); got.Split == staff {
-			t.Errorf("staff %v: got %+v", staff, got)
+			t.Errorf("staff %v: got %+v, want Split only for non-staff", staff, got)
 		}
 	}
 }
 
-func TestOneInstantGetsOneResult(t *testing.T) {
+func TestTimeComparisonIgnoresFormatAndZone(t *testing.T) {
 	at := time.Date(2026, 3, 1, 4, 0, 0, 0, time.UTC)
 	for rule, want := range map[string]string{
 		`{">=":[{"var":"t"},"2026-03-01T00:00:00Z"]}`:                    "on",
@@ -77,9 +77,9 @@ func TestOneInstantGetsOneResult(t *testing.T) {
 		`{"<":[{"var":"missing"},"2026-03-01T00:00:00Z"]}`:               "off",
 	} {
 		set := setWith(t, CurrentSplit, `"targeting":{"if":[`+rule+`,"on"]}`)
-		for _, spelling := range []any{at, at.In(time.FixedZone("", -8*3600)), "2026-03-01T04:00:00.000Z", at.Unix()} {
-			if got := set.Evaluate("f", map[string]any{"t": spelling}, in2030).Variant; got != want {
-				t.Errorf("%s with %v: got %s, want %s", rule, spelling, got, want)
+		for _, timeValue := range []any{at, at.In(time.FixedZone("", -8*3600)), "2026-03-01T04:00:00.000Z", at.Unix()} {
+			if got := set.Evaluate("f", map[string]any{"t": timeValue}, in2030).Variant; got != want {
+				t.Errorf("%s with %v: got %s, want %s", rule, timeValue, got, want)
 			}
 		}
 	}
@@ -108,9 +108,9 @@ func TestLintFindsRulesThatCanNeverWork(t *testing.T) {
 	}
 }
 
-func TestSplitsGoToProvidersThatHashInTheOlderWay(t *testing.T) {
+func TestFlagdOmitsOldSplitsUnlessProvidersSupportThem(t *testing.T) {
 	for split, want := range map[string]int{CurrentSplit: 0, OlderSplit: 1, OlderSplitEverywhere: 0} {
-		if _, leftOut := setWith(t, split, halves).Flagd(); len(leftOut) != want {
+		if _, leftOut := setWith(t, split, evenSplit).Flagd(); len(leftOut) != want {
 			t.Errorf("%s: got %v, want %d flags left out", split, leftOut, want)
 		}
 	}

@@ -19,13 +19,13 @@ const (
 	maxDefinitionBytes = 1 << 20 // in canonical form
 	maxTextBytes       = 4 << 20 // of a definition as written
 	maxContextBytes    = 1 << 20
-	maxSettingsBytes   = 4 << 10 // every result repeats their metadata
+	maxSettingsBytes   = 4 << 10 // small, because every result includes the settings' metadata
 	maxNesting         = 100
 	maxSegmentKeys     = 10_000
 	maxOwners          = 100
 )
 
-// The values of the setting split.
+// The values of the setting "split", which selects the flagd version whose hashing percentage splits follow.
 const (
 	CurrentSplit = "flagd-0.19"
 	OlderSplit   = "flagd-0.15"
@@ -41,12 +41,12 @@ func Parse(name Name, text []byte) (*Item, error) {
 
 	v, err := jsonvalue.Parse(text, maxNesting)
 	if err != nil {
-		return nil, located(name, text, err)
+		return nil, withPosition(name, text, err)
 	}
 
 	item, err := compile(name, v)
 	if err != nil {
-		return nil, located(name, text, err)
+		return nil, withPosition(name, text, err)
 	}
 	return item, nil
 }
@@ -63,7 +63,7 @@ func ParseContext(text []byte) (map[string]any, error) {
 
 	v, err := jsonvalue.Parse(text, maxNesting)
 	if err != nil {
-		return nil, located(Name{}, text, err)
+		return nil, withPosition(Name{}, text, err)
 	}
 
 	context, ok := v.(map[string]any)
@@ -73,7 +73,7 @@ func ParseContext(text []byte) (map[string]any, error) {
 	return context, nil
 }
 
-// compile makes an item of a definition, which it changes to the canonical form.
+// compile validates a parsed definition and returns its item. It rewrites definition to the canonical form in place.
 func compile(name Name, definition any) (*Item, error) {
 	p := parser{item: &Item{Name: name}, used: map[Name]bool{}}
 	root := field{value: definition}
@@ -99,7 +99,7 @@ func compile(name Name, definition any) (*Item, error) {
 		p.failf("", "the definition is larger than %d bytes", limit)
 	}
 
-	p.item.memory += objectMemory + 2*len(p.item.JSON) // the text, and the strings in it
+	p.item.memoryBytes += objectMemory + 2*len(p.item.JSON) // the text, and the strings in it
 	return p.item, p.err
 }
 
@@ -133,13 +133,13 @@ func optional[T any](p *parser, f field) T {
 
 // object is a JSON object with a fixed set of fields.
 type object struct {
-	values  map[string]any
-	pointer string
-	spelled map[string]string // of fields that were written in snake case
+	values        map[string]any
+	pointer       string
+	originalNames map[string]string // maps camel-case names to the snake-case names in the input, for error positions
 }
 
 func (o object) get(name string) field {
-	return field{o.values[name], o.pointer + "/" + cmp.Or(o.spelled[name], name)}
+	return field{o.values[name], o.pointer + "/" + cmp.Or(o.originalNames[name], name)}
 }
 
 var camelCase = map[string]string{"default_variant": "defaultVariant", "off_variant": "offVariant", "bucket_by": "bucketBy"}
@@ -162,7 +162,7 @@ func (p *parser) object(f field, names ...string) object {
 		case name != key && o.values[name] != nil:
 			p.failf(jsonvalue.Member(f.pointer, key), "duplicate of %q", name)
 		case name != key:
-			o.values[name], o.spelled[name] = v, key
+			o.values[name], o.originalNames[name] = v, key
 			delete(o.values, key)
 		}
 	}
@@ -186,8 +186,8 @@ func (p *parser) list(f field, limit int) []field {
 	return fields
 }
 
-// required returns a string that is not empty.
-func (p *parser) required(f field) string {
+// requiredString returns the value of a string field, and records an error if it is missing or empty.
+func (p *parser) requiredString(f field) string {
 	s := optional[string](p, f)
 	if s == "" {
 		p.failf(f.pointer, "is missing or empty")
@@ -195,7 +195,7 @@ func (p *parser) required(f field) string {
 	return s
 }
 
-// either reports whether a field has the value yes, as opposed to the value no or being absent.
+// either reads an optional field with two allowed values, yes and no, and reports whether its value is yes.
 func (p *parser) either(f field, yes, no string) bool {
 	if f.value != nil && f.value != yes && f.value != no {
 		p.failf(f.pointer, "must be %q or %q, not %s", yes, no, logic.Describe(f.value))
@@ -209,16 +209,17 @@ func (p *parser) checkKey(pointer, key string) {
 	}
 }
 
-func (p *parser) use(name Name, pointer string) {
+// addReference records that the item refers to another item.
+func (p *parser) addReference(name Name, pointer string) {
 	p.checkKey(pointer, name.Key)
 	if !p.used[name] {
 		p.used[name] = true
-		p.item.uses = append(p.item.uses, use{name, pointer})
-		p.item.memory += 2*elementMemory + len(pointer) + len(name.Key) + len(p.item.Key)
+		p.item.refs = append(p.item.refs, reference{name, pointer})
+		p.item.memoryBytes += 2*elementMemory + len(pointer) + len(name.Key) + len(p.item.Key)
 	}
 }
 
-// rule returns nil if the field is absent.
+// rule compiles a JsonLogic rule and records its references. It returns nil if the field is absent or invalid.
 func (p *parser) rule(f field) *logic.Rule {
 	if f.value == nil || p.err != nil {
 		return nil
@@ -230,12 +231,12 @@ func (p *parser) rule(f field) *logic.Rule {
 		return nil
 	}
 
-	p.item.memory += ruleMemory(f.value)
+	p.item.memoryBytes += ruleMemory(f.value)
 	for _, ref := range rule.Refs {
-		p.use(Name{Segment, ref.Name}, ref.Pointer)
+		p.addReference(Name{Segment, ref.Name}, ref.Pointer)
 	}
 
-	p.item.timed = p.item.timed || rule.Timed
+	p.item.dependsOnTime = p.item.dependsOnTime || rule.Timed
 	return rule
 }
 
@@ -243,7 +244,7 @@ func (p *parser) rule(f field) *logic.Rule {
 func (p *parser) annotations(o object) {
 	n := notes{description: optional[string](p, o.get("description"))}
 	for _, owner := range p.list(o.get("owners"), maxOwners) {
-		n.owners = append(n.owners, p.required(owner))
+		n.owners = append(n.owners, p.requiredString(owner))
 	}
 
 	if n.description != "" || n.owners != nil {
@@ -263,14 +264,14 @@ func (p *parser) annotations(o object) {
 	}
 
 	p.item.metadata = metadata
-	p.item.memory += valueMemory(metadata)
+	p.item.memoryBytes += valueMemory(metadata)
 }
 
 func (p *parser) settings(root field) {
 	o := p.object(root, "split", "metadata")
 	p.annotations(o)
-	p.item.oldProviders = o.values["split"] == OlderSplitEverywhere
-	p.item.oldSplit = p.item.oldProviders || p.either(o.get("split"), OlderSplit, CurrentSplit)
+	p.item.providersUseOldSplit = o.values["split"] == OlderSplitEverywhere
+	p.item.oldSplit = p.item.providersUseOldSplit || p.either(o.get("split"), OlderSplit, CurrentSplit)
 }
 
 func (p *parser) segment(root field) {
@@ -281,13 +282,13 @@ func (p *parser) segment(root field) {
 
 	keys := o.get("keys")
 	for _, key := range p.list(keys, maxSegmentKeys) {
-		p.required(key)
-		p.item.memory += elementMemory
+		p.requiredString(key)
+		p.item.memoryBytes += elementMemory
 	}
 
 	if keys.value != nil {
 		p.item.rule = logic.Keys(attribute, optional[[]any](p, keys), p.item.rule)
-		p.item.timed = p.item.rule.Timed
+		p.item.dependsOnTime = p.item.rule.Timed
 	} else if p.item.rule == nil {
 		p.failf("", "a segment needs keys, a rule, or both")
 	}

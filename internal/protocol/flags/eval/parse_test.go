@@ -19,7 +19,7 @@ func expectError(t *testing.T, err error, want string) *Error {
 	return e
 }
 
-// expectMarked parses a text with the character ‸ where the mistake is.
+// expectMarked checks that parse returns an error that contains want, at the position marked with ‸ in text.
 func expectMarked(t *testing.T, text, want string, parse func([]byte) error) {
 	t.Run(want, func(t *testing.T) {
 		before, after, _ := strings.Cut(expand(text), "‸")
@@ -30,7 +30,7 @@ func expectMarked(t *testing.T, text, want string, parse func([]byte) error) {
 	})
 }
 
-func TestMistakesInFlagsAreLocated(t *testing.T) {
+func TestParseReportsErrorPosition(t *testing.T) {
 	const steps = `{OFF,"rollout":{"variant":"on","steps":[{"at":"2030-01-01T00:00:00Z","percent":1},`
 	for _, test := range [][2]string{
 		{`{OFF,‸}`, "invalid JSON"},
@@ -44,7 +44,7 @@ func TestMistakesInFlagsAreLocated(t *testing.T) {
 		{`{OFF,"metadata":{‸"a/b":[]}}`, "/metadata/a~1b: must be"},
 		{`{OFF,"metadata":{"a":‸1e999}}`, "too large"},
 		{`{"state":"ENABLED","variants":{"a":1,‸"b":"1"}}`, "same type"},
-		{`{ABC,‸` + needs("g") + `}`, "set offVariant"},
+		{`{ABC,‸` + prerequisitesOn("g") + `}`, "set offVariant"},
 		{`{OFF,"targeting":{"if":[{‸"=":[1,1]},"on"]}}`, `/targeting/if/0/=: unknown operator "="`},
 		{`{OFF,"targeting":{"if":[‸{"<":[1,2],">":[1,0]},"on"]}}`, "must be alone"},
 		{`{OFF,"targeting":{‸"if":true}}`, "needs a list"},
@@ -72,7 +72,7 @@ func names(items []*Item) (names []Name) {
 	return names
 }
 
-func TestMistakesInDocumentsAreLocated(t *testing.T) {
+func TestParseDocumentReportsErrorPosition(t *testing.T) {
 	for _, test := range [][2]string{
 		{`‸{}`, "/flags: is missing"},
 		{`{"flags":{},‸"$split":"old"}`, `must be "flagd-0.15"`},
@@ -97,25 +97,25 @@ func TestMistakesInDocumentsAreLocated(t *testing.T) {
 	}
 }
 
-func TestDefinitionsBecomeCanonical(t *testing.T) {
+func TestParseCanonicalizesDefinition(t *testing.T) {
 	item := parseItems(t, `{"flags":{"f":{"variants": {"b": 1.0, "<": 1e2}, "default_variant": "b", "state": "ENABLED", "targeting": {}, "rollout": null}}}`)[0]
 	if want := `{"defaultVariant":"b","state":"ENABLED","variants":{"<":100,"b":1}}`; item.JSON != want {
 		t.Errorf("got %s, want %s", item.JSON, want)
 	}
 }
 
-func TestContextsAreBoundedObjects(t *testing.T) {
+func TestParseContextRejectsInvalidInput(t *testing.T) {
 	for text, want := range map[string]string{`[]`: "must be an object", `{`: "invalid JSON", strings.Repeat(" ", maxContextBytes+1): "larger than"} {
 		_, err := ParseContext([]byte(text))
 		_ = expectError(t, err, want)
 	}
 }
 
-func TestFlagdNamesWhatItCannotExpress(t *testing.T) {
+func TestFlagdListsUntranslatableFlags(t *testing.T) {
 	const split = `"split":{ON,"targeting":{"fractional":[["on"],["off"]]}}`
 	for _, test := range []struct{ document, want string }{
 		{`{"$split":"flagd-0.15","$killed":{"k":"off"},"flags":{"f":{ON},"k":{OFF,"rollout":{RAMP}},"ramp":{OFF,"rollout":{RAMP}},` + split + `}}`, "ramp split"},
-		{`{"flags":{"f":{ON,` + needs("split") + `},` + split + `}}`, "f"},
+		{`{"flags":{"f":{ON,` + prerequisitesOn("split") + `},` + split + `}}`, "f"},
 		{`{"flags":{"f":{ON,"targeting":{"==":[{"var":"id"},9007199254740993]}},"g":{"state":"ENABLED","variants":{"a&b":1},"targeting":{"var":"x"}}}}`, "f g"},
 		{`{"$segments":{"s":{"keys":["` + strings.Repeat("k", maxInlinedPerFlag/3) + `"]}},"flags":{"f":{ON,"targeting":{"$ref":"s"}},
 			"g":{ON,"targeting":{"or":[{"$ref":"s"},{"$ref":"s"},{"$ref":"s"}]}}}}`, "g"},
@@ -132,11 +132,11 @@ func TestFlagdNamesWhatItCannotExpress(t *testing.T) {
 	}
 }
 
-// A document is refused with a line, or survives being written and read again.
+// A document is either rejected with a valid line number, or survives a round trip through Set.Document.
 func FuzzDocument(f *testing.F) {
 	f.Add(expand(`{"$split":"flagd-0.15","metadata":{"a":1.5},"$killed":{"f":"off"},"flags":[{"key":"f",ON,"owners":["é\n"]}]}`))
 	f.Add(expand(`{"metadata":{},"$evaluators":{"e":{"$ref":"s"}},"$segments":{"s":{"keys":["u"]}},
-		"flags":{"f":{OFF,"rollout":{RAMP,"mode":"linear","bucket_by":"a"}},"g":{ON,"targeting":{"$ref":"e"},` + needs("f") + `}}}`))
+		"flags":{"f":{OFF,"rollout":{RAMP,"mode":"linear","bucket_by":"a"}},"g":{ON,"targeting":{"$ref":"e"},` + prerequisitesOn("f") + `}}}`))
 
 	f.Fuzz(func(t *testing.T, text string) {
 		items, err := ParseDocument([]byte(text))
@@ -194,7 +194,7 @@ func FuzzEvaluate(f *testing.F) {
 
 func TestItemDescribesItsDefinition(t *testing.T) {
 	items := parseItems(t, `{"flags":{"bare":{ABC},"full":{"state":"DISABLED","variants":{"yes":true,"no":false},"description":"Cart",
-		"owners":["ada"],"targeting":{"or":[{"$ref":"s"},{"$ref":"s"}]},`+needs("g")+`}}}`)
+		"owners":["ada"],"targeting":{"or":[{"$ref":"s"},{"$ref":"s"}]},`+prerequisitesOn("g")+`}}}`)
 	for i, want := range []string{`true [a b c] "" "" [] []`, `false [no yes] "no" "Cart" [ada] [flag "g" segment "s"]`} {
 		it := items[i]
 		if got := fmt.Sprintf("%t %v %q %q %v %v", it.Enabled(), it.Variants(), it.OffVariant(), it.Description(), it.Owners(), it.Uses()); got != want {

@@ -12,30 +12,30 @@ const (
 	rolloutBuckets    = 100 * bucketsPerPercent
 	maxRolloutSteps   = 100
 
-	// Within these years, seconds times buckets is exact in the floats of flagd.
+	// Within these years, the product of Unix seconds and buckets is exact in flagd's float64 arithmetic.
 	firstYear, lastYear = 1970, 3999
 )
 
 // rollout serves a variant to the lowest buckets, so a context keeps the variant as long as the percentage does not decrease.
 type rollout struct {
-	variant string
-	by      *logic.Rule // nil for the targeting key
-	linear  bool
-	steps   []step
+	variant  string
+	bucketBy *logic.Rule // nil for the targeting key
+	linear   bool
+	steps    []step
 }
 
 type step struct {
-	at      int64 // Unix seconds, like flagd's timestamp
-	buckets int64
+	unixTime int64 // Unix seconds, like flagd's timestamp
+	buckets  int64
 }
 
 // buckets returns how many buckets get the variant at a time.
 func (r *rollout) buckets(now int64) int64 {
 	var last step
 	for i, next := range r.steps {
-		if now < next.at {
+		if now < next.unixTime {
 			if r.linear && i > 0 {
-				return last.buckets + (next.buckets-last.buckets)*(now-last.at)/(next.at-last.at)
+				return last.buckets + (next.buckets-last.buckets)*(now-last.unixTime)/(next.unixTime-last.unixTime)
 			}
 			break
 		}
@@ -44,20 +44,20 @@ func (r *rollout) buckets(now int64) int64 {
 	return last.buckets
 }
 
-// bucketsRule returns buckets as a rule.
+// bucketsRule returns a JsonLogic rule that computes the same value as the method buckets.
 func (r *rollout) bucketsRule() any {
 	now := variable(logic.Timestamp)
 	var branches []any
 	var last step
 	for i, next := range r.steps {
 		var buckets any = last.buckets
-		if span := next.at - last.at; r.linear && i > 0 && span > 0 {
+		if span := next.unixTime - last.unixTime; r.linear && i > 0 && span > 0 {
 			// JsonLogic has no integer division, so the remainder is subtracted first.
-			product := call("*", next.buckets-last.buckets, call("-", now, last.at))
+			product := call("*", next.buckets-last.buckets, call("-", now, last.unixTime))
 			buckets = call("+", last.buckets, call("/", call("-", product, call("%", product, span)), span))
 		}
 
-		branches = append(branches, call("<", now, next.at), buckets)
+		branches = append(branches, call("<", now, next.unixTime), buckets)
 		last = next
 	}
 
@@ -78,8 +78,8 @@ func bucketingRule(bucketBy any) any {
 
 func (p *parser) rollout(f field) *rollout {
 	o := p.object(f, "variant", "bucketBy", "mode", "steps")
-	p.item.timed = true
-	p.required(o.get("variant"))
+	p.item.dependsOnTime = true
+	p.requiredString(o.get("variant"))
 
 	by := o.get("bucketBy")
 	by.value = bucketingRule(by.value)
@@ -87,11 +87,11 @@ func (p *parser) rollout(f field) *rollout {
 		p.failf(by.pointer, "must be the name of an attribute, or a rule")
 	}
 
-	r := &rollout{variant: p.variantName(o.get("variant")), by: p.rule(by), linear: p.either(o.get("mode"), "linear", "step")}
+	r := &rollout{variant: p.variantName(o.get("variant")), bucketBy: p.rule(by), linear: p.either(o.get("mode"), "linear", "step")}
 	var previous time.Time
 	for i, element := range p.list(o.get("steps"), maxRolloutSteps) {
 		s := p.object(element, "at", "percent")
-		at, err := time.Parse(time.RFC3339, p.required(s.get("at")))
+		at, err := time.Parse(time.RFC3339, p.requiredString(s.get("at")))
 		if err != nil || at.Year() < firstYear || at.Year() > lastYear {
 			p.failf(s.get("at").pointer, "step %d needs a time such as 2030-01-31T09:00:00Z, in the years %d to %d", i+1, firstYear, lastYear)
 		} else if !at.After(previous) {
@@ -124,5 +124,5 @@ func (it *Item) RolloutEnd() time.Time {
 		return time.Time{}
 	}
 	steps := it.flag.rollout.steps
-	return time.Unix(steps[len(steps)-1].at, 0)
+	return time.Unix(steps[len(steps)-1].unixTime, 0)
 }

@@ -12,18 +12,18 @@ import (
 // Set holds the items of one environment at one revision. It is immutable and safe for concurrent use. A nil *Set is
 // empty.
 type Set struct {
-	revision uint32
-	timed    int // items that depend on the time
-	memory   int64
+	revision           uint32
+	timeDependentItems int // items that depend on the time
+	memory             int64
 
-	copying                   sync.Mutex // serializes With: copying a B-tree writes to a field that readers do not use
+	copyMu                    sync.Mutex // serializes With: copying a B-tree writes to a field that readers do not use
 	flags, segments, settings btree.Map[string, *Item]
-	users                     btree.Map[string, Name] // reverse index of references, keyed by the indexKeys of the referenced and the referring item
+	dependents                btree.Map[string, Name] // reverse references; key: indexKey of the target, then of the referrer
 }
 
 func (n Name) indexKey() string { return string(n.Kind) + "/" + n.Key + "\x00" }
 
-// tree returns nil for a nil set or an unknown kind.
+// tree returns the B-tree for a kind of item, or nil for a nil set or an unknown kind.
 func (s *Set) tree(kind Kind) *btree.Map[string, *Item] {
 	switch {
 	case s == nil:
@@ -42,14 +42,14 @@ func (s *Set) tree(kind Kind) *btree.Map[string, *Item] {
 func (s *Set) With(revision uint32, put []*Item, remove []Name) *Set {
 	next := &Set{revision: revision}
 	if s != nil {
-		s.copying.Lock()
+		s.copyMu.Lock()
 		next.flags = *s.flags.Copy()
 		next.segments = *s.segments.Copy()
 		next.settings = *s.settings.Copy()
-		next.users = *s.users.Copy()
-		next.timed = s.timed
+		next.dependents = *s.dependents.Copy()
+		next.timeDependentItems = s.timeDependentItems
 		next.memory = s.memory
-		s.copying.Unlock()
+		s.copyMu.Unlock()
 	}
 
 	for _, name := range remove {
@@ -69,24 +69,24 @@ func (s *Set) With(revision uint32, put []*Item, remove []Name) *Set {
 }
 
 func (s *Set) index(item *Item) {
-	s.memory += int64(item.memory)
-	for _, u := range item.uses {
-		s.users.Set(u.indexKey()+item.indexKey(), item.Name)
+	s.memory += int64(item.memoryBytes)
+	for _, u := range item.refs {
+		s.dependents.Set(u.indexKey()+item.indexKey(), item.Name)
 	}
 
-	if item.timed {
-		s.timed++
+	if item.dependsOnTime {
+		s.timeDependentItems++
 	}
 }
 
 func (s *Set) unindex(item *Item) {
-	s.memory -= int64(item.memory)
-	for _, u := range item.uses {
-		s.users.Delete(u.indexKey() + item.indexKey())
+	s.memory -= int64(item.memoryBytes)
+	for _, u := range item.refs {
+		s.dependents.Delete(u.indexKey() + item.indexKey())
 	}
 
-	if item.timed {
-		s.timed--
+	if item.dependsOnTime {
+		s.timeDependentItems--
 	}
 }
 
@@ -130,7 +130,7 @@ func (s *Set) Users(name Name) (users []Name) {
 	}
 
 	prefix := name.indexKey()
-	s.users.Ascend(prefix, func(key string, user Name) bool {
+	s.dependents.Ascend(prefix, func(key string, user Name) bool {
 		if !strings.HasPrefix(key, prefix) {
 			return false
 		}
@@ -141,7 +141,7 @@ func (s *Set) Users(name Name) (users []Name) {
 }
 
 // DependsOnTime reports whether a result can change while the set and the context stay the same.
-func (s *Set) DependsOnTime() bool { return s != nil && s.timed > 0 }
+func (s *Set) DependsOnTime() bool { return s != nil && s.timeDependentItems > 0 }
 
 func (s *Set) oldSplit() bool {
 	settings := s.Get(Name{Kind: Settings})
@@ -160,11 +160,12 @@ func (s *Set) Needed(names ...Name) map[Name]bool {
 	return needed
 }
 
-// Prunable returns the flags and segments to delete when a document with only the named items is applied with prune. Killed
-// flags and their dependencies are kept, because deleting a flag would end its kill. killed lists the flags that are kept for that reason.
-func (s *Set) Prunable(named func(Name) bool) (gone []*Item, killed []Name) {
+// Prunable returns the flags and segments to delete when a document is applied with prune: those for which inDocument is
+// false. Killed flags and their dependencies are kept, because deleting a flag would turn off its kill switch. killed lists the
+// flags that are kept for that reason.
+func (s *Set) Prunable(inDocument func(Name) bool) (deleted []*Item, killed []Name) {
 	for item := range s.All(Flag, "") {
-		if item.Killed != "" && !named(item.Name) {
+		if item.Killed != "" && !inDocument(item.Name) {
 			killed = append(killed, item.Name)
 		}
 	}
@@ -172,10 +173,10 @@ func (s *Set) Prunable(named func(Name) bool) (gone []*Item, killed []Name) {
 	needed := s.Needed(killed...)
 	for _, kind := range []Kind{Segment, Flag} {
 		for item := range s.All(kind, "") {
-			if !named(item.Name) && !needed[item.Name] {
-				gone = append(gone, item)
+			if !inDocument(item.Name) && !needed[item.Name] {
+				deleted = append(deleted, item)
 			}
 		}
 	}
-	return gone, killed
+	return deleted, killed
 }

@@ -11,7 +11,7 @@ import (
 )
 
 func TestCheckRejectsWritesThatBreakOtherItems(t *testing.T) {
-	base := load(t, `{"$evaluators":{"staff":true},"flags":{"a":{ON,"targeting":{"$ref":"staff"}},"b":{ON,`+needs("a")+`}}}`)
+	base := load(t, `{"$evaluators":{"staff":true},"flags":{"a":{ON,"targeting":{"$ref":"staff"}},"b":{ON,`+prerequisitesOn("a")+`}}}`)
 	for _, test := range []struct {
 		put    string
 		remove []Name
@@ -20,7 +20,7 @@ func TestCheckRejectsWritesThatBreakOtherItems(t *testing.T) {
 		{`{}`, []Name{{Segment, "staff"}}, `flag "a": /targeting/$ref: still uses segment "staff"`}, // open-feature/flagd#1875
 		{`{}`, []Name{{Flag, "a"}}, `flag "b": /prerequisites/0/flag: still uses flag "a"`},
 		{`{"a":{ABC}}`, nil, `flag "b": /prerequisites/0/variant: needs flag "a" to have the variant "on"`},
-		{`{"a":{ON,` + needs("b") + `}}`, nil, "cycle: a -> b -> a"},
+		{`{"a":{ON,` + prerequisitesOn("b") + `}}`, nil, "cycle: a -> b -> a"},
 		{`{"b":{ABC}},"$killed":{"b":"off"}`, nil, `no variant "off" for the kill switch`},
 	} {
 		put := parseItems(t, `{"flags":`+test.put+`}`)
@@ -29,23 +29,23 @@ func TestCheckRejectsWritesThatBreakOtherItems(t *testing.T) {
 
 	both := []Name{{Flag, "a"}, {Flag, "b"}}
 	if err := base.With(2, nil, both).Check(both); err != nil {
-		t.Errorf("removing a flag with its user: %v", err)
+		t.Errorf("removing a flag together with its dependent: %v", err)
 	}
 }
 
-func TestEveryChainThatCheckAcceptsCanBeEvaluated(t *testing.T) {
+func TestChainsAcceptedByCheckCanBeEvaluated(t *testing.T) {
 	var set *Set
-	for length := 2; length <= maxChain+1; length++ {
+	for length := 2; length <= maxChainLength+1; length++ {
 		last := fmt.Sprint(length)
-		put := parseItems(t, fmt.Sprintf(`{"flags":{"%d":{ON,%s},%q:{ON}}}`, length-1, needs(last), last))
+		put := parseItems(t, fmt.Sprintf(`{"flags":{"%d":{ON,%s},%q:{ON}}}`, length-1, prerequisitesOn(last), last))
 		set = set.With(1, put, nil)
 		switch err := set.Check(names(put)); {
-		case length > maxChain:
+		case length > maxChainLength:
 			_ = expectError(t, err, "more than 64 items")
 		case err != nil:
 			t.Fatal(err)
 		default:
-			expect(t, set, "1", ``, "on DEFAULT")
+			expectResult(t, set, "1", ``, "on DEFAULT")
 		}
 	}
 }
@@ -123,7 +123,7 @@ func heapBytes() int {
 	return int(stats.HeapAlloc)
 }
 
-func TestTypicalFlagTakesLessThanAKilobyte(t *testing.T) {
+func TestTypicalFlagUsesUnderOneKilobyte(t *testing.T) {
 	before := heapBytes()
 	set := typical(t, 6000)
 	if got := (heapBytes() - before) / set.Len(Flag); got >= 1000 {

@@ -76,14 +76,14 @@ func isTest(rule any) bool {
 	return op == "$ref" || logic.IsTest(op)
 }
 
-// ruleWarnings returns the warnings for a rule. condition is true if the rule's result is used as a boolean.
-func ruleWarnings(rule any, condition bool) (warnings []string) {
+// ruleWarnings returns the warnings for a rule. isCondition is true if the rule's result is used as a boolean.
+func ruleWarnings(rule any, isCondition bool) (warnings []string) {
 	op, args := operationOf(rule)
 	switch {
 	case op == "":
 		return nil
 	case op == "fractional":
-		warnings = splitWarnings(args, condition)
+		warnings = splitWarnings(args, isCondition)
 	case op == "var" && len(args) > 0:
 		if path, _ := args[0].(string); strings.HasPrefix(path, "$flagd.") && path != logic.Timestamp && path != "$flagd.flagKey" {
 			warnings = append(warnings, fmt.Sprintf("%.64s does not exist: use %s or $flagd.flagKey", path, logic.Timestamp))
@@ -93,15 +93,16 @@ func ruleWarnings(rule any, condition bool) (warnings []string) {
 	}
 
 	for i, arg := range args {
-		tested := op == "!" || op == "!!" || (condition && (op == "and" || op == "or"))
+		argIsCondition := op == "!" || op == "!!" || (isCondition && (op == "and" || op == "or"))
 		if op == "if" || op == "?:" {
-			tested = condition || (i%2 == 0 && i < len(args)-1)
+			argIsCondition = isCondition || (i%2 == 0 && i < len(args)-1)
 		}
-		warnings = append(warnings, ruleWarnings(arg, tested)...)
+		warnings = append(warnings, ruleWarnings(arg, argIsCondition)...)
 	}
 	return warnings
 }
 
+// isMilliseconds reports whether v is a number too large to be a plausible Unix time in seconds.
 func isMilliseconds(v any) bool {
 	const secondsUntilYear5000 = 1e11
 	if logic.TypeOf(v) != "a number" {
@@ -111,7 +112,8 @@ func isMilliseconds(v any) bool {
 	return n > secondsUntilYear5000
 }
 
-func splitWarnings(args []any, condition bool) (warnings []string) {
+// splitWarnings returns the warnings for the arguments of a "fractional".
+func splitWarnings(args []any, isCondition bool) (warnings []string) {
 	alwaysTrue := true
 	noWeight := true
 	for i, arg := range args {
@@ -127,7 +129,7 @@ func splitWarnings(args []any, condition bool) (warnings []string) {
 		}
 	}
 
-	if condition && alwaysTrue {
+	if isCondition && alwaysTrue {
 		warnings = append(warnings, `fractional gives a name, which as a condition is true for all clients; compare it with "=="`)
 	}
 	if noWeight {

@@ -16,9 +16,9 @@ const Interval = time.Minute
 
 // Counter counts evaluations. It is safe for concurrent use.
 type Counter struct {
-	stripes []stripe
-	local   sync.Pool // of *stripe; it lets each processor keep to one stripe
-	next    atomic.Uint32
+	stripes    []stripe
+	stripePool sync.Pool // of *stripe; it lets each processor keep to one stripe
+	next       atomic.Uint32
 }
 
 // stripe holds a part of the counts. Striping reduces lock contention.
@@ -30,7 +30,7 @@ type stripe struct {
 
 type name struct{ project, env, variant string }
 
-// count is an element of the list of counts for a key.
+// count is the number of evaluations of one variant. The counts for a flag key form a linked list.
 type count struct {
 	name
 	n    uint64
@@ -43,18 +43,19 @@ func New() *Counter {
 	for i := range c.stripes {
 		c.stripes[i].flags = make(map[string]*count)
 	}
-	c.local.New = func() any { return c.another() }
+	c.stripePool.New = func() any { return c.nextStripe() }
 	return c
 }
 
-func (c *Counter) another() *stripe { return &c.stripes[c.next.Add(1)%uint32(len(c.stripes))] }
+func (c *Counter) nextStripe() *stripe { return &c.stripes[c.next.Add(1)%uint32(len(c.stripes))] }
 
 // Add counts n evaluations. It allocates only for a variant that was not counted recently. To bound the memory, callers
 // must only count flags that exist.
 func (c *Counter) Add(project, env, key, variant string, n uint64) {
-	s := c.local.Get().(*stripe)
+	// If the stripe is locked, try the others before blocking.
+	s := c.stripePool.Get().(*stripe)
 	for tries := 0; !s.mu.TryLock(); tries++ {
-		if s = c.another(); tries == len(c.stripes) {
+		if s = c.nextStripe(); tries == len(c.stripes) {
 			s.mu.Lock()
 			break
 		}
@@ -73,7 +74,7 @@ func (c *Counter) Add(project, env, key, variant string, n uint64) {
 
 	found.n += n
 	s.mu.Unlock()
-	c.local.Put(s)
+	c.stripePool.Put(s)
 }
 
 // Flush passes all counts to send. If send returns true, the counts of that report and of the rest of its flag set are

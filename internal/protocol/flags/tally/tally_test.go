@@ -16,21 +16,21 @@ func TestEachEvaluationIsReportedOnce(t *testing.T) {
 
 	reports := 0
 	failing := true
-	send := func(q *pb.UsageReport) bool {
-		if len(q.Served) > pb.MaxServed {
-			t.Errorf("got a report with %d counts", len(q.Served))
+	send := func(req *pb.UsageReport) bool {
+		if len(req.Served) > pb.MaxServed {
+			t.Errorf("got a report with %d counts, want at most MaxServed", len(req.Served))
 		}
 		if reports++; failing && reports%2 == 0 {
 			return true
 		}
 
-		for _, s := range q.Served {
-			got[q.Env+s.Key+s.Variant] += s.Count
+		for _, s := range req.Served {
+			got[req.Env+s.Key+s.Variant] += s.Count
 		}
 		return false
 	}
 
-	var adding sync.WaitGroup
+	var wg sync.WaitGroup
 	for i := range 8 {
 		env := []string{"a", "b"}[i%2]
 		variant := []string{"on", "off"}[i/4]
@@ -38,14 +38,14 @@ func TestEachEvaluationIsReportedOnce(t *testing.T) {
 			want[env+strconv.Itoa(n)+variant] += 10
 		}
 
-		adding.Go(func() {
+		wg.Go(func() {
 			for n := range 3000 {
 				c.Add("p", env, strconv.Itoa(n%300), variant, 1)
 			}
 		})
 		c.Flush(send)
 	}
-	adding.Wait()
+	wg.Wait()
 
 	c.Flush(send)
 	failing = false
@@ -58,7 +58,7 @@ func TestEachEvaluationIsReportedOnce(t *testing.T) {
 
 	for i := range c.stripes {
 		if n := len(c.stripes[i].flags); n > 0 {
-			t.Errorf("a stripe remembers %d idle flags, want none", n)
+			t.Errorf("a stripe retains %d idle flags, want none", n)
 		}
 	}
 }

@@ -45,9 +45,9 @@ func Parse(text []byte, maxDepth int) (any, error) {
 	if !json.Valid(text) {
 		err := json.Unmarshal(text, new(json.RawMessage))
 		if syntax, ok := errors.AsType[*json.SyntaxError](err); ok {
-			r.at = max(int(syntax.Offset)-1, 0)
+			r.offset = max(int(syntax.Offset)-1, 0)
 		}
-		return nil, r.errorAt(r.at, fmt.Sprintf("invalid JSON: %v", err))
+		return nil, r.errorAt(r.offset, fmt.Sprintf("invalid JSON: %v", err))
 	}
 
 	v, err := r.value(maxDepth)
@@ -57,7 +57,7 @@ func Parse(text []byte, maxDepth int) (any, error) {
 	return v, nil
 }
 
-// Format returns a value as compact JSON with sorted keys. It returns null for what JSON cannot hold.
+// Format returns a value as compact JSON with sorted keys. It returns "null" for a value that JSON cannot represent.
 func Format(v any) string {
 	if s, ok := v.(string); ok && !strings.ContainsFunc(s, mayNeedEscape) {
 		return `"` + s + `"`
@@ -95,7 +95,7 @@ func Locate(text []byte, pointer string) (line, column int) {
 	r := reader{text: text}
 	r.peek()
 
-	found := r.at
+	found := r.offset
 	for _, part := range strings.Split(pointer, "/")[1:] {
 		at, ok := r.enter("/" + part)
 		if !ok {
@@ -108,8 +108,8 @@ func Locate(text []byte, pointer string) (line, column int) {
 
 // reader walks over a text that is known to be valid JSON.
 type reader struct {
-	text []byte
-	at   int
+	text   []byte
+	offset int
 }
 
 func (r *reader) position(at int) (line, column int) {
@@ -128,32 +128,33 @@ func closes(c byte) bool      { return c == '}' || c == ']' }
 
 // peek moves to the next token and returns its first byte.
 func (r *reader) peek() byte {
-	for isSeparator(r.text[r.at]) {
-		r.at++
+	for isSeparator(r.text[r.offset]) {
+		r.offset++
 	}
-	return r.text[r.at]
+	return r.text[r.offset]
 }
 
+// token consumes and returns the next token.
 func (r *reader) token() []byte {
 	c := r.peek()
-	start := r.at
-	r.at++
+	start := r.offset
+	r.offset++
 
 	switch {
 	case c == '"':
-		for ; r.text[r.at] != '"'; r.at++ {
-			if r.text[r.at] == '\\' {
-				r.at++
+		for ; r.text[r.offset] != '"'; r.offset++ {
+			if r.text[r.offset] == '\\' {
+				r.offset++
 			}
 		}
-		r.at++
+		r.offset++
 	case !opens(c) && !closes(c):
-		for r.at < len(r.text) && !isSeparator(r.text[r.at]) && !closes(r.text[r.at]) {
-			r.at++
+		for r.offset < len(r.text) && !isSeparator(r.text[r.offset]) && !closes(r.text[r.offset]) {
+			r.offset++
 		}
 	}
 
-	return r.text[start:r.at]
+	return r.text[start:r.offset]
 }
 
 func unquote(token []byte) string {
@@ -170,7 +171,7 @@ func unquote(token []byte) string {
 func (r *reader) enter(pointer string) (start int, ok bool) {
 	c := r.token()[0]
 	for i := 0; opens(c) && !closes(r.peek()); i++ {
-		start = r.at
+		start = r.offset
 		if (c == '{' && Member("", unquote(r.token())) == pointer) || (c == '[' && Element("", i) == pointer) {
 			return start, true
 		}
@@ -179,19 +180,21 @@ func (r *reader) enter(pointer string) (start int, ok bool) {
 	return 0, false
 }
 
+// skip consumes the next value, including its children.
 func (r *reader) skip() {
 	if opens(r.token()[0]) {
 		for !closes(r.peek()) {
 			r.skip()
 		}
-		r.at++
+		r.offset++
 	}
 }
 
+// value parses the next value, which may have at most depth levels of lists and objects.
 func (r *reader) value(depth int) (any, *Error) {
 	token := r.token()
 	if opens(token[0]) && depth == 0 {
-		return nil, r.errorAt(r.at-1, "lists and objects are nested too deeply")
+		return nil, r.errorAt(r.offset-1, "lists and objects are nested too deeply")
 	}
 
 	switch token[0] {
@@ -216,12 +219,13 @@ func (r *reader) value(depth int) (any, *Error) {
 
 	f, err := parseFloat(string(token))
 	if err != nil {
-		return nil, r.errorAt(r.at-len(token), "the number is too large")
+		return nil, r.errorAt(r.offset-len(token), "the number is too large")
 	}
 	return Number(f), nil
 }
 
-// parseFloat avoids strconv for numbers around the smallest float, where it is so slow that a list of them takes seconds.
+// parseFloat parses a JSON number. It uses big.Rat for exponents near the smallest float64, where strconv is so slow that a list
+// of such numbers would take seconds.
 func parseFloat(s string) (float64, error) {
 	if i := strings.IndexAny(s, "eE"); i >= 0 && len(s) < 100 {
 		if exponent, _ := strconv.Atoi(s[i+1:]); exponent < -200 && exponent > -450 {
@@ -237,7 +241,7 @@ func parseFloat(s string) (float64, error) {
 func (r *reader) object(depth int) (any, *Error) {
 	object := map[string]any{}
 	for r.peek() != '}' {
-		start := r.at
+		start := r.offset
 		key := unquote(r.token())
 		var err *Error
 
@@ -253,7 +257,7 @@ func (r *reader) object(depth int) (any, *Error) {
 		}
 	}
 
-	r.at++
+	r.offset++
 	return object, nil
 }
 
@@ -268,6 +272,6 @@ func (r *reader) list(depth int) (any, *Error) {
 		list = append(list, v)
 	}
 
-	r.at++
+	r.offset++
 	return list, nil
 }

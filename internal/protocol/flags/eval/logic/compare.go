@@ -22,7 +22,7 @@ func TypeOf(v any) string {
 	return "an object"
 }
 
-func scalar(v any) bool {
+func isScalar(v any) bool {
 	switch v.(type) {
 	case []any, map[string]any:
 		return false
@@ -30,6 +30,7 @@ func scalar(v any) bool {
 	return true
 }
 
+// truthy reports whether v counts as true in JsonLogic. False, null, zero and empty strings, lists and objects do not.
 func truthy(v any) bool {
 	switch v := v.(type) {
 	case bool:
@@ -82,18 +83,19 @@ func (m *Machine) equal(a, b any) bool {
 	if order, ok := compareTimes(a, b); ok {
 		return order == 0
 	}
-	return m.same(a, b)
+	return m.looseEqual(a, b)
 }
 
-// same is like equal, but does not compare times as instants.
-func (m *Machine) same(a, b any) bool {
+// looseEqual compares two values with type coercion. Unlike equal, it treats timestamps as ordinary strings.
+func (m *Machine) looseEqual(a, b any) bool {
 	if x, y, ok := bothStrings(a, b); ok {
 		return x == y
 	}
 	return (a == nil) == (b == nil) && m.coerce(a) == m.coerce(b)
 }
 
-func (m *Machine) identical(a, b any) bool { return TypeOf(a) == TypeOf(b) && m.same(a, b) }
+// strictEqual implements ===.
+func (m *Machine) strictEqual(a, b any) bool { return TypeOf(a) == TypeOf(b) && m.looseEqual(a, b) }
 
 func (m *Machine) less(a, b any) bool {
 	if order, ok := compareTimes(a, b); ok {
@@ -105,10 +107,12 @@ func (m *Machine) less(a, b any) bool {
 	return m.coerce(a).less(m.coerce(b))
 }
 
-func is(want bool) func(*Machine, *node, []any) any {
+// truthinessIs returns the implementation of !! if want is true, and of ! otherwise.
+func truthinessIs(want bool) func(*Machine, *node, []any) any {
 	return func(_ *Machine, _ *node, args []any) any { return (len(args) > 0 && truthy(args[0])) == want }
 }
 
+// equality returns the implementation of an equality operator if want is true, and of its negation otherwise.
 func equality(same func(m *Machine, a, b any) bool, want bool) func(*Machine, *node, []any) any {
 	return func(m *Machine, _ *node, args []any) any {
 		return (len(args) >= 2 && same(m, args[0], args[1])) == want

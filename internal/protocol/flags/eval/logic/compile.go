@@ -16,10 +16,10 @@ import (
 type Rule struct {
 	root  node
 	Refs  []Ref // the first use of each shared rule
-	Timed bool  // whether it may read the time itself, apart from its Refs
+	Timed bool  // the rule may read the time; rules in Refs are not considered
 }
 
-// Ref is a use of a shared rule.
+// Ref is a reference ($ref) to a shared rule, that is, a segment. Pointer is the JSON pointer of the reference.
 type Ref struct{ Name, Pointer string }
 
 // node is a constant if op is nil, and an operation otherwise.
@@ -33,12 +33,12 @@ type node struct {
 // operator is a JsonLogic operator. Exactly one of lazy and eager is set: lazy evaluates only the arguments that it needs,
 // and eager receives the values of all arguments.
 type operator struct {
-	name  string
-	lazy  func(*Machine, *node) any
-	eager func(*Machine, *node, []any) any
-	min   int  // minimum number of arguments
-	list  bool // an argument without brackets is ignored unless it is a list
-	test  bool // explanations show the outcome
+	name      string
+	lazy      func(*Machine, *node) any
+	eager     func(*Machine, *node, []any) any
+	minArgs   int  // minimum number of arguments
+	needsList bool // an argument without brackets is ignored unless it is a list
+	traced    bool // the result is recorded in a Trace
 }
 
 var (
@@ -47,53 +47,53 @@ var (
 	keysOperator = &operator{lazy: (*Machine).inKeys}
 )
 
-var operators = named(map[string]*operator{
+var operators = withNames(map[string]*operator{
 	"var":           {lazy: (*Machine).variable},
-	"missing":       {eager: (*Machine).missing, test: true},
-	"missing_some":  {eager: (*Machine).missingSome, min: 2, test: true},
-	"if":            {lazy: (*Machine).choose},
-	"?:":            {lazy: (*Machine).choose},
-	"and":           {lazy: firstThatIs(false)},
-	"or":            {lazy: firstThatIs(true)},
-	"!":             {eager: is(false), test: true},
-	"!!":            {eager: is(true), test: true},
-	"==":            {eager: equality((*Machine).equal, true), test: true},
-	"!=":            {eager: equality((*Machine).equal, false), test: true},
-	"===":           {eager: equality((*Machine).identical, true), test: true},
-	"!==":           {eager: equality((*Machine).identical, false), test: true},
-	"<":             {eager: ordering((*Machine).less), test: true},
-	"<=":            {eager: ordering(func(m *Machine, a, b any) bool { return m.less(a, b) || m.equal(a, b) }), test: true},
-	">":             {eager: ordering(func(m *Machine, a, b any) bool { return m.less(b, a) }), test: true},
-	">=":            {eager: ordering(func(m *Machine, a, b any) bool { return m.less(b, a) || m.equal(a, b) }), test: true},
+	"missing":       {eager: (*Machine).missing, traced: true},
+	"missing_some":  {eager: (*Machine).missingSome, minArgs: 2, traced: true},
+	"if":            {lazy: (*Machine).evalIf},
+	"?:":            {lazy: (*Machine).evalIf},
+	"and":           {lazy: shortCircuit(false)},
+	"or":            {lazy: shortCircuit(true)},
+	"!":             {eager: truthinessIs(false), traced: true},
+	"!!":            {eager: truthinessIs(true), traced: true},
+	"==":            {eager: equality((*Machine).equal, true), traced: true},
+	"!=":            {eager: equality((*Machine).equal, false), traced: true},
+	"===":           {eager: equality((*Machine).strictEqual, true), traced: true},
+	"!==":           {eager: equality((*Machine).strictEqual, false), traced: true},
+	"<":             {eager: ordering((*Machine).less), traced: true},
+	"<=":            {eager: ordering(func(m *Machine, a, b any) bool { return m.less(a, b) || m.equal(a, b) }), traced: true},
+	">":             {eager: ordering(func(m *Machine, a, b any) bool { return m.less(b, a) }), traced: true},
+	">=":            {eager: ordering(func(m *Machine, a, b any) bool { return m.less(b, a) || m.equal(a, b) }), traced: true},
 	"+":             {eager: (*Machine).arithmetic},
-	"-":             {eager: (*Machine).arithmetic, list: true},
-	"*":             {eager: (*Machine).arithmetic, list: true},
-	"/":             {eager: (*Machine).arithmetic, list: true},
-	"%":             {eager: (*Machine).arithmetic, min: 2},
+	"-":             {eager: (*Machine).arithmetic, needsList: true},
+	"*":             {eager: (*Machine).arithmetic, needsList: true},
+	"/":             {eager: (*Machine).arithmetic, needsList: true},
+	"%":             {eager: (*Machine).arithmetic, minArgs: 2},
 	"abs":           {eager: (*Machine).abs},
-	"min":           {eager: extreme(number.less), list: true},
-	"max":           {eager: extreme(func(a, b number) bool { return b.less(a) }), list: true},
+	"min":           {eager: extreme(number.less), needsList: true},
+	"max":           {eager: extreme(func(a, b number) bool { return b.less(a) }), needsList: true},
 	"cat":           {eager: func(m *Machine, _ *node, args []any) any { return string(m.join(args)) }},
-	"substr":        {eager: (*Machine).substr, min: 2},
-	"starts_with":   {eager: affix(strings.HasPrefix), min: 2, test: true},
-	"ends_with":     {eager: affix(strings.HasSuffix), min: 2, test: true},
-	"sem_ver":       {eager: (*Machine).semVer, min: 3, test: true},
-	"in":            {eager: (*Machine).in, min: 1, test: true},
-	"contains_all":  {eager: (*Machine).contains, test: true},
-	"contains_any":  {eager: (*Machine).contains, test: true},
-	"contains_none": {eager: (*Machine).contains, test: true},
+	"substr":        {eager: (*Machine).substr, minArgs: 2},
+	"starts_with":   {eager: affix(strings.HasPrefix), minArgs: 2, traced: true},
+	"ends_with":     {eager: affix(strings.HasSuffix), minArgs: 2, traced: true},
+	"sem_ver":       {eager: (*Machine).semVer, minArgs: 3, traced: true},
+	"in":            {eager: (*Machine).in, minArgs: 1, traced: true},
+	"contains_all":  {eager: (*Machine).contains, traced: true},
+	"contains_any":  {eager: (*Machine).contains, traced: true},
+	"contains_none": {eager: (*Machine).contains, traced: true},
 	"merge":         {eager: (*Machine).merge},
-	"set":           {eager: (*Machine).set, list: true},
+	"set":           {eager: (*Machine).set, needsList: true},
 	"map":           {lazy: (*Machine).collect},
 	"filter":        {lazy: (*Machine).collect},
 	"reduce":        {lazy: (*Machine).reduce},
-	"all":           {lazy: (*Machine).quantify, min: 2},
-	"some":          {lazy: (*Machine).quantify, min: 2},
-	"none":          {lazy: (*Machine).quantify, min: 2},
-	"fractional":    {lazy: (*Machine).fractional, min: 1},
+	"all":           {lazy: (*Machine).quantify, minArgs: 2},
+	"some":          {lazy: (*Machine).quantify, minArgs: 2},
+	"none":          {lazy: (*Machine).quantify, minArgs: 2},
+	"fractional":    {lazy: (*Machine).fractional, minArgs: 1},
 })
 
-func named(table map[string]*operator) map[string]*operator {
+func withNames(table map[string]*operator) map[string]*operator {
 	for name, op := range table {
 		op.name = name
 	}
@@ -120,7 +120,7 @@ func AlwaysNull(rule any) bool {
 	}
 
 	c := compiler{seen: map[string]bool{}}
-	args, err := c.each(list, "")
+	args, err := c.compileAll(list, "")
 	if err != nil {
 		return false
 	}
@@ -141,10 +141,11 @@ func Compile(rule any, pointer string) (*Rule, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Rule{root: root, Refs: c.refs, Timed: c.timed}, nil
+	return &Rule{root: root, Refs: c.refs, Timed: c.readsTime}, nil
 }
 
-// Keys returns a rule that is true if an attribute is one of the keys, and else gives the result of otherwise, if any.
+// Keys returns a rule that is true if an attribute is one of keys. If it is not, and otherwise is not nil, the rule evaluates
+// otherwise.
 func Keys(attribute string, keys []any, otherwise *Rule) *Rule {
 	variable := node{op: operators["var"], args: []node{{value: attribute}}, bare: true}
 	rule := &Rule{root: node{op: keysOperator, value: setOf(keys), args: []node{variable}}, Timed: ReadsBuiltins(attribute)}
@@ -158,9 +159,9 @@ func Keys(attribute string, keys []any, otherwise *Rule) *Rule {
 }
 
 type compiler struct {
-	refs  []Ref
-	seen  map[string]bool
-	timed bool
+	refs      []Ref
+	seen      map[string]bool
+	readsTime bool
 }
 
 func (c *compiler) compile(rule any, pointer string) (node, error) {
@@ -170,7 +171,7 @@ func (c *compiler) compile(rule any, pointer string) (node, error) {
 
 	switch rule := rule.(type) {
 	case []any:
-		args, err := c.each(rule, pointer)
+		args, err := c.compileAll(rule, pointer)
 		if err != nil || slices.ContainsFunc(args, func(n node) bool { return n.op != nil }) {
 			return node{op: listOperator, args: args}, err
 		}
@@ -185,7 +186,7 @@ func (c *compiler) compile(rule any, pointer string) (node, error) {
 	return node{value: rule}, nil
 }
 
-func (c *compiler) each(rules []any, pointer string) (nodes []node, err error) {
+func (c *compiler) compileAll(rules []any, pointer string) (nodes []node, err error) {
 	nodes = make([]node, len(rules))
 	for i, rule := range rules {
 		if nodes[i], err = c.compile(rule, jsonvalue.Element(pointer, i)); err != nil {
@@ -208,10 +209,10 @@ func (c *compiler) operation(name string, argument any, pointer string) (n node,
 		return n, jsonvalue.Errorf(pointer, "unknown operator %.64q", name)
 	case n.bare && n.op.lazy != nil && name != "var" && name != "fractional":
 		return n, jsonvalue.Errorf(pointer, "%q needs a list of arguments", name)
-	case !computed && len(list) < n.op.min:
-		return n, jsonvalue.Errorf(pointer, "%q needs a list of arguments, at least %d", name, n.op.min)
+	case !computed && len(list) < n.op.minArgs:
+		return n, jsonvalue.Errorf(pointer, "%q needs a list of arguments, at least %d", name, n.op.minArgs)
 	case isList:
-		n.args, err = c.each(list, pointer)
+		n.args, err = c.compileAll(list, pointer)
 	default:
 		n.args = make([]node, 1)
 		n.args[0], err = c.compile(argument, pointer)
@@ -223,10 +224,10 @@ func (c *compiler) operation(name string, argument any, pointer string) (n node,
 
 	switch {
 	case name == "var":
-		c.timed = c.timed || (argument != FlagKey && ReadsBuiltins(argument))
+		c.readsTime = c.readsTime || (argument != FlagKey && ReadsBuiltins(argument))
 	case name == "in" && len(list) == 2:
-		const worthASet = 8
-		if elements, _ := list[1].([]any); len(elements) >= worthASet {
+		const minElementsForSet = 8
+		if elements, _ := list[1].([]any); len(elements) >= minElementsForSet {
 			n.value = setOf(elements)
 		}
 	case name == "sem_ver" && isList:
@@ -253,7 +254,7 @@ func (c *compiler) ref(argument any, pointer string) (node, error) {
 
 type stringSet map[string]struct{}
 
-// setOf returns nil unless all elements are strings.
+// setOf returns the elements as a set, or nil if any of them is not a string.
 func setOf(elements []any) stringSet {
 	set := make(stringSet, len(elements))
 	for _, element := range elements {
@@ -269,5 +270,5 @@ func setOf(elements []any) stringSet {
 // IsTest reports whether an operator only ever gives true, false or null.
 func IsTest(name string) bool {
 	op := operators[name]
-	return name == "all" || name == "some" || name == "none" || (op != nil && op.test && !strings.HasPrefix(name, "missing"))
+	return name == "all" || name == "some" || name == "none" || (op != nil && op.traced && !strings.HasPrefix(name, "missing"))
 }

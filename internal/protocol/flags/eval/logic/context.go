@@ -24,11 +24,12 @@ const (
 // ErrContext means that a rule read a value that JSON cannot hold.
 var ErrContext = errors.New("the context has a value that cannot be converted to JSON")
 
-// top is a sentinel for the context together with $flagd. It avoids copying the context to add $flagd.
-type top struct{}
+// rootScope is a sentinel for the context together with $flagd. It avoids copying the context to add $flagd.
+type rootScope struct{}
 
-func (m *Machine) atTop() bool {
-	_, ok := m.data.(top)
+// inRootScope reports whether variables resolve against the context, as opposed to the element of a loop.
+func (m *Machine) inRootScope() bool {
+	_, ok := m.data.(rootScope)
 	return ok
 }
 
@@ -68,6 +69,7 @@ func (m *Machine) variable(n *node) (v any) {
 	return v
 }
 
+// resolve evaluates a "var" against the current data. Its second argument, if any, is the default value.
 func (m *Machine) resolve(n *node) any {
 	args := m.arguments(n)
 	if len(args) == 0 {
@@ -76,7 +78,7 @@ func (m *Machine) resolve(n *node) any {
 
 	v := m.lookup(m.text(args[0]))
 	switch {
-	case args[0] == nil && !scalar(v):
+	case args[0] == nil && !isScalar(v):
 		return nil
 	case v == nil && len(args) == 2:
 		return args[1]
@@ -86,7 +88,7 @@ func (m *Machine) resolve(n *node) any {
 
 // lookup follows a path with dots from the current data.
 func (m *Machine) lookup(path string) any {
-	if m.atTop() {
+	if m.inRootScope() {
 		switch path {
 		case FlagKey:
 			return m.flagKey
@@ -103,7 +105,7 @@ func (m *Machine) lookup(path string) any {
 		}
 	}
 
-	if _, ok := v.(top); !ok {
+	if _, ok := v.(rootScope); !ok {
 		m.Spend(cost(v))
 		return v
 	}
@@ -114,7 +116,7 @@ func (m *Machine) lookup(path string) any {
 
 func (m *Machine) child(parent any, name string) any {
 	switch parent := parent.(type) {
-	case top:
+	case rootScope:
 		if name == builtinsKey && m.Spend(objectCost) {
 			return map[string]any{"flagKey": m.flagKey, "timestamp": m.Now}
 		}
@@ -130,7 +132,7 @@ func (m *Machine) child(parent any, name string) any {
 	return nil
 }
 
-// The steps that it takes to build an object, and each of its members.
+// The cost in steps of building an object, and of each of its members.
 const objectCost, memberCost = 20, 4
 
 // read converts the top level of a Go value to a JSON value, but leaves an int as it is. Conversion is lazy: every member and
@@ -180,6 +182,7 @@ func (m *Machine) read(v any) any {
 	return m.marshal(v)
 }
 
+// marshal converts a Go value to a JSON value by encoding and parsing it.
 func (m *Machine) marshal(v any) (value any) {
 	var err error
 	defer func() {
@@ -195,7 +198,8 @@ func (m *Machine) marshal(v any) (value any) {
 	return value
 }
 
-func (m *Machine) absent(paths []any) []any {
+// missingPaths returns those of paths that have no value in the current data.
+func (m *Machine) missingPaths(paths []any) []any {
 	absent := []any{}
 	for i := 0; i < len(paths) && m.err == nil; i++ {
 		if path := m.read(paths[i]); path == nil || m.lookup(m.text(path)) == nil {
@@ -205,17 +209,18 @@ func (m *Machine) absent(paths []any) []any {
 	return absent
 }
 
-func (m *Machine) missing(_ *node, args []any) any { return m.absent(args) }
+func (m *Machine) missing(_ *node, args []any) any { return m.missingPaths(args) }
 
 func (m *Machine) missingSome(_ *node, args []any) any {
 	paths, _ := args[1].([]any)
-	absent := m.absent(paths)
-	if len(paths)-len(absent) >= m.index(args[0]) {
+	absent := m.missingPaths(paths)
+	if len(paths)-len(absent) >= m.toInt(args[0]) {
 		return []any{}
 	}
 	return absent
 }
 
+// set implements the operator "set": it returns a copy of an object with one member added or replaced.
 func (m *Machine) set(_ *node, args []any) any {
 	if len(args) == 0 {
 		return nil

@@ -16,7 +16,7 @@ var ErrBucket = errors.New("the targetingKey or bucketing value must be a string
 // Bucket hashes the value of the rule by, or the targeting key if by is nil, to a bucket in [0, total), as fractional does.
 // ok is false if there is nothing to hash.
 func (m *Machine) Bucket(by *Rule, flagKey any, total int64) (bucket int64, ok bool) {
-	m.start(flagKey)
+	m.reset(flagKey)
 	var hash uint32
 
 	switch {
@@ -31,13 +31,16 @@ func (m *Machine) Bucket(by *Rule, flagKey any, total int64) (bucket int64, ok b
 	return scale(hash, total), ok
 }
 
+// scale maps a hash to a bucket in [0, total).
 func scale(hash uint32, total int64) int64 { return int64(hash) * total >> 32 }
 
 func (n *node) isCat() bool { return n.op != nil && n.op.name == "cat" }
 
+// fractional implements flagd's percentage split. Each share, a [variant, weight] pair, gets a range of buckets as large as its
+// weight, and the hash of the bucketing value selects the bucket.
 func (m *Machine) fractional(n *node) any {
 	hash, shares, ok := m.splitArguments(n)
-	if _, isObject := m.data.(map[string]any); !ok || (!isObject && !m.atTop()) {
+	if _, isObject := m.data.(map[string]any); !ok || (!isObject && !m.inRootScope()) {
 		if m.tracing() {
 			m.Trace.Addf("fractional has no bucketing value or targetingKey to split by")
 		}
@@ -100,14 +103,14 @@ func (m *Machine) share(v any) (variant any, weight int64, ok bool) {
 
 	variant = m.read(pair[0])
 	if len(pair) == 1 || pair[1] == nil {
-		return variant, 1, scalar(variant)
+		return variant, 1, isScalar(variant)
 	}
 
 	n, isNumber := asNumber(m.read(pair[1]))
 	if _, whole := n.magnitude(); !isNumber || !whole || n.f > maxTotalWeight {
 		return nil, 0, false
 	}
-	return variant, int64(max(n.f, 0)), scalar(variant)
+	return variant, int64(max(n.f, 0)), isScalar(variant)
 }
 
 // checkShares rejects constant arguments with which fractional can never choose a variant.
@@ -126,10 +129,11 @@ func checkShares(args []node, pointer string) error {
 	return nil
 }
 
+// hashTargetingKey hashes the flag key together with the targeting key. It returns false if the targeting key is empty.
 func (m *Machine) hashTargetingKey() (uint32, bool) {
 	key := m.bucketingText(m.lookup(TargetingKey))
 	flag, _ := m.lookup(FlagKey).(string)
-	b := m.hashRoom[:0]
+	b := m.hashBuf[:0]
 
 	if m.OldSplit {
 		b = append(append(b, flag...), key...)
@@ -153,22 +157,23 @@ func (m *Machine) bucketingText(v any) string {
 func (m *Machine) hashCat(cat *node) uint32 {
 	b := m.join(m.arguments(cat))
 	if !m.OldSplit {
-		b = appendString(m.hashRoom[:0], b)
+		b = appendString(m.hashBuf[:0], b)
 	}
 	return murmur3(b)
 }
 
+// hashValue hashes an explicit bucketing value. It returns false if there is nothing to hash.
 func (m *Machine) hashValue(v any) (uint32, bool) {
 	switch _, isList := v.([]any); {
 	case m.OldSplit && v == nil:
 		return m.hashTargetingKey()
 	case m.OldSplit:
-		return murmur3(append(m.hashRoom[:0], m.bucketingText(v)...)), true
+		return murmur3(append(m.hashBuf[:0], m.bucketingText(v)...)), true
 	case isList:
 		m.Fail(fmt.Errorf("%w, not a list", ErrBucket))
 		return 0, false
 	case v == nil:
 		return 0, false
 	}
-	return murmur3(m.appendCBOR(m.hashRoom[:0], v)), true
+	return murmur3(m.appendCBOR(m.hashBuf[:0], v)), true
 }

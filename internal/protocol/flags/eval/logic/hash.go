@@ -63,6 +63,7 @@ func (m *Machine) appendCBOR(b []byte, v any) []byte {
 	}
 }
 
+// appendHead appends the head of a CBOR item: its major type, and its length or value n in the shortest form.
 func appendHead(b []byte, major byte, n uint64) []byte {
 	switch {
 	case n < 24:

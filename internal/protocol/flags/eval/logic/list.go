@@ -6,6 +6,7 @@ import (
 	"strings"
 )
 
+// in implements the operator "in": list membership, or a substring test if the second argument is a string.
 func (m *Machine) in(n *node, args []any) any {
 	if len(args) < 2 {
 		return false
@@ -20,7 +21,7 @@ func (m *Machine) in(n *node, args []any) any {
 	switch within := args[1].(type) {
 	case string:
 		if !isString {
-			m.mismatch("a string", args[0])
+			m.failType("a string", args[0])
 		}
 		return strings.Contains(within, s)
 	case []any:
@@ -47,9 +48,10 @@ func (m *Machine) matches(v, element any) bool {
 	if n, ok := asNumber(v); ok {
 		return n == m.operand(element)
 	}
-	return m.identical(v, element)
+	return m.strictEqual(v, element)
 }
 
+// inKeys reports whether an attribute is in the key list of a segment. A number matches the key with the same decimal text.
 func (m *Machine) inKeys(n *node) any {
 	keys, _ := n.value.(stringSet)
 	v := m.eval(&n.args[0])
@@ -58,7 +60,7 @@ func (m *Machine) inKeys(n *node) any {
 	if s, ok := v.(string); ok {
 		_, found = keys[s]
 	} else if number, ok := asNumber(v); ok {
-		_, found = keys[string(number.append(m.textRoom[:0]))]
+		_, found = keys[string(number.append(m.textBuf[:0]))]
 	}
 
 	if m.tracing() {
@@ -83,7 +85,7 @@ func (m *Machine) contains(n *node, args []any) any {
 
 	for i := 0; i < len(want) && m.err == nil; i++ {
 		v := m.read(want[i])
-		if found := slices.ContainsFunc(have, func(h any) bool { return m.identical(v, m.read(h)) || m.err != nil }); found != all {
+		if found := slices.ContainsFunc(have, func(h any) bool { return m.strictEqual(v, m.read(h)) || m.err != nil }); found != all {
 			return found && !none
 		}
 	}
@@ -106,7 +108,7 @@ func (m *Machine) merge(_ *node, args []any) any {
 func (m *Machine) elements(loop *node, v any) []any {
 	list, ok := v.([]any)
 	if !ok && v != nil && loop.args[0].op != nil {
-		m.mismatch("a list", v)
+		m.failType("a list", v)
 	}
 	if !m.Spend(len(list)) {
 		return nil
@@ -114,8 +116,8 @@ func (m *Machine) elements(loop *node, v any) []any {
 	return list
 }
 
-// body evaluates the second argument of a loop for an element.
-func (m *Machine) body(loop *node, element any) any {
+// evalBody evaluates the second argument of a loop for an element.
+func (m *Machine) evalBody(loop *node, element any) any {
 	data := m.data
 	m.data = element
 	v := m.eval(&loop.args[1])
@@ -123,10 +125,10 @@ func (m *Machine) body(loop *node, element any) any {
 	return v
 }
 
-// accepts evaluates the body of a loop as a condition, which also sees the data around the loop.
-func (m *Machine) accepts(loop *node, element any) bool {
+// evalCondition evaluates the body of a loop as a condition, which also sees the data around the loop.
+func (m *Machine) evalCondition(loop *node, element any) bool {
 	m.outer = append(m.outer, m.data)
-	v := m.body(loop, element)
+	v := m.evalBody(loop, element)
 	m.outer = m.outer[:len(m.outer)-1]
 	return truthy(v)
 }
@@ -140,8 +142,8 @@ func (m *Machine) collect(n *node) any {
 
 	for _, element := range m.elements(n, m.eval(&n.args[0])) {
 		if element = m.read(element); n.op.name == "map" {
-			results = append(results, m.body(n, element))
-		} else if m.accepts(n, element) {
+			results = append(results, m.evalBody(n, element))
+		} else if m.evalCondition(n, element) {
 			results = append(results, element)
 		}
 	}
@@ -157,7 +159,7 @@ func (m *Machine) quantify(n *node) any {
 	}
 
 	all := n.op.name == "all"
-	decided := slices.ContainsFunc(list, func(element any) bool { return m.accepts(n, m.read(element)) != all })
+	decided := slices.ContainsFunc(list, func(element any) bool { return m.evalCondition(n, m.read(element)) != all })
 	result := decided == (n.op.name == "some") && (!all || len(list) > 0)
 	if m.tracing() {
 		m.Trace.Addf("%s of %s meet the condition: %t", n.op.name, n.args[0].describe(v), result)
@@ -172,8 +174,8 @@ func (m *Machine) reduce(n *node) any {
 	}
 
 	accumulator := m.eval(&n.args[2])
-	if accumulator == nil || !scalar(accumulator) {
-		m.mismatch("a boolean, a number or a string", accumulator)
+	if accumulator == nil || !isScalar(accumulator) {
+		m.failType("a boolean, a number or a string", accumulator)
 	}
 
 	list := m.elements(n, m.eval(&n.args[0]))
@@ -188,7 +190,7 @@ func (m *Machine) reduce(n *node) any {
 		}
 
 		data["current"], data["accumulator"] = element, accumulator
-		switch v := m.body(n, data); accumulator.(type) {
+		switch v := m.evalBody(n, data); accumulator.(type) {
 		case bool:
 			accumulator = truthy(v)
 		case string:

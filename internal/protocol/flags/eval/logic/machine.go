@@ -29,19 +29,19 @@ type Machine struct {
 	OldSplit bool  // hash as flagd 0.15 to 0.18 did
 	Library  Library
 	Trace    *Trace // nil unless an explanation is wanted
-	Drawn    any    // what the last fractional of the last Run has chosen, if anything
+	Drawn    any    // the variant that "fractional" last chose in the latest Run, or nil
 
 	flagKey      any
-	data         any            // what var reads: top, or the element of a loop
+	data         any            // what var reads: rootScope, or the element of a loop
 	outer        []any          // the data around filter, all, some and none, outermost first
-	shared       map[string]any // results of shared rules for this flag
+	refResults   map[string]any // memoized results of shared rules for this flag
 	stack        []any          // arguments of the operations in progress
 	steps, depth int
 	err          error
 
 	// Preallocated buffers, so that a reused Machine does not allocate for typical rules.
-	stackRoom          [16]any
-	textRoom, hashRoom [256]byte
+	stackBuf         [16]any
+	textBuf, hashBuf [256]byte
 }
 
 // Err returns the first error.
@@ -49,15 +49,15 @@ func (m *Machine) Err() error { return m.err }
 
 // Run evaluates a rule. flagKey is a string that the caller has already converted to an interface, to avoid an allocation.
 func (m *Machine) Run(rule *Rule, flagKey any) any {
-	m.start(flagKey)
+	m.reset(flagKey)
 	return m.eval(&rule.root)
 }
 
-func (m *Machine) start(flagKey any) {
+func (m *Machine) reset(flagKey any) {
 	m.flagKey = flagKey
-	m.data = top{}
-	m.shared = nil
-	m.stack = m.stackRoom[:0]
+	m.data = rootScope{}
+	m.refResults = nil
+	m.stack = m.stackBuf[:0]
 	m.Drawn = nil
 }
 
@@ -79,7 +79,7 @@ func (m *Machine) Spend(steps int) bool {
 // Left returns the number of steps that the evaluation may still take.
 func (m *Machine) Left() int { return max(maxSteps-m.steps, 0) }
 
-func (m *Machine) mismatch(want string, got any) {
+func (m *Machine) failType(want string, got any) {
 	if m.err == nil {
 		m.err = fmt.Errorf("a rule needs %s but got %s", want, TypeOf(got))
 	}
@@ -104,11 +104,11 @@ func (m *Machine) eval(n *node) (result any) {
 
 	if n.op.lazy != nil {
 		result = n.op.lazy(m, n)
-	} else if args := m.arguments(n); len(args) < n.op.min {
+	} else if args := m.arguments(n); len(args) < n.op.minArgs {
 		m.Fail(fmt.Errorf("%q has too few arguments", n.op.name))
 	} else if m.err == nil {
 		result = n.op.eager(m, n, args)
-		if n.op.test && m.tracing() {
+		if n.op.traced && m.tracing() {
 			m.Trace.operation(n, args, result)
 		}
 	}
@@ -126,7 +126,7 @@ func (m *Machine) arguments(n *node) []any {
 	}
 
 	list, ok := args[0].([]any)
-	if !ok && !n.op.list {
+	if !ok && !n.op.needsList {
 		return args
 	}
 	if !m.Spend(len(list)) {
@@ -140,6 +140,7 @@ func (m *Machine) arguments(n *node) []any {
 	return m.stack[base:]
 }
 
+// push evaluates nodes onto the stack and returns their values.
 func (m *Machine) push(nodes []node) []any {
 	base := len(m.stack)
 	for i := range nodes {
@@ -149,9 +150,10 @@ func (m *Machine) push(nodes []node) []any {
 	return m.stack[base:]
 }
 
+// ref implements $ref by evaluating the named shared rule.
 func (m *Machine) ref(n *node) any {
 	name, _ := n.value.(string)
-	if v, ok := m.shared[name]; ok && m.atTop() {
+	if v, ok := m.refResults[name]; ok && m.inRootScope() {
 		m.Spend(cost(v))
 		return v
 	}
@@ -163,11 +165,11 @@ func (m *Machine) ref(n *node) any {
 	}
 
 	v := m.eval(&rule.root)
-	if len(rule.Refs) > 0 && m.atTop() { // only rules that use others can multiply the work
-		if m.shared == nil {
-			m.shared = map[string]any{}
+	if len(rule.Refs) > 0 && m.inRootScope() { // memoize only nested references, which can cause exponential work
+		if m.refResults == nil {
+			m.refResults = map[string]any{}
 		}
-		m.shared[name] = v
+		m.refResults[name] = v
 	}
 
 	if m.tracing() {
@@ -176,9 +178,10 @@ func (m *Machine) ref(n *node) any {
 	return v
 }
 
-func (m *Machine) choose(n *node) (v any) {
+// evalIf implements "if", whose arguments are pairs of a condition and a result, followed by an optional else.
+func (m *Machine) evalIf(n *node) (v any) {
 	args := n.args
-	for len(args) >= 2 && !m.holds(&args[0], m.eval(&args[0])) {
+	for len(args) >= 2 && !m.isTrue(&args[0], m.eval(&args[0])) {
 		args = args[2:]
 	}
 
@@ -191,10 +194,12 @@ func (m *Machine) choose(n *node) (v any) {
 	return v
 }
 
-func firstThatIs(want bool) func(*Machine, *node) any {
+// shortCircuit returns the implementation of "or" if want is true, and of "and" otherwise. Both return the first argument whose
+// truth value is want, or else the last argument.
+func shortCircuit(want bool) func(*Machine, *node) any {
 	return func(m *Machine, n *node) (v any) {
 		for i := range n.args {
-			if v = m.eval(&n.args[i]); m.holds(&n.args[i], v) == want {
+			if v = m.eval(&n.args[i]); m.isTrue(&n.args[i], v) == want {
 				break
 			}
 		}
@@ -202,8 +207,8 @@ func firstThatIs(want bool) func(*Machine, *node) any {
 	}
 }
 
-// holds reports whether v, the value of a condition, counts as true.
-func (m *Machine) holds(condition *node, v any) bool {
+// isTrue reports whether v, the value of a condition, counts as true.
+func (m *Machine) isTrue(condition *node, v any) bool {
 	if m.tracing() && condition.attribute() != "" {
 		m.Trace.Addf("%s counts as %t", condition.describe(v), truthy(v))
 	}

@@ -7,10 +7,11 @@ import (
 	"strings"
 )
 
-// number is f + rest. For an integer beyond 2^53, f is the nearest float and rest is what rounding lost.
+// number represents f + residual, so that 64-bit integers stay exact. For an integer beyond 2^53, f is the nearest float64
+// and residual is the rounding error.
 type number struct {
-	f    float64
-	rest int64
+	f        float64
+	residual int64
 }
 
 func fromUint(u uint64) number {
@@ -58,7 +59,7 @@ func parseCost(s string) int {
 				break
 			}
 
-			if exponent > digits+floatDigits { // plainly zero or infinite, like the start of some UUIDs
+			if exponent > digits+floatDigits { // cheap to parse, as the result is zero or infinite; some UUIDs start like this
 				exponent = 0
 				break
 			}
@@ -74,7 +75,7 @@ func (m *Machine) parseNumber(s string) (number, bool) {
 	}
 
 	f, err := strconv.ParseFloat(s, 64)
-	if large(f) {
+	if mayBeRounded(f) {
 		if i, err := strconv.ParseInt(s, 10, 64); err == nil {
 			return fromInt(i), true
 		}
@@ -85,11 +86,11 @@ func (m *Machine) parseNumber(s string) (number, bool) {
 	return number{f: f}, err == nil
 }
 
-// large reports whether f may be a rounded integer.
-func large(f float64) bool { return math.Abs(f) >= 0x1p53 }
+// mayBeRounded reports whether f may be a rounded integer.
+func mayBeRounded(f float64) bool { return math.Abs(f) >= 0x1p53 }
 
-func (n number) negated() number    { return number{-n.f, -n.rest} }
-func (n number) less(o number) bool { return n.f < o.f || (n.f == o.f && n.rest < o.rest) }
+func (n number) negated() number    { return number{-n.f, -n.residual} }
+func (n number) less(o number) bool { return n.f < o.f || (n.f == o.f && n.residual < o.residual) }
 
 // magnitude returns the absolute value of n, if n fits in an int64 or a uint64.
 func (n number) magnitude() (uint64, bool) {
@@ -100,14 +101,15 @@ func (n number) magnitude() (uint64, bool) {
 		n = n.negated()
 	}
 	if n.f == 0x1p64 {
-		return uint64(n.rest), true
+		return uint64(n.residual), true
 	}
-	return uint64(n.f) + uint64(n.rest), true
+	return uint64(n.f) + uint64(n.residual), true
 }
 
+// value returns n as a float64, or as an int64 or uint64 if a float64 might round it.
 func (n number) value() any {
 	switch u, ok := n.magnitude(); {
-	case !ok || !large(n.f):
+	case !ok || !mayBeRounded(n.f):
 		return n.f
 	case n.f < 0:
 		return int64(-u)
@@ -127,7 +129,7 @@ func (n number) append(b []byte) []byte {
 	return strconv.AppendUint(b, u, 10)
 }
 
-// integer returns nil unless n fits in an int64 or a uint64.
+// integer returns n as a big.Int, or nil if it does not fit in an int64 or a uint64.
 func (n number) integer() *big.Int {
 	u, ok := n.magnitude()
 	if !ok {
@@ -166,7 +168,7 @@ func (m *Machine) calculate(op string, a, b number) number {
 		return number{f: a.f / b.f}
 	}
 
-	if !math.IsNaN(f) && (large(a.f) || large(b.f) || large(f)) {
+	if !math.IsNaN(f) && (mayBeRounded(a.f) || mayBeRounded(b.f) || mayBeRounded(f)) {
 		if x, y := a.integer(), b.integer(); x != nil && y != nil {
 			switch z := exact(x, x, y); {
 			case z.IsInt64():
@@ -186,13 +188,13 @@ func (m *Machine) operand(v any) number {
 	if s, isString := v.(string); isString {
 		n, _ = m.parseNumber(s)
 	} else if !ok {
-		m.mismatch("a number", v)
+		m.failType("a number", v)
 	}
 	return n
 }
 
-// index converts v to an int, in the same way on every processor.
-func (m *Machine) index(v any) int {
+// toInt converts v to an int. It clamps the value, because Go's conversion of an out-of-range float depends on the platform.
+func (m *Machine) toInt(v any) int {
 	const bound = 1 << 29
 	if f := m.operand(v).f; f > -bound {
 		return int(min(f, bound))
@@ -232,6 +234,7 @@ func (m *Machine) abs(_ *node, args []any) any {
 	return n.value()
 }
 
+// extreme returns the implementation of "min" or "max".
 func extreme(better func(a, b number) bool) func(*Machine, *node, []any) any {
 	return func(m *Machine, _ *node, args []any) any {
 		if len(args) == 0 {

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/jsonvalue"
 )
 
-// version is a semantic version. Its numbers stay digits, because they may have any size.
+// version is a semantic version. Its numbers are kept as strings, because they may be arbitrarily large.
 type version struct {
 	core       [3]string
 	prerelease string
@@ -33,7 +33,7 @@ func parseVersion(value any) (v version, ok bool) {
 	v = version{[3]string{"0", "0", "0"}, prerelease}
 	count := 0
 	for part := range strings.SplitSeq(s, ".") {
-		if count == len(v.core) || !numeric(part) || padded(part) {
+		if count == len(v.core) || !isNumeric(part) || hasLeadingZero(part) {
 			return v, false
 		}
 		v.core[count] = part
@@ -43,16 +43,16 @@ func parseVersion(value any) (v version, ok bool) {
 	return v, count == len(v.core) || (!hasBuild && !hasPrerelease)
 }
 
-func numeric(s string) bool {
+func isNumeric(s string) bool {
 	return s != "" && !strings.ContainsFunc(s, func(r rune) bool { return r < '0' || r > '9' })
 }
 
-func padded(s string) bool { return len(s) > 1 && s[0] == '0' && numeric(s) }
+func hasLeadingZero(s string) bool { return len(s) > 1 && s[0] == '0' && isNumeric(s) }
 
-func validIdentifiers(s string, mayBePadded bool) bool {
+func validIdentifiers(s string, allowLeadingZero bool) bool {
 	const alphabet = "-0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 	for part := range strings.SplitSeq(s, ".") {
-		if part == "" || strings.TrimLeft(part, alphabet) != "" || (!mayBePadded && padded(part)) {
+		if part == "" || strings.TrimLeft(part, alphabet) != "" || (!allowLeadingZero && hasLeadingZero(part)) {
 			return false
 		}
 	}
@@ -60,7 +60,7 @@ func validIdentifiers(s string, mayBePadded bool) bool {
 }
 
 func compareIdentifiers(a, b string) int {
-	switch x, y := numeric(a), numeric(b); {
+	switch x, y := isNumeric(a), isNumeric(b); {
 	case x && y && len(a) != len(b):
 		return cmp.Compare(len(a), len(b))
 	case x == y:
@@ -95,7 +95,7 @@ func (v version) compare(o version) int {
 	return cmp.Compare(len(a), len(b))
 }
 
-// relate returns a bool, or nil if the relation is unknown.
+// relate applies a comparison operator of sem_ver to v and o. It returns a bool, or nil if the operator is unknown.
 func (v version) relate(relation any, o version) any {
 	switch c := v.compare(o); relation {
 	case "=":

@@ -35,16 +35,17 @@ func (m *Machine) appendText(b []byte, v any) []byte {
 	} else if n, ok := asNumber(v); ok {
 		b = n.append(b)
 	} else if v != nil {
-		m.mismatch("a string", v)
+		m.failType("a string", v)
 	}
 
 	m.Spend((len(b) - before) / bytesPerStep)
 	return b
 }
 
-// join implements cat. Like flagd, it trims the result of several arguments. The result is valid until the next call.
+// join implements cat. Like flagd, it trims surrounding white space if there are several arguments.
+// The result is valid until the next call.
 func (m *Machine) join(args []any) []byte {
-	b := m.textRoom[:0]
+	b := m.textBuf[:0]
 	for i := 0; i < len(args) && m.err == nil; i++ {
 		b = m.appendText(b, args[i])
 	}
@@ -61,7 +62,7 @@ func (m *Machine) substr(_ *node, args []any) any {
 		return nil
 	}
 
-	runes, start := []rune(s), m.index(args[1])
+	runes, start := []rune(s), m.toInt(args[1])
 	if start < 0 {
 		start += len(runes)
 	}
@@ -73,7 +74,7 @@ func (m *Machine) substr(_ *node, args []any) any {
 	count := len(runes)
 
 	if len(args) == 3 {
-		if count = min(count, m.index(args[2])); count < 0 {
+		if count = min(count, m.toInt(args[2])); count < 0 {
 			count += len(runes)
 		}
 	}
@@ -85,6 +86,7 @@ func (m *Machine) substr(_ *node, args []any) any {
 	return string(runes[:count])
 }
 
+// affix returns the implementation of "starts_with" or "ends_with".
 func affix(has func(s, affix string) bool) func(*Machine, *node, []any) any {
 	return func(_ *Machine, _ *node, args []any) any {
 		if s, affix, ok := bothStrings(args[0], args[1]); ok && len(args) == 2 {

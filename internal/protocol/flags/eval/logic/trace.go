@@ -14,11 +14,11 @@ type Trace struct {
 	// Cause is the part of a flag that decided, and Position its number among prerequisites or rules, from 1.
 	Cause    string
 	Position int
-	branch   int // taken by the if that ended last, from 0
+	branch   int // zero-based branch taken by the most recently finished "if"
 }
 
-// Decide records what decided a flag. Prerequisites end before the flag that needs them, so the last call counts. t may
-// be nil.
+// Decide records which part of a flag determined the result. Later calls overwrite earlier ones, so a flag overrides its
+// prerequisites. t may be nil.
 func (t *Trace) Decide(cause string, position int) {
 	if t != nil {
 		t.Cause = cause
@@ -46,7 +46,7 @@ func (t *Trace) Addf(format string, args ...any) {
 
 // tracing reports whether to explain the current operation. Loops are explained as a whole.
 func (m *Machine) tracing() bool {
-	return m.Trace != nil && m.err == nil && m.atTop() && len(m.Trace.Lines) <= maxTraceLines
+	return m.Trace != nil && m.err == nil && m.inRootScope() && len(m.Trace.Lines) <= maxTraceLines
 }
 
 func (t *Trace) operation(n *node, args []any, result any) {
@@ -110,6 +110,7 @@ func describeFlat(v any) string {
 	return TypeOf(v)
 }
 
+// abridge describes the first few of count values, followed by the number of omitted ones.
 func abridge(count int, word func(int) string) (words []string) {
 	const shown = 5
 	for i := range min(count, shown) {
