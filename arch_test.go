@@ -26,7 +26,7 @@ var sdkExceptions = map[string]string{
 	"client/admin/backup": "it writes the format of backups",
 }
 
-// listsOfTypes maps each package that may import any data type, without being part of one, to the reason.
+// listsOfTypes maps each package that may import every data type, although it belongs to none, to the reason.
 var listsOfTypes = map[string]string{
 	"cmd/holdfast":                "it lists the commands",
 	"cmd/holdfast/demo":           "it shows all data types",
@@ -57,12 +57,12 @@ var testKits = []string{
 	"internal/testenv/memnet",
 }
 
-// file is a Go file that the rules check.
+// file is a parsed Go file, the input of the architecture rules.
 type file struct {
-	path string // relative to the module's root, with /
-	test bool
-	code *ast.File
-	size int // lines that are not blank
+	path      string // relative to the module's root, with /
+	test      bool
+	code      *ast.File
+	lineCount int // lines that are not blank
 }
 
 func (f *file) dir() string { return path.Dir(f.path) }
@@ -72,14 +72,14 @@ func (f *file) generated() bool { return ast.IsGenerated(f.code) }
 // imports returns the packages of this module that the file imports, relative to the module's root.
 func (f *file) imports() (packages []string) {
 	for _, spec := range f.code.Imports {
-		if pkg, ours := strings.CutPrefix(strings.Trim(spec.Path.Value, `"`), module); ours {
+		if pkg, inModule := strings.CutPrefix(strings.Trim(spec.Path.Value, `"`), module); inModule {
 			packages = append(packages, pkg)
 		}
 	}
 	return packages
 }
 
-// within reports whether a package is one of the folders, or below one.
+// within reports whether pkg is one of the folders or is nested in one of them.
 func within(pkg string, folders ...string) bool {
 	return slices.ContainsFunc(folders, func(folder string) bool { return strings.HasPrefix(pkg+"/", folder+"/") })
 }
@@ -89,8 +89,9 @@ func layerOf(pkg string) int {
 	return slices.IndexFunc(layers, func(layer string) bool { return within(pkg, layer) })
 }
 
-// dataTypeOf returns the data type to which a package belongs, or "". Most layers have a folder called types. In the
-// others, import paths are kept short, and a folder belongs to a data type if fsm/types has one of the same name.
+// dataTypeOf returns the data type to which a package belongs, or "". Most layers keep data types in a folder called types.
+// The other layers omit that folder to keep import paths short; there, a folder belongs to a data type if fsm/types has a
+// folder of the same name.
 func dataTypeOf(pkg string) string {
 	if _, rest, found := strings.Cut(pkg, "/types/"); found {
 		name, _, _ := strings.Cut(rest, "/")
@@ -141,7 +142,7 @@ func forbidden(from, to string) string {
 	return ""
 }
 
-// forbiddenInTest is like forbidden, for a test in the package from.
+// forbiddenInTest returns the reason why a test in package from must not import package to, or "" if the import is allowed.
 func forbiddenInTest(from, to string) string {
 	switch {
 	case inSDK(from) && !inSDK(to):
@@ -176,11 +177,12 @@ var pureLeaves = []string{"storage/kv", "storage/wire", "internal/inject", "inte
 // maxLines limits the length of a file. Blank lines do not count, so the limit does not discourage paragraphs.
 const maxLines = 600
 
+// vague lists forbidden package names, which do not say what a package is for.
 var vague = []string{"util", "utils", "common", "helper", "helpers", "misc", "base", "shared"}
 
 func checkShape(f *file) (problems []string) {
-	if f.size > maxLines && !f.generated() {
-		problems = append(problems, fmt.Sprintf("%s has %d lines that are not blank, at most %d are allowed: split it", f.path, f.size, maxLines))
+	if f.lineCount > maxLines && !f.generated() {
+		problems = append(problems, fmt.Sprintf("%s has %d lines that are not blank, at most %d are allowed: split it", f.path, f.lineCount, maxLines))
 	}
 	if slices.Contains(vague, f.code.Name.Name) {
 		problems = append(problems, fmt.Sprintf("%s: the name of package %s does not say what it is for", f.path, f.code.Name.Name))
@@ -296,26 +298,26 @@ func TestEveryExceptionIsUsed(t *testing.T) {
 	}
 }
 
-func TestAFolderWithTooManyEntriesIsReported(t *testing.T) {
-	for pattern, most := range map[string]int{"rpc/x%d.go": maxFiles, "rpc/x%d/x.go": maxSubfolders} {
+func TestCheckFoldersReportsTooManyEntries(t *testing.T) {
+	for pattern, limit := range map[string]int{"rpc/x%d.go": maxFiles, "rpc/x%d/x.go": maxSubfolders} {
 		var files []*file
-		for i := range most + 1 {
+		for i := range limit + 1 {
 			f, _ := parse(fmt.Sprintf(pattern, i), "package x")
 			files = append(files, f)
 		}
 
-		if full, over := checkFolders(files[:most]), checkFolders(files); len(full) != 0 || len(over) != 1 {
-			t.Errorf("%s: got %q for %d entries and %q for one more, want no problem and one", pattern, full, most, over)
+		if atLimit, overLimit := checkFolders(files[:limit]), checkFolders(files); len(atLimit) != 0 || len(overLimit) != 1 {
+			t.Errorf("%s: got %q for %d entries and %q for one more, want no problem and one", pattern, atLimit, limit, overLimit)
 		}
 	}
 }
 
-// places is the file set of all parsed files. Type checking requires the files of a package to share one set.
+// places holds the positions of all parsed files. Type checking requires the files of a package to share one file set.
 var places = token.NewFileSet()
 
 func parse(name, text string) (*file, error) {
 	code, err := parser.ParseFile(places, name, text, parser.ParseComments)
-	return &file{path: name, test: strings.HasSuffix(name, "_test.go"), code: code, size: nonBlankLines(text)}, err
+	return &file{path: name, test: strings.HasSuffix(name, "_test.go"), code: code, lineCount: nonBlankLines(text)}, err
 }
 
 func nonBlankLines(text string) (count int) {
@@ -327,10 +329,10 @@ func nonBlankLines(text string) (count int) {
 	return count
 }
 
-func TestTheRulesForImports(t *testing.T) {
+func TestCheckImports(t *testing.T) {
 	for _, test := range []struct {
 		file, imports string
-		fails         bool
+		wantProblem   bool
 	}{
 		{"node/x.go", "storage", false},
 		{"storage/x.go", "node", true},
@@ -362,18 +364,18 @@ func TestTheRulesForImports(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if problems := checkImports(f); (len(problems) > 0) != test.fails {
-			t.Errorf("%s imports %s: got problems %q, want a problem: %v", test.file, test.imports, problems, test.fails)
+		if problems := checkImports(f); (len(problems) > 0) != test.wantProblem {
+			t.Errorf("%s imports %s: got problems %q, want a problem: %v", test.file, test.imports, problems, test.wantProblem)
 		}
 	}
 }
 
 // Each rule reports what it forbids, and nothing else.
-func TestTheRulesFindViolations(t *testing.T) {
+func TestRulesReportViolations(t *testing.T) {
 	for _, test := range []struct {
 		name, path, text string
 		rule             func(*file) []string
-		fails            bool
+		wantProblem      bool
 	}{
 		{"a folder without a rule", "extras/x.go", `package extras`, checkImports, true},
 		{"a long file", "rpc/x.go", "package rpc\n" + strings.Repeat("// line\n", maxLines+1), checkShape, true},
@@ -387,8 +389,8 @@ func TestTheRulesFindViolations(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			if problems := test.rule(f); (len(problems) > 0) != test.fails {
-				t.Errorf("fails %v, want %v: %v", len(problems) > 0, test.fails, problems)
+			if problems := test.rule(f); (len(problems) > 0) != test.wantProblem {
+				t.Errorf("reported a problem = %v, want %v; problems: %v", len(problems) > 0, test.wantProblem, problems)
 			}
 		})
 	}

@@ -62,7 +62,7 @@ func anchors(text string) (names []string) {
 	return names
 }
 
-func TestLinksBetweenPagesLeadSomewhere(t *testing.T) {
+func TestMarkdownLinksResolve(t *testing.T) {
 	texts := pages(t)
 	for page, text := range texts {
 		prose := codeSpan.ReplaceAllString(codeBlock.ReplaceAllString(text, ""), "")
@@ -90,7 +90,8 @@ func TestLinksBetweenPagesLeadSomewhere(t *testing.T) {
 	}
 }
 
-// projectPath matches a path that begins with a top-level folder. It ends before a name such as .Type in fsm/message.Type.
+// projectPath matches a path that begins with a top-level folder. The match excludes a trailing Go identifier, such as .Type
+// in fsm/message.Type.
 var projectPath = regexp.MustCompile("(?m)(?:^|[\\s`(]|[\\s`]\\./|holdfastdb/holdfast/(?:blob/main/)?)((?:" + strings.Join(layers, "|") +
 	`|deploy|docs)(?:/[\w-]+)+(?:\.(?:go|md|proto|json|ya?ml|sh|txt)\b)?)`)
 
@@ -132,14 +133,14 @@ func TestPathsInPagesAndCommentsExist(t *testing.T) {
 	}
 }
 
-func TestAWrongPathIsFound(t *testing.T) {
+func TestMissingPathsReportsNonexistentPaths(t *testing.T) {
 	got := missingPaths(".", "See `rpc/nothing.go`, fsm/message.Table and (node/shard/none). Run go test ./fsm/lost or ./node/shard.")
 	if want := []string{"rpc/nothing.go", "node/shard/none", "fsm/lost"}; !slices.Equal(got, want) {
-		t.Errorf("got %q, want %q", got, want)
+		t.Errorf("missingPaths() = %q, want %q", got, want)
 	}
 }
 
-func TestTheIndexListsEveryPage(t *testing.T) {
+func TestDocsIndexListsEveryPage(t *testing.T) {
 	texts := pages(t)
 	index := texts[filepath.Join("docs", "README.md")]
 	for page := range texts {
@@ -150,9 +151,9 @@ func TestTheIndexListsEveryPage(t *testing.T) {
 	}
 }
 
-func TestTheArchitectureFitsOnAFewScreens(t *testing.T) {
-	const most = 200
-	if lines := strings.Count(pages(t)["ARCHITECTURE.md"], "\n"); lines > most {
-		t.Errorf("ARCHITECTURE.md has %d lines, want at most %d: move decisions to docs/design, or to the code that they explain", lines, most)
+func TestArchitectureDocStaysWithinLineLimit(t *testing.T) {
+	const maxArchitectureLines = 200
+	if lines := strings.Count(pages(t)["ARCHITECTURE.md"], "\n"); lines > maxArchitectureLines {
+		t.Errorf("ARCHITECTURE.md has %d lines, want at most %d: move decisions to docs/design, or to the code that they explain", lines, maxArchitectureLines)
 	}
 }

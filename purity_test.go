@@ -14,13 +14,14 @@ import (
 	"testing"
 )
 
-// pure is the allowlist of external packages that state machines may import. Most sources of nondeterminism come as a package,
-// such as time, maps, unicode and math/rand, so anything not listed is rejected.
+// pure is the allowlist of external packages that state machines may import. Most nondeterminism enters through an import,
+// such as time, maps, unicode or math/rand, so every unlisted package is rejected.
 var pure = strings.Fields(`bytes cmp crypto/sha256 crypto/subtle encoding/binary encoding/hex encoding/json errors fmt hash/crc32 io iter math
 	math/bits slices sort strconv strings unicode/utf8 github.com/zeebo/xxh3 google.golang.org/protobuf/encoding/protowire
 	google.golang.org/protobuf/proto google.golang.org/protobuf/reflect/protoreflect google.golang.org/protobuf/types/known/timestamppb`)
 
-// publishes is the only file that may import sync/atomic. Other goroutines read the position of a machine through it.
+// publishes is the only state machine file that may import sync/atomic, which it needs to publish the applied log position to
+// other goroutines.
 const publishes = "fsm/machine.go"
 
 const usesTables = "it uses the tables of Unicode, which change with the version of Go"
@@ -153,7 +154,7 @@ func (m *machines) readsErrorMessage(e *ast.SelectorExpr) bool {
 	return isValue && ((isError && e.Sel.Name == "Error") || (isFSMError && e.Sel.Name == "Message"))
 }
 
-// impureName returns why a name of another package must not be used, or "".
+// impureName returns the reason why state machines must not use the qualified identifier e, or "" if they may.
 func impureName(imported map[string]string, e *ast.SelectorExpr) string {
 	pkg, ok := e.X.(*ast.Ident)
 	if !ok {
@@ -174,9 +175,9 @@ func TestStateMachinesArePure(t *testing.T) {
 	}
 }
 
-func TestThePurityCheckFindsViolations(t *testing.T) {
+func TestCheckPurityReportsViolations(t *testing.T) {
 	const core = `package fsm; type Error struct{ Message string }; func Counts() map[int]int`
-	for code, fails := range map[string]bool{
+	for code, wantProblem := range map[string]bool{
 		`import _ "time"`:     true,
 		`import _ "net/http"`: true,
 		`import _ "unicode"`:  true,
@@ -204,8 +205,8 @@ func TestThePurityCheckFindsViolations(t *testing.T) {
 		`import "` + module + `fsm"; func f(e *fsm.Error) string { return e.Message }`: true,
 	} {
 		files := []*file{mustParse(t, "fsm/x.go", core), mustParse(t, "fsm/types/toy/x.go", "package toy; "+code)}
-		if problems := checkPurity(files); (len(problems) > 0) != fails {
-			t.Errorf("%s: got the problems %q, want a problem: %v", code, problems, fails)
+		if problems := checkPurity(files); (len(problems) > 0) != wantProblem {
+			t.Errorf("%s: got the problems %q, want a problem: %v", code, problems, wantProblem)
 		}
 	}
 }

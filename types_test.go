@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// The shared files that list the data types, each with the per-type folder that it must import.
+// listedIn maps each file that lists all data types to the parent folder of the per-type packages that the file must import.
 var listedIn = map[string]string{
 	"rpc/all/all.go":                  "rpc/types/",
 	"client/client.go":                "client/",
@@ -17,7 +17,7 @@ var listedIn = map[string]string{
 	"cluster-tests/models/all/all.go": "cluster-tests/models/types/",
 }
 
-// pagesOf lists the pages in docs/types that are not named after their data type.
+// pagesOf maps a data type to its page in docs/types, if the page has a different name.
 var pagesOf = map[string]string{"limits": "rate-limits", "suggest": "autocomplete"}
 
 // The conformance suite sees only the types in rpc/all. This test finds a type that is missing there, or in another layer.

@@ -58,61 +58,63 @@ func seedLargeResponses(t *testing.T, shop target) {
 	}
 }
 
+// attacks returns the attacks of a malicious tenant, nearly all of which use its API key.
 func attacks(t *testing.T) []attack {
-	many := func(item string, n int) string { return strings.Repeat(item+",", n-1) + item }
+	repeatJoined := func(item string, count int) string { return strings.Repeat(item+",", count-1) + item }
 	envoy := func(descriptors string) string {
 		return `{"yaml": "domain: shop/edge\ndescriptors: [` + descriptors + `]"}`
 	}
 
 	return []attack{
-		overREST("REST: a million empty items", "POST", "links:batch", `{"links": [`+many("{}", 1_390_000)+`]}`),
-		overREST("REST: as many items as are decoded", "POST", "links:batch", `{"links": [`+many("{}", codec.MaxItems)+`]}`),
-		overREST("REST: a million numbers", "POST", "sessions", `{"user_id": "shop/bob", "attributes": {"a": [`+many("0", 1_000_000)+`]}}`),
-		overREST("REST: deep nesting", "PUT", "flags/shop/f", `{"targeting": [`+many(strings.Repeat("[", 9000)+strings.Repeat("]", 9000), 10)+`]}`),
-		overREST("REST: many items for Envoy", "POST", "/json", `{"domain": "shop/edge", "descriptors": [`+many("{}", codec.MaxItems)+`]}`),
+		overREST("REST: a million empty items", "POST", "links:batch", `{"links": [`+repeatJoined("{}", 1_390_000)+`]}`),
+		overREST("REST: as many items as are decoded", "POST", "links:batch", `{"links": [`+repeatJoined("{}", codec.MaxItems)+`]}`),
+		overREST("REST: a million numbers", "POST", "sessions", `{"user_id": "shop/bob", "attributes": {"a": [`+repeatJoined("0", 1_000_000)+`]}}`),
+		overREST("REST: deep nesting", "PUT", "flags/shop/f", `{"targeting": [`+repeatJoined(strings.Repeat("[", 9000)+strings.Repeat("]", 9000), 10)+`]}`),
+		overREST("REST: many items for Envoy", "POST", "/json", `{"domain": "shop/edge", "descriptors": [`+repeatJoined("{}", codec.MaxItems)+`]}`),
 		overREST("REST: large lists", "GET", "queues/shop%2Fq/tasks", ""),
-		overREST("Envoy: a file with many values", "POST", "policies:importEnvoy", envoy("{key: k, metadata: {a: ["+many("a", 120_000)+"]}}")),
+		overREST("Envoy: a file with many values", "POST", "policies:importEnvoy", envoy("{key: k, metadata: {a: ["+repeatJoined("a", 120_000)+"]}}")),
 		overREST("Envoy: a file with many aliases", "POST", "policies:importEnvoy",
-			envoy("{key: k, value: &v "+strings.Repeat("x", 4000)+"},"+many("{key: k, value: *v}", 20_000))),
+			envoy("{key: k, value: &v "+strings.Repeat("x", 4000)+"},"+repeatJoined("{key: k, value: *v}", 20_000))),
 		mostItemsOverGRPC(),
-		unread("gRPC: large lists that are never read", queuespb.Queues_ListTasks_FullMethodName, &queuespb.ListTasksRequest{Queue: "shop/q"}),
+		unreadResponses("gRPC: large lists that are never read", queuespb.Queues_ListTasks_FullMethodName, &queuespb.ListTasksRequest{Queue: "shop/q"}),
 		framesOfLists(t),
 		incompleteRequests("gRPC: large requests that never end", queuespb.Queues_ListTasks_FullMethodName),
 		incompleteRequests("frames: large messages that never end", pb.Data_Frames_FullMethodName),
-		overREST("REST: JSON in a field", "POST", "flags/shop/big0/explain", `{"context": {"a": [`+many("[]", 300_000)+`]}}`),
+		overREST("REST: JSON in a field", "POST", "flags/shop/big0/explain", `{"context": {"a": [`+repeatJoined("[]", 300_000)+`]}}`),
 		overREST("REST: exports of flags", "GET", "flag-sets/shop/export", ""),
-		overREST("OFREP: large contexts", "POST", "/ofrep/v1/evaluate/flags", `{"context": {"a": [`+many("{}", 20_000)+`]}}`),
+		overREST("OFREP: large contexts", "POST", "/ofrep/v1/evaluate/flags", `{"context": {"a": [`+repeatJoined("{}", 20_000)+`]}}`),
 		flood("gRPC: JSON in a field, compressed", flagspb.Flags_Put_FullMethodName,
-			&flagspb.PutRequest{Project: "shop", Key: "f", Definition: `{"targeting": [` + many("[]", 150_000) + `]}`}, grpc.UseCompressor(gzip.Name)),
+			&flagspb.PutRequest{Project: "shop", Key: "f", Definition: `{"targeting": [` + repeatJoined("[]", 150_000) + `]}`}, grpc.UseCompressor(gzip.Name)),
 		withoutKey(flood("gRPC: compressed health checks", grpc_health_v1.Health_Check_FullMethodName,
 			&grpc_health_v1.HealthCheckRequest{Service: strings.Repeat("x", 4_000_000)}, grpc.UseCompressor(gzip.Name))),
-		withoutKey(unread("gRPC: compressed health streams", grpc_health_v1.Health_Watch_FullMethodName,
+		withoutKey(unreadResponses("gRPC: compressed health streams", grpc_health_v1.Health_Watch_FullMethodName,
 			&grpc_health_v1.HealthCheckRequest{Service: strings.Repeat("x", 4_000_000)}, grpc.UseCompressor(gzip.Name))),
-		unread("gRPC: reflection that is never read", grpc_reflection_v1.ServerReflection_ServerReflectionInfo_FullMethodName,
+		unreadResponses("gRPC: reflection that is never read", grpc_reflection_v1.ServerReflection_ServerReflectionInfo_FullMethodName,
 			&grpc_reflection_v1.ServerReflectionRequest{Host: strings.Repeat("x", 1_000_000), MessageRequest: &grpc_reflection_v1.ServerReflectionRequest_ListServices{}}),
-		unread("gRPC: flag sets that are never read", flagspb.Flags_Watch_FullMethodName, &flagspb.WatchRequest{Project: "shop"}),
+		unreadResponses("gRPC: flag sets that are never read", flagspb.Flags_Watch_FullMethodName, &flagspb.WatchRequest{Project: "shop"}),
 		overREST("console: pages with large tasks", "GET", "/console/tasks?queue=shop/q", ""),
 		overBeanstalk("beanstalk: large jobs that are never read", "use shop/q\r\n"+strings.Repeat("peek-ready\r\n", 1000)),
 		overBeanstalk("beanstalk: large jobs that never end", "put 0 0 60 190000\r\n"+strings.Repeat("x", 189_000)),
 	}
 }
 
+// overREST returns an attack that sends the same REST request in a loop.
 func overREST(name, method, path, text string) attack {
 	body := []byte(text)
-	return attack{name, func(ctx context.Context, n target) {
+	return attack{name, func(ctx context.Context, node target) {
 		c := &http.Client{Transport: new(http.Transport)}
 		defer c.CloseIdleConnections()
 		for ctx.Err() == nil {
-			_, _ = n.send(ctx, c, method, path, body)
+			_, _ = node.send(ctx, c, method, path, body)
 		}
 	}}
 }
 
 // overBeanstalk sends text on several connections and never reads the replies.
 func overBeanstalk(name, text string) attack {
-	return attack{name, func(ctx context.Context, n target) {
+	return attack{name, func(ctx context.Context, node target) {
 		for range 8 {
-			conn, err := new(net.Dialer).DialContext(ctx, "tcp", n.beanstalk)
+			conn, err := new(net.Dialer).DialContext(ctx, "tcp", node.beanstalk)
 			if err != nil {
 				break
 			}
@@ -124,14 +126,15 @@ func overBeanstalk(name, text string) attack {
 	}}
 }
 
+// overGRPC returns an attack that calls run with a new gRPC connection and a context that carries the API key.
 func overGRPC(name string, run func(context.Context, *grpc.ClientConn)) attack {
-	return attack{name, func(ctx context.Context, n target) {
-		conn, err := grpc.NewClient(n.grpc, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithInitialWindowSize(64<<10))
+	return attack{name, func(ctx context.Context, node target) {
+		conn, err := grpc.NewClient(node.grpc, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithInitialWindowSize(64<<10))
 		if err != nil {
 			panic(err) // the options are valid
 		}
 		defer conn.Close()
-		run(metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+n.key), conn)
+		run(metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+node.key), conn)
 	}}
 }
 
@@ -150,14 +153,14 @@ func mostItemsOverGRPC() attack {
 				continue
 			}
 
-			n := 2_000_000
+			count := 2_000_000
 			if f.Message() != nil {
-				n = codec.MaxItems
+				count = codec.MaxItems
 			}
 
-			q := new(emptypb.Empty)
-			q.ProtoReflect().SetUnknown(bytes.Repeat(protowire.AppendBytes(protowire.AppendTag(nil, f.Number(), protowire.BytesType), nil), n))
-			calls = append(calls, call{name, q})
+			req := new(emptypb.Empty)
+			req.ProtoReflect().SetUnknown(bytes.Repeat(protowire.AppendBytes(protowire.AppendTag(nil, f.Number(), protowire.BytesType), nil), count))
+			calls = append(calls, call{name, req})
 		}
 	})
 
@@ -170,6 +173,7 @@ func mostItemsOverGRPC() attack {
 	})
 }
 
+// eachMethod calls visit for every gRPC method of Holdfast's services.
 func eachMethod(visit func(name string, m protoreflect.MethodDescriptor)) {
 	for file := range protoregistry.GlobalFiles.RangeFiles {
 		if !strings.HasPrefix(string(file.Package()), "holdfast.") {
@@ -186,26 +190,26 @@ func eachMethod(visit func(name string, m protoreflect.MethodDescriptor)) {
 	}
 }
 
-// unread starts calls and never reads their responses.
-func unread(name, method string, q proto.Message, options ...grpc.CallOption) attack {
+// unreadResponses returns an attack that starts gRPC calls and never reads their responses.
+func unreadResponses(name, method string, req proto.Message, options ...grpc.CallOption) attack {
 	return overGRPC(name, func(ctx context.Context, conn *grpc.ClientConn) {
 		for range 16 {
 			if st, err := conn.NewStream(ctx, new(grpc.StreamDesc), method, options...); err == nil {
-				_ = st.SendMsg(q)
+				_ = st.SendMsg(req)
 			}
 		}
 		<-ctx.Done()
 	})
 }
 
-// flood repeats a call, four at a time.
-func flood(name, method string, q proto.Message, options ...grpc.CallOption) attack {
+// flood returns an attack that repeats a gRPC call from four goroutines.
+func flood(name, method string, req proto.Message, options ...grpc.CallOption) attack {
 	return overGRPC(name, func(ctx context.Context, conn *grpc.ClientConn) {
 		var calls sync.WaitGroup
 		for range 4 {
 			calls.Go(func() {
 				for ctx.Err() == nil {
-					_ = conn.Invoke(ctx, method, q, new(emptypb.Empty), options...)
+					_ = conn.Invoke(ctx, method, req, new(emptypb.Empty), options...)
 				}
 			})
 		}
@@ -213,13 +217,16 @@ func flood(name, method string, q proto.Message, options ...grpc.CallOption) att
 	})
 }
 
+// withoutKey returns a variant of the attack that sends no API key.
 func withoutKey(a attack) attack {
-	return attack{a.name + ", without a key", func(ctx context.Context, n target) {
-		n.key = ""
-		a.run(ctx, n)
+	return attack{a.name + ", without a key", func(ctx context.Context, node target) {
+		node.key = ""
+		a.run(ctx, node)
 	}}
 }
 
+// framesOfLists returns an attack that fills each frame with the maximum number of ListSessions queries, each with a large
+// response.
 func framesOfLists(t *testing.T) attack {
 	const sessionsType, listMethod = 3, 66
 	request, err := proto.Marshal(&sessionspb.ListSessionsRequest{UserId: "shop/ann"})
@@ -244,26 +251,26 @@ func framesOfLists(t *testing.T) attack {
 
 // incompleteRequests announces 4 MB messages and never finishes sending them.
 func incompleteRequests(name, method string) attack {
-	start := append([]byte{0, 0, 0x3f, 0, 0}, make([]byte, 4_000_000)...)
-	return attack{name, func(ctx context.Context, n target) {
+	partialMessage := append([]byte{0, 0, 0x3f, 0, 0}, make([]byte, 4_000_000)...)
+	return attack{name, func(ctx context.Context, node target) {
 		transport := &http.Transport{Protocols: new(http.Protocols), MaxConnsPerHost: 1}
 		transport.Protocols.SetUnencryptedHTTP2(true)
 		defer transport.CloseIdleConnections()
 
 		var streams sync.WaitGroup
 		for range 8 {
-			rest, end := io.Pipe()
-			context.AfterFunc(ctx, func() { _ = end.Close() })
-			q, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+n.grpc+method, io.MultiReader(bytes.NewReader(start), rest))
+			pipeReader, pipeWriter := io.Pipe()
+			context.AfterFunc(ctx, func() { _ = pipeWriter.Close() })
+			req, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+node.grpc+method, io.MultiReader(bytes.NewReader(partialMessage), pipeReader))
 			if err != nil {
 				panic(err) // the URL is valid
 			}
 
-			q.Header = http.Header{"Authorization": {"Bearer " + n.key}, "Content-Type": {"application/grpc"}}
+			req.Header = http.Header{"Authorization": {"Bearer " + node.key}, "Content-Type": {"application/grpc"}}
 			streams.Go(func() {
-				if r, err := transport.RoundTrip(q); err == nil {
+				if resp, err := transport.RoundTrip(req); err == nil {
 					<-ctx.Done()
-					_ = r.Body.Close()
+					_ = resp.Body.Close()
 				}
 			})
 		}

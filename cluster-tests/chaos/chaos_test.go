@@ -21,11 +21,11 @@ type settings struct {
 	minutes float64
 	kinds   []string
 	nodes   int
-	burst   int // see TestManySplits
+	burst   int // rate-limit checks per burst; see TestManySplits
 	seed    uint64
-	length  time.Duration // of a history
+	length  time.Duration // duration of each history
 	dir     string        // where the artefacts of every history are kept
-	out     string        // page whose results are replaced
+	out     string        // path of the Markdown page to which results are written
 }
 
 func readSettings(t *testing.T) settings {
@@ -64,7 +64,7 @@ func readSettings(t *testing.T) settings {
 	return s
 }
 
-// Kinds that have tests of their own.
+// These values of CHAOS_KINDS select separate tests instead of a kind of history.
 const (
 	overloaded = "overload"
 	planted    = "planted"
@@ -130,8 +130,8 @@ func (p *Plan) missing() error {
 	return nil
 }
 
-// This is the one history that make test runs.
-func TestThreeProcessesServeAllDataTypesThroughAKill(t *testing.T) {
+// This is the only history that make test runs.
+func TestClusterServesAllDataTypesAcrossLeaderKill(t *testing.T) {
 	s := readSettings(t)
 	runUntilConclusive(t, "kill", func(t *testing.T, tail int) *Result {
 		return Run(t, Plan{
@@ -141,8 +141,8 @@ func TestThreeProcessesServeAllDataTypesThroughAKill(t *testing.T) {
 	})
 }
 
-// Whatever happens to processes, networks and disks: no acknowledged operation is lost or executed twice, reads are
-// never stale, and the cluster recovers by itself.
+// Under process, network and disk faults, no acknowledged operation is lost or executed twice, no read is stale, and the
+// cluster recovers without an operator.
 func TestChaos(t *testing.T) {
 	testenv.Slow(t)
 	s := readSettings(t)
@@ -172,7 +172,7 @@ func TestChaos(t *testing.T) {
 	}
 
 	deadline := time.Now().Add(time.Duration(s.minutes * float64(time.Minute)))
-	sums := make(map[string]*tally)
+	tallies := make(map[string]*tally)
 	shares := make(models.Shares)
 	run := func(i int, types []models.Type) {
 		// Alternate between three and five nodes. In the next round, each kind runs with the other cluster size.
@@ -180,23 +180,23 @@ func TestChaos(t *testing.T) {
 		p.Seed = s.seed + uint64(i)
 		p.Types = types
 		name := fmt.Sprintf("%03d-%s-%d", i, p.Name, p.Nodes)
-		t.Logf("history %d, of %d kinds: %s, %d nodes; histories begin for another %v", i+1, len(kinds), p.Name, p.Nodes, max(0, time.Until(deadline)).Round(time.Second))
+		t.Logf("history %d (%d kinds in rotation): %s, %d nodes; %v until the deadline", i+1, len(kinds), p.Name, p.Nodes, max(0, time.Until(deadline)).Round(time.Second))
 
 		t.Run(name, func(t *testing.T) {
 			p.Dir = artefacts(t, s.dir, name)
 			res := Run(t, *p)
 			res.failOnViolations(t)
-			if sums[p.Name] == nil {
-				sums[p.Name] = newTally()
+			if tallies[p.Name] == nil {
+				tallies[p.Name] = newTally()
 			}
 
-			sums[p.Name].add(res)
+			tallies[p.Name].add(res)
 			shares.Add(res.Shares)
 			if s.out == "" {
 				return
 			}
 
-			if err := publish(s.out, p.Name, sums[p.Name]); err != nil { // at once, because the next history may be interrupted
+			if err := publish(s.out, p.Name, tallies[p.Name]); err != nil { // publish now, because the next history may be interrupted
 				t.Error(err)
 			}
 		})
@@ -220,34 +220,34 @@ func TestChaos(t *testing.T) {
 // catchUp runs extra histories for the data types that received less than 5% of the operations, and fails the test if they still
 // fall short. That can happen by chance, because some faults leave much less time for work than others. The extra histories must
 // add their operations to shares.
-func catchUp(t *testing.T, shares models.Shares, history func(types []models.Type)) {
+func catchUp(t *testing.T, shares models.Shares, runHistory func(types []models.Type)) {
 	t.Helper()
-	const most = 20
+	const maxExtraHistories = 20
 	for n := 0; !t.Failed(); n++ {
 		names := shares.Lacking(all.Types())
 		switch {
 		case len(names) == 0:
 			return
-		case n == most:
-			t.Errorf("less than a twentieth of the operations were on %q: %v", names, shares)
+		case n == maxExtraHistories:
+			t.Errorf("data types %q each got less than 5 percent of the operations: %v", names, shares)
 		default:
-			t.Logf("a further history follows, for %q", names)
-			history(models.Only(all.Types(), names))
+			t.Logf("running an extra history for %q", names)
+			runHistory(models.Only(all.Types(), names))
 		}
 	}
 }
 
-// runUntilConclusive runs a history, and runs a longer one if the only violation was that a check had too little data. The test fails if
-// a check never gets enough data. Any other violation fails it immediately.
+// runUntilConclusive runs a history, and retries with a longer tail of operations if the only violation was that a check had
+// too little data. The test fails if a check never gets enough data. Any other violation fails the test immediately.
 func runUntilConclusive(t *testing.T, name string, history func(t *testing.T, tail int) *Result) {
 	t.Helper()
 	tails := []int{150, 600, 2400}
-	for i, again := 0, true; again; i++ {
-		again = false
+	for i, retry := 0, true; retry; i++ {
+		retry = false
 		t.Run(name, func(t *testing.T) {
 			res := history(t, tails[i])
-			if again = res.inconclusive && i+1 < len(tails); again {
-				t.Logf("a longer history follows: %q", res.Violations)
+			if retry = res.inconclusive && i+1 < len(tails); retry {
+				t.Logf("inconclusive, retrying with a longer history: %q", res.Violations)
 				return
 			}
 			res.failOnViolations(t)
@@ -255,7 +255,8 @@ func runUntilConclusive(t *testing.T, name string, history func(t *testing.T, ta
 	}
 }
 
-// artefacts creates an empty directory for the artefacts of a history, if they are to be kept.
+// artefacts creates and returns the empty directory dir/name for the artefacts of a history. It returns "" if dir is empty,
+// which means that artefacts are not kept.
 func artefacts(t *testing.T, dir, name string) string {
 	t.Helper()
 	if dir == "" {

@@ -12,16 +12,16 @@ import (
 )
 
 // A history that fails to start still has a result, which contains a violation.
-func TestHistoryThatFailsToStartHasAResult(t *testing.T) {
+func TestRunReportsStartFailureAsViolation(t *testing.T) {
 	res := Run(t, Plan{Name: "none", Kinds: []string{"earthquake"}, Nodes: 3})
 	if len(res.Violations) != 1 || !strings.Contains(res.Violations[0], `no fault is named "earthquake"`) {
-		t.Errorf("got %q", res.Violations)
+		t.Errorf("Violations = %q, want the error that stopped the history", res.Violations)
 	}
 
-	y := newTally()
-	y.add(res)
-	if page := (figures{"none": y}).page(); !strings.Contains(page, "| none | 1 |") || y.Violations != 1 {
-		t.Errorf("not on the page:\n%s", page)
+	total := newTally()
+	total.add(res)
+	if page := (figures{"none": total}).page(); !strings.Contains(page, "| none | 1 |") || total.Violations != 1 {
+		t.Errorf("the results page lacks the failed history:\n%s", page)
 	}
 }
 
@@ -42,7 +42,7 @@ func TestAbortedHistoryIsChecked(t *testing.T) {
 
 	res := r.history()
 	if len(res.Violations) == 0 || res.Violations[0] != "end of no end: it is not found" {
-		t.Errorf("got %q", res.Violations)
+		t.Errorf("Violations = %q, want the error that stopped the history", res.Violations)
 	}
 	if res.Definite == 0 || res.Entries == 0 || res.Replayed == 0 || res.Sampled == 0 {
 		t.Errorf("nothing was checked: %+v", res)

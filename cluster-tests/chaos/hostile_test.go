@@ -37,33 +37,34 @@ const (
 	attackTime        = 2 * time.Second
 )
 
-// One tenant sends the smallest requests that have the largest effect. The node must stay within its documented memory bound and
-// keep serving another tenant. The same holds while clients attack without a credential, and with each public credential.
-func TestAHostileCallerCannotEndANodeOrLockOthersOut(t *testing.T) {
+// One tenant sends requests that are cheap to send and expensive to serve. The node must stay within its documented memory
+// bound and keep serving another tenant. The same must hold for attacks without a credential, and with each kind of public
+// credential.
+func TestMaliciousClientCannotExhaustMemoryOrStarveOtherTenants(t *testing.T) {
 	testenv.Slow(t)
 	if _, err := os.Stat("/proc/self/status"); err != nil {
 		t.Skip("needs Linux to read the memory of a process")
 	}
-	if order := os.Getenv(attackVariable); order != "" {
-		runAttacker(t, strings.SplitN(order, " ", 5))
+	if spec := os.Getenv(attackVariable); spec != "" {
+		runAttacker(t, strings.SplitN(spec, " ", 5))
 		return
 	}
 	n := startTarget(t)
-	shop := n.as(t, "shop")
+	shop := n.asTenant(t, "shop")
 	seedLargeResponses(t, shop)
 	shop.public = publishSite(t, n)
 	bank := newBystander(t, n)
 
-	var times []time.Duration
-	keyed := attacks(t)
-	for i, a := range append(keyed, publicAttacks()...) {
+	var latencies []time.Duration
+	tenantAttacks := attacks(t)
+	for i, a := range append(tenantAttacks, publicAttacks()...) {
 		ctx, cancel := context.WithTimeout(t.Context(), attackTime)
 		attacker := startAttacker(t, a, shop)
 
 		var slowest time.Duration
 		for ctx.Err() == nil {
 			took, err := bank.work(t.Context())
-			if isPublic := i >= len(keyed); err == nil && isPublic {
+			if isPublic := i >= len(tenantAttacks); err == nil && isPublic {
 				var more []time.Duration
 				more, err = bank.largeWork(t.Context())
 				took = append(took, more...)
@@ -73,7 +74,7 @@ func TestAHostileCallerCannotEndANodeOrLockOthersOut(t *testing.T) {
 				t.Errorf("%s: another tenant: %v", a.name, err)
 				break
 			}
-			slowest, times = max(slowest, slices.Max(took)), append(times, took...)
+			slowest, latencies = max(slowest, slices.Max(took)), append(latencies, took...)
 		}
 
 		if err := attacker.Wait(); err != nil {
@@ -87,9 +88,9 @@ func TestAHostileCallerCannotEndANodeOrLockOthersOut(t *testing.T) {
 			t.Fatalf("%s: the node has used %d MiB, want at most %d", a.name, peak, memoryBound)
 		}
 	}
-	slices.Sort(times)
-	p99 := times[len(times)*99/100]
-	t.Logf("%d calls of the other tenant, p99 %v", len(times), p99.Round(time.Millisecond))
+	slices.Sort(latencies)
+	p99 := latencies[len(latencies)*99/100]
+	t.Logf("%d calls of the other tenant, p99 %v", len(latencies), p99.Round(time.Millisecond))
 	if p99 >= time.Second {
 		t.Errorf("the p99 of the other tenant is %v, want less than a second", p99)
 	}
@@ -124,14 +125,14 @@ func startAttacker(t *testing.T, a attack, n target) *exec.Cmd {
 }
 
 // runAttacker runs in the process that startAttacker starts.
-func runAttacker(t *testing.T, order []string) {
-	n := target{http: order[0], grpc: order[1], beanstalk: order[2], key: order[3]}
+func runAttacker(t *testing.T, spec []string) {
+	n := target{http: spec[0], grpc: spec[1], beanstalk: spec[2], key: spec[3]}
 	if err := json.Unmarshal([]byte(os.Getenv(publicVariable)), &n.public); err != nil {
 		t.Fatal(err)
 	}
 
 	all := append(attacks(t), publicAttacks()...)
-	a := all[slices.IndexFunc(all, func(a attack) bool { return a.name == order[4] })]
+	a := all[slices.IndexFunc(all, func(a attack) bool { return a.name == spec[4] })]
 	ctx, cancel := context.WithTimeout(t.Context(), attackTime)
 	defer cancel()
 	var running sync.WaitGroup
@@ -149,8 +150,9 @@ type target struct {
 	public                publicAccess
 }
 
+// startTarget starts a single node with authentication and all listeners enabled, and returns the admin's view of it.
 func startTarget(t *testing.T) target {
-	program, err := binary()
+	binaryPath, err := binary()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -161,7 +163,7 @@ func startTarget(t *testing.T) target {
 		t.Fatal(err)
 	}
 
-	cmd := exec.CommandContext(t.Context(), program, "dev", "--data", filepath.Join(dir, "data"), "--http", "127.0.0.1:0", "--grpc", "127.0.0.1:0",
+	cmd := exec.CommandContext(t.Context(), binaryPath, "dev", "--data", filepath.Join(dir, "data"), "--http", "127.0.0.1:0", "--grpc", "127.0.0.1:0",
 		"--beanstalk", "127.0.0.1:0", "--beanstalk-key-file", keyFile,
 		"--public", "127.0.0.1:0", "--sqs", "127.0.0.1:0", "--trusted-proxies", "127.0.0.1",
 		"--auth", "--admin-key-file", keyFile, "--shards", "1", "--memory", fmt.Sprint(targetMemory, "MiB"))
@@ -198,7 +200,7 @@ func (n target) peakMemory(t *testing.T) int {
 	status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.pid)) // without the process, there is no match
 	found := regexp.MustCompile(`VmHWM:\s+(\d+) kB`).FindSubmatch(status)
 	if found == nil {
-		t.Fatal("the node has ended")
+		t.Fatal("the node's process has exited")
 	}
 
 	kib, _ := strconv.Atoi(string(found[1]))
@@ -211,28 +213,29 @@ func (n target) send(ctx context.Context, c *http.Client, method, path string, b
 		path = "/api/v1/" + path
 	}
 
-	q, err := http.NewRequestWithContext(ctx, method, "http://"+n.http+path, bytes.NewReader(body))
+	req, err := http.NewRequestWithContext(ctx, method, "http://"+n.http+path, bytes.NewReader(body))
 	if err != nil {
 		return nil, err
 	}
 
-	q.Header.Set("Authorization", "Bearer "+n.key)
-	r, err := c.Do(q)
+	req.Header.Set("Authorization", "Bearer "+n.key)
+	resp, err := c.Do(req)
 	if err != nil {
 		return nil, err
 	}
-	defer r.Body.Close()
+	defer resp.Body.Close()
 
-	start, err := io.ReadAll(io.LimitReader(r.Body, 4<<10))
+	bodyPrefix, err := io.ReadAll(io.LimitReader(resp.Body, 4<<10))
 	if err == nil {
-		_, err = io.Copy(io.Discard, r.Body)
+		_, err = io.Copy(io.Discard, resp.Body)
 	}
-	if err == nil && r.StatusCode != http.StatusOK {
-		err = fmt.Errorf("%s %s: %s %s", method, path, r.Status, start)
+	if err == nil && resp.StatusCode != http.StatusOK {
+		err = fmt.Errorf("%s %s: %s %s", method, path, resp.Status, bodyPrefix)
 	}
-	return start, err
+	return bodyPrefix, err
 }
 
+// must makes a REST request and returns the start of the response. It fails the test on an error.
 func (n target) must(t *testing.T, method, path, body string) []byte {
 	t.Helper()
 	resp, err := n.send(t.Context(), http.DefaultClient, method, path, []byte(body))
@@ -251,8 +254,8 @@ func (n target) sdk(t *testing.T) *client.Client {
 	return c
 }
 
-// as returns a view of the node for a new tenant.
-func (n target) as(t *testing.T, tenant string) target {
+// asTenant creates an API key for the tenant and returns a view of the node that uses this key.
+func (n target) asTenant(t *testing.T, tenant string) target {
 	var created struct{ Secret string }
 	if err := json.Unmarshal(n.must(t, "POST", "keys", fmt.Sprintf(`{"name": %q, "grants": ["admin:*:%s/*"]}`, tenant, tenant)), &created); err != nil {
 		t.Fatal(err)
@@ -264,22 +267,22 @@ func (n target) as(t *testing.T, tenant string) target {
 // bystander is a second tenant. It makes ordinary calls through the SDK during the attacks.
 type bystander struct {
 	*client.Client
-	killed    bool
-	rest      target
-	statement string // the path of a file
+	flagKilled   bool
+	rest         target
+	downloadPath string // REST path of a 2 MiB file
 }
 
 func newBystander(t *testing.T, admin target) *bystander {
-	bank := admin.as(t, "bank")
+	bank := admin.asTenant(t, "bank")
 	bank.must(t, "POST", "policies", `{"name": "bank/api", "rate_limit": 1000000, "time_window": 1}`)
 	bank.must(t, "PUT", "flags/bank/cart", `{"state": "ENABLED", "variants": {"on": true, "off": false}, "defaultVariant": "on"}`)
 	bank.must(t, "PUT", "spaces/bank%2Fdocs", "{}")
-	statement := bank.field(t, "file_id", "POST", "spaces/bank%2Fdocs/files", noise(2<<20))
-	return &bystander{Client: bank.sdk(t), rest: bank, statement: "files/" + statement + "/content"}
+	downloadPath := bank.field(t, "file_id", "POST", "spaces/bank%2Fdocs/files", noise(2<<20))
+	return &bystander{Client: bank.sdk(t), rest: bank, downloadPath: "files/" + downloadPath + "/content"}
 }
 
 // work performs a rate-limit check, a login and a logout, and toggles a kill switch. It returns the latency of each call.
-func (b *bystander) work(ctx context.Context) (times []time.Duration, _ error) {
+func (b *bystander) work(ctx context.Context) (latencies []time.Duration, _ error) {
 	var tokens sessions.Tokens
 	for i, call := range []func() error{
 		func() error {
@@ -295,8 +298,8 @@ func (b *bystander) work(ctx context.Context) (times []time.Duration, _ error) {
 			return err
 		},
 		func() error {
-			_, err := b.Flags("bank").Kill(ctx, &flags.KillRequest{Key: "cart", Lift: b.killed})
-			b.killed = !b.killed
+			_, err := b.Flags("bank").Kill(ctx, &flags.KillRequest{Key: "cart", Lift: b.flagKilled})
+			b.flagKilled = !b.flagKilled
 			return err
 		},
 	} {
@@ -304,8 +307,8 @@ func (b *bystander) work(ctx context.Context) (times []time.Duration, _ error) {
 		if err := call(); err != nil {
 			return nil, fmt.Errorf("call %d: %w", i+1, err)
 		}
-		times = append(times, time.Since(begin))
+		latencies = append(latencies, time.Since(begin))
 	}
 
-	return times, nil
+	return latencies, nil
 }

@@ -19,9 +19,9 @@ import (
 )
 
 // Visitors use only the surviving nodes, because a node that dies between counting a click and responding consumes that click.
-func TestAClickLimitIsExactWhenTheLeaderIsKilled(t *testing.T) {
+func TestClickLimitIsExactWhenLeaderIsKilled(t *testing.T) {
 	testenv.Slow(t)
-	const limit, visitors, early = 100, 200, 90
+	const limit, visitors, earlyVisitors = 100, 200, 90
 	c, err := Start(t, Options{Nodes: 3, Shards: 1, Heartbeat: lanHeartbeat})
 	if err != nil {
 		t.Fatal(err)
@@ -54,25 +54,25 @@ func TestAClickLimitIsExactWhenTheLeaderIsKilled(t *testing.T) {
 	transport := &http.Transport{MaxIdleConnsPerHost: visitors}
 	defer transport.CloseIdleConnections()
 
-	var passed atomic.Int64
-	visit := func(i int) (again bool) {
-		q, _ := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+survivors[i%2].env.http+"/offer", nil)
-		r, err := transport.RoundTrip(q)
+	var redirected atomic.Int64
+	visit := func(i int) (retry bool) {
+		req, _ := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+survivors[i%2].env.http+"/offer", nil)
+		resp, err := transport.RoundTrip(req)
 		if err != nil {
 			t.Errorf("visitor %d: %v", i, err)
 			return false
 		}
-		defer r.Body.Close()
+		defer resp.Body.Close()
 
-		switch r.StatusCode {
+		switch resp.StatusCode {
 		case http.StatusFound:
-			return passed.Add(1) <= limit
+			return redirected.Add(1) <= limit
 		case http.StatusServiceUnavailable:
 			time.Sleep(50 * time.Millisecond)
 			return true
 		case http.StatusGone:
 		default:
-			t.Errorf("visitor %d: got %s, want 302, 410 or 503", i, r.Status)
+			t.Errorf("visitor %d: got %s, want 302, 410 or 503", i, resp.Status)
 		}
 
 		return false
@@ -85,28 +85,28 @@ func TestAClickLimitIsExactWhenTheLeaderIsKilled(t *testing.T) {
 	var visiting sync.WaitGroup
 	for i := range visitors {
 		visiting.Go(func() {
-			if i < early {
+			if i < earlyVisitors {
 				visit(i)
 				kill()
 			}
 
 			<-killed
-			for again := true; again; {
-				again = visit(i)
+			for retry := true; retry; {
+				retry = visit(i)
 			}
 		})
 	}
 	visiting.Wait()
 
 	l, err := cl.Links().Resolve(ctx, &links.ResolveRequest{ShortCode: "offer"})
-	if err != nil || passed.Load() != limit || l.Clicks != limit {
-		t.Errorf("%d visitors passed and the link has %d clicks (%v), want %d", passed.Load(), l.GetClicks(), err, limit)
+	if err != nil || redirected.Load() != limit || l.Clicks != limit {
+		t.Errorf("%d visitors were redirected and the link has %d clicks (%v), want %d", redirected.Load(), l.GetClicks(), err, limit)
 	}
 }
 
-func TestCodesStayUniqueWhileASmallSpaceFillsUpAndNodesAreKilled(t *testing.T) {
+func TestShortCodesStayUniqueInNearlyFullCodeSpaceAcrossKills(t *testing.T) {
 	testenv.Slow(t)
-	const wanted, callers, killEvery = 3100, 32, 1000 // there are 3,249 codes of two characters
+	const wantLinks, callers, killEvery = 3100, 32, 1000 // there are 3,249 codes of two characters
 	c, err := Start(t, Options{Nodes: 3, Shards: 2, Heartbeat: lanHeartbeat})
 	if err != nil {
 		t.Fatal(err)
@@ -126,9 +126,9 @@ func TestCodesStayUniqueWhileASmallSpaceFillsUpAndNodesAreKilled(t *testing.T) {
 
 	for caller := range callers {
 		working.Go(func() {
-			for i := 0; !t.Failed() && created.Load()+unknown.Load() < wanted; i++ {
-				q := &links.CreateRequest{LongUrl: fmt.Sprint("https://shop.example/", caller, "/", i), CodeLength: 2}
-				l, err := cl.Links().Create(t.Context(), q)
+			for i := 0; !t.Failed() && created.Load()+unknown.Load() < wantLinks; i++ {
+				req := &links.CreateRequest{LongUrl: fmt.Sprint("https://shop.example/", caller, "/", i), CodeLength: 2}
+				l, err := cl.Links().Create(t.Context(), req)
 				if errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrUnavailable) {
 					unknown.Add(1)
 					continue
@@ -139,8 +139,8 @@ func TestCodesStayUniqueWhileASmallSpaceFillsUpAndNodesAreKilled(t *testing.T) {
 					return
 				}
 
-				if other, taken := targets.LoadOrStore(l.ShortCode, q.LongUrl); taken || len(l.ShortCode) != 2 {
-					t.Errorf("code %q was given to %s and %s", l.ShortCode, other, q.LongUrl)
+				if other, taken := targets.LoadOrStore(l.ShortCode, req.LongUrl); taken || len(l.ShortCode) != 2 {
+					t.Errorf("code %q was given to %s and %s", l.ShortCode, other, req.LongUrl)
 				}
 
 				n := created.Add(1)
@@ -158,9 +158,9 @@ func TestCodesStayUniqueWhileASmallSpaceFillsUpAndNodesAreKilled(t *testing.T) {
 	}
 	working.Wait()
 
-	var found, others int64
-	for q := (&pb.SearchRequest{PageSize: 1000}); ; {
-		page, err := pb.NewLinksClient(cl.Conn()).Search(t.Context(), q)
+	var found, unacknowledged int64
+	for req := (&pb.SearchRequest{PageSize: 1000}); ; {
+		page, err := pb.NewLinksClient(cl.Conn()).Search(t.Context(), req)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -169,16 +169,16 @@ func TestCodesStayUniqueWhileASmallSpaceFillsUpAndNodesAreKilled(t *testing.T) {
 			if want, _ := targets.Load(l.ShortCode); want == l.LongUrl {
 				found++
 			} else {
-				others++
+				unacknowledged++
 			}
 		}
 
-		if q.PageToken = page.NextPageToken; q.PageToken == "" {
+		if req.PageToken = page.NextPageToken; req.PageToken == "" {
 			break
 		}
 	}
 
-	if found != created.Load() || found < wanted*9/10 || others > unknown.Load() {
-		t.Errorf("%d of %d acknowledged links have their codes, and there are %d other links after %d errors", found, created.Load(), others, unknown.Load())
+	if found != created.Load() || found < wantLinks*9/10 || unacknowledged > unknown.Load() {
+		t.Errorf("%d of %d acknowledged links have their codes, and there are %d other links after %d errors", found, created.Load(), unacknowledged, unknown.Load())
 	}
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 )
 
-func TestAwaitResponseRequiresAResponseFromAShard(t *testing.T) {
+func TestAwaitResponseRequiresResponseFromShard(t *testing.T) {
 	for name, c := range map[string]struct{ first, later, want error }{
 		"success":                     {nil, client.ErrUnavailable, nil},
 		"an item has ended":           {client.ErrNotFound, client.ErrUnavailable, nil},

@@ -21,8 +21,8 @@ const (
 	overloadTime      = 60 * time.Second
 	minGoodputRatio   = 0.8 // of the mean of the peaks before and after
 	minRecoveredRatio = 0.7 // of the peak before; otherwise a lasting slowdown would lower the goal
-	normalWithin      = 10 * time.Second
-	watched           = 2 * normalWithin
+	maxRecoveryTime   = 10 * time.Second
+	recoveryWatchTime = 2 * maxRecoveryTime
 )
 
 // cpuTime returns the CPU time that this process has used.
@@ -50,7 +50,7 @@ func TestOverload(t *testing.T) {
 
 	var runs []overload
 	undecided := func() bool { return len(runs) < 2 || 2*len(slowRuns(runs)) == len(runs) }
-	for n := 0; n == len(runs) && (undecided() || time.Now().Before(end)); n++ { // not after a run that was aborted
+	for n := 0; n == len(runs) && (undecided() || time.Now().Before(end)); n++ { // n != len(runs) if a run was aborted
 		t.Run(fmt.Sprint("run ", n+1), func(t *testing.T) { runs = append(runs, runOverload(t, &s)) })
 	}
 
@@ -67,11 +67,11 @@ func TestOverload(t *testing.T) {
 
 // slowRuns describes each run that missed a performance goal.
 func slowRuns(runs []overload) (reasons []string) {
-	for _, f := range runs {
-		if f.ofPeak() < minGoodputRatio {
-			reasons = append(reasons, fmt.Sprintf("goodput is %.0f %% of the mean of both peaks, want at least %.0f %%", 100*f.ofPeak(), 100*minGoodputRatio))
-		} else if f.after < minRecoveredRatio*f.peak {
-			reasons = append(reasons, fmt.Sprintf("the peak is %.0f/s after the overload, and was %.0f/s before", f.after, f.peak))
+	for _, result := range runs {
+		if result.ofPeak() < minGoodputRatio {
+			reasons = append(reasons, fmt.Sprintf("goodput is %.0f %% of the mean of both peaks, want at least %.0f %%", 100*result.ofPeak(), 100*minGoodputRatio))
+		} else if result.peakAfter < minRecoveredRatio*result.peak {
+			reasons = append(reasons, fmt.Sprintf("the peak is %.0f/s after the overload, and was %.0f/s before", result.peakAfter, result.peak))
 		}
 	}
 	return reasons
@@ -102,119 +102,119 @@ func runOverload(t *testing.T, s *settings) overload {
 		}
 		return o
 	}
-	w.runClosedLoop(peakFrames, 2*time.Second) // warm
+	w.runClosedLoop(peakFrames, 2*time.Second) // warm-up
 	peak := w.runClosedLoop(peakFrames, peakTime)
-	usual := quantile(offer(peak/2, 5*time.Second).took, 0.99)
-	t.Logf("peak %.0f/s; at half of that p99 %v", peak, usual)
+	baselineP99 := quantile(offer(peak/2, 5*time.Second).took, 0.99)
+	t.Logf("peak %.0f/s; at half of that p99 %v", peak, baselineP99)
 
-	spent := cpuTime()
+	cpuBefore := cpuTime()
 	over := offer(overloadFactor*peak, overloadTime)
-	f := overload{
+	result := overload{
 		peak: peak, due: overloadFactor * peak, begun: float64(over.begun()) / overloadTime.Seconds(), good: float64(over.good) / over.length.Seconds(),
-		p99: quantile(over.took, 0.99), rejected: over.rejected, late: over.late, unsent: over.unsent, normal: -1,
-		own: float64(cpuTime()-spent) / float64(overloadTime) / float64(runtime.NumCPU()),
+		p99: quantile(over.took, 0.99), rejected: over.rejected, late: over.late, unsent: over.unsent, recoveryTime: -1,
+		generatorCPU: float64(cpuTime()-cpuBefore) / float64(overloadTime) / float64(runtime.NumCPU()),
 	}
-	for begin := time.Now(); f.normal < 0 && time.Since(begin) < watched; {
+	for begin := time.Now(); result.recoveryTime < 0 && time.Since(begin) < recoveryWatchTime; {
 		second := offer(peak/2, time.Second)
 		p99 := quantile(second.took, 0.99)
 		at := time.Since(begin)
 		t.Logf("%.0f s after: %d of %d served, p99 %v", at.Seconds(), second.good, second.due, p99)
-		if second.good*100 >= second.due*99 && p99 <= max(3*usual, 50*time.Millisecond) {
-			f.normal = at
+		if second.good*100 >= second.due*99 && p99 <= max(3*baselineP99, 50*time.Millisecond) {
+			result.recoveryTime = at
 		}
 	}
-	f.after = w.runClosedLoop(peakFrames, peakTime)
-	t.Logf("\n%s", page([]overload{f}))
-	if f.begun < minSentRatio*peak || f.rejected == 0 {
-		t.Errorf("this was no overload: %.1f times the peak was sent, and the cluster refused %d", f.begun/peak, f.rejected)
+	result.peakAfter = w.runClosedLoop(peakFrames, peakTime)
+	t.Logf("\n%s", page([]overload{result}))
+	if result.begun < minSentRatio*peak || result.rejected == 0 {
+		t.Errorf("the cluster was not overloaded: sent %.1f times the peak, and %d requests were rejected", result.begun/peak, result.rejected)
 	}
-	if f.normal < 0 || f.normal > normalWithin {
-		t.Errorf("latency is not back to normal within %v", normalWithin)
+	if result.recoveryTime < 0 || result.recoveryTime > maxRecoveryTime {
+		t.Errorf("latency is not back to normal within %v", maxRecoveryTime)
 	}
 	for _, n := range c.Nodes {
 		for _, s := range n.UnexpectedExits() {
 			t.Error(s)
 		}
 	}
-	return f
+	return result
 }
 
 // overload is the result of an overload test. Rates are per second.
 type overload struct {
-	peak, after            float64 // peak throughput before and after the overload
-	due, begun, good       float64
+	peak, peakAfter        float64 // peak throughput before and after the overload
+	due, begun, good       float64 // rates of requests offered, sent, and served in time
 	p99                    time.Duration
-	rejected, late, unsent int
-	normal                 time.Duration // how long it took until latency was normal again, -1 if it never was
-	own                    float64       // share of all CPUs that the load generator used
+	rejected, late, unsent int           // numbers of requests rejected, failed or timed out, and never sent
+	recoveryTime           time.Duration // how long it took until latency was normal again, -1 if it never was
+	generatorCPU           float64       // share of all CPUs that the load generator used
 }
 
 // ofPeak returns goodput as a fraction of peak throughput. Machine speed changes from minute to minute, so the peak is the mean
 // of the measurements before and after the overload.
-func (f *overload) ofPeak() float64 { return f.good / ((f.peak + f.after) / 2) }
+func (result *overload) ofPeak() float64 { return result.good / ((result.peak + result.peakAfter) / 2) }
 
-// page returns the section for the page: the figures of the worst run, and the goodput of all runs.
+// page renders the overload section of the results page: the figures of the worst run, and the goodput of all runs.
 func page(runs []overload) string {
 	runs = slices.SortedFunc(slices.Values(runs), func(a, b overload) int { return cmp.Compare(a.ofPeak(), b.ofPeak()) })
-	f := runs[0]
+	result := runs[0]
 	var b strings.Builder
-	row := func(what, figure string, args ...any) {
-		fmt.Fprintf(&b, "| %s | %s |\n", what, fmt.Sprintf(figure, args...))
+	row := func(label, figure string, args ...any) {
+		fmt.Fprintf(&b, "| %s | %s |\n", label, fmt.Sprintf(figure, args...))
 	}
 
 	row(fmt.Sprintf("%d times the peak for %v, callers wait %v", overloadFactor, overloadTime, overloadTimeout), "")
 	row("---", "---")
-	row(fmt.Sprintf("peak before and after: checks with %d frames of %d in flight in each of four shards", peakFrames, frameOps), "%.0f/s; %.0f/s", f.peak, f.after)
-	row("offered", "%.0f/s", f.due)
-	row("sent", "%.0f/s, %.1f times the peak", f.begun, f.begun/f.peak)
-	row(fmt.Sprintf("served in time (goal: %.0f %% of the mean peak)", 100*minGoodputRatio), "%.0f/s, %.0f %%: %s", f.good, 100*f.ofPeak(), verdict(f.ofPeak() >= minGoodputRatio))
-	row("p99 latency of these", "%v", f.p99.Round(time.Millisecond))
-	row("refused by the cluster", "%d", f.rejected)
-	row("failed or answered too late", "%d", f.late)
-	row(fmt.Sprintf("not sent, because %d frames were in flight in a shard", wireSenders), "%d", f.unsent)
+	row(fmt.Sprintf("peak before and after: checks with %d frames of %d in flight in each of four shards", peakFrames, frameOps), "%.0f/s; %.0f/s", result.peak, result.peakAfter)
+	row("offered", "%.0f/s", result.due)
+	row("sent", "%.0f/s, %.1f times the peak", result.begun, result.begun/result.peak)
+	row(fmt.Sprintf("served in time (goal: %.0f %% of the mean peak)", 100*minGoodputRatio), "%.0f/s, %.0f %%: %s", result.good, 100*result.ofPeak(), verdict(result.ofPeak() >= minGoodputRatio))
+	row("p99 latency of these", "%v", result.p99.Round(time.Millisecond))
+	row("refused by the cluster", "%d", result.rejected)
+	row("failed or answered too late", "%d", result.late)
+	row(fmt.Sprintf("not sent, because %d frames were in flight in a shard", wireSenders), "%d", result.unsent)
 
-	normal := fmt.Sprintf("not within %v: missed", watched)
-	if f.normal >= 0 {
-		normal = fmt.Sprintf("%v: %s", f.normal.Round(time.Second), verdict(f.normal <= normalWithin))
+	recoveryTime := fmt.Sprintf("not within %v: missed", recoveryWatchTime)
+	if result.recoveryTime >= 0 {
+		recoveryTime = fmt.Sprintf("%v: %s", result.recoveryTime.Round(time.Second), verdict(result.recoveryTime <= maxRecoveryTime))
 	}
 
-	row(fmt.Sprintf("latency is normal again after (goal: %v)", normalWithin), "%s", normal)
+	row(fmt.Sprintf("latency is normal again after (goal: %v)", maxRecoveryTime), "%s", recoveryTime)
 	if len(runs) > 1 {
 		b.WriteString("\nThis is the worst run. The runs served")
 		separator := ""
-		for _, f := range runs {
-			fmt.Fprintf(&b, "%s %.0f %%", separator, 100*f.ofPeak())
+		for _, result := range runs {
+			fmt.Fprintf(&b, "%s %.0f %%", separator, 100*result.ofPeak())
 			separator = ","
 		}
 		b.WriteString(" of the mean peak in time.\n")
 	}
 
 	fmt.Fprintf(&b, "\n%d CPUs, of which the load generator used %.0f %%; %s, %s, commit %s.\n",
-		runtime.NumCPU(), 100*f.own, runtime.Version(), time.Now().UTC().Format(time.DateOnly), results.Commit())
+		runtime.NumCPU(), 100*result.generatorCPU, runtime.Version(), time.Now().UTC().Format(time.DateOnly), results.Commit())
 	return b.String()
 }
 
 // The page distinguishes rejected, timed-out and unsent requests, and shows missed goals.
 func TestOverloadPage(t *testing.T) {
-	f := overload{peak: 1100, after: 900, due: 3300, begun: 1650, good: 700, rejected: 3, late: 4, unsent: 5, normal: -1}
+	result := overload{peak: 1100, peakAfter: 900, due: 3300, begun: 1650, good: 700, rejected: 3, late: 4, unsent: 5, recoveryTime: -1}
 	for _, want := range []string{
 		"| 1100/s; 900/s |", "| offered | 3300/s |", "| sent | 1650/s, 1.5 times the peak |", "700/s, 70 %: missed", "| refused by the cluster | 3 |", "| failed or answered too late | 4 |",
 		"in a shard | 5 |", "| not within 20s: missed |",
 	} {
-		if page := page([]overload{f}); !strings.Contains(page, want) {
+		if page := page([]overload{result}); !strings.Contains(page, want) {
 			t.Errorf("no %q in:\n%s", want, page)
 		}
 	}
 
-	other := f
-	f.normal = 2 * time.Second
-	f.good = 900
-	if page := page([]overload{f, other}); !strings.Contains(page, "700/s, 70 %: missed") || !strings.Contains(page, "served 70 %, 90 % of") {
+	other := result
+	result.recoveryTime = 2 * time.Second
+	result.good = 900
+	if page := page([]overload{result, other}); !strings.Contains(page, "700/s, 70 %: missed") || !strings.Contains(page, "served 70 %, 90 % of") {
 		t.Errorf("the page does not show the worse of two runs:\n%s", page)
 	}
 
 	for _, want := range []string{"90 %: met", "| 2s: met |"} {
-		if page := page([]overload{f}); !strings.Contains(page, want) {
+		if page := page([]overload{result}); !strings.Contains(page, want) {
 			t.Errorf("no %q in:\n%s", want, page)
 		}
 	}

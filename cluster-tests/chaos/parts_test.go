@@ -18,26 +18,26 @@ import (
 )
 
 // The page has a row for each kind of history. A run of one kind replaces only its own row.
-func TestPublishReplacesTheRowOfOneKind(t *testing.T) {
+func TestPublishReplacesRowOfOneKind(t *testing.T) {
 	path := t.TempDir() + "/page.md"
 	if err := os.WriteFile(path, []byte("before\n<!-- measured: chaos -->\nold\n<!-- end: chaos -->\nafter\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 
-	one := &Result{
+	killLeader := &Result{
 		Name: "kill-leader", Nodes: 3, Definite: 10, Unknown: 1, Faults: []Fault{{Kind: "kill-leader", Led: []uint32{1}}},
 		Gaps: map[string][]time.Duration{"kill-leader": {time.Second, 3 * time.Second, 2 * time.Second}}, Network: "a network",
 	}
 
 	all := &Result{Name: "kill-all", Nodes: 5, Definite: 20, Failed: 2, Faults: []Fault{{Kind: "kill-all", Led: []uint32{1, 2}}}, Violations: []string{"x"}}
-	shows := func(kind string, histories []*Result, want ...string) {
+	publishAndExpect := func(kind string, histories []*Result, want ...string) {
 		t.Helper()
-		y := newTally()
+		total := newTally()
 		for _, r := range histories {
-			y.add(r)
+			total.add(r)
 		}
 
-		if err := publish(path, kind, y); err != nil {
+		if err := publish(path, kind, total); err != nil {
 			t.Fatal(err)
 		}
 
@@ -53,15 +53,15 @@ func TestPublishReplacesTheRowOfOneKind(t *testing.T) {
 		}
 	}
 
-	shows("kill-leader", []*Result{one}, "| kill-leader | 1 | 1 | 0 | 10 | 1 | 0 | 0 |", "Not measured yet: kill-follower, kill-all,")
-	shows("kill-all", []*Result{all}, "| kill-leader | 1 | 1 | 0 | 10 | 1 | 0 | 0 |", "| kill-all | 1 | 1 | 0 | 20 | 0 | 2 | 0 |",
+	publishAndExpect("kill-leader", []*Result{killLeader}, "| kill-leader | 1 | 1 | 0 | 10 | 1 | 0 | 0 |", "Not measured yet: kill-follower, kill-all,")
+	publishAndExpect("kill-all", []*Result{all}, "| kill-leader | 1 | 1 | 0 | 10 | 1 | 0 | 0 |", "| kill-all | 1 | 1 | 0 | 20 | 0 | 2 | 0 |",
 		"| **all** | 2 | 2 | 0 | 30 | 1 | 2 | 0 |", "| 1 |  |\n", "6 processes were killed with SIGKILL; in 2 cases a leader was among them", "a network",
 		"| kill-leader | 1s | 3 | 2s | too few | 3s | p99 ≤ 500ms: missed |")
-	shows("kill-all", []*Result{all, all}, "| kill-all | 2 | 2 | 0 | 40 | 0 | 4 | 0 |", "| **all** | 3 | 3 | 0 | 50 | 1 | 4 | 0 |")
+	publishAndExpect("kill-all", []*Result{all, all}, "| kill-all | 2 | 2 | 0 | 40 | 0 | 4 | 0 |", "| **all** | 3 | 3 | 0 | 50 | 1 | 4 | 0 |")
 }
 
 // A 99th percentile needs a hundred samples. With fewer, the longest is compared with the goal.
-func TestTheLongestPauseCountsIfThereAreFewSamples(t *testing.T) {
+func TestPageUsesMaxPauseIfTooFewSamplesForP99(t *testing.T) {
 	few := &tally{Heartbeat: lanHeartbeat, Gaps: map[string][]time.Duration{"kill-leader": {time.Second, 1600 * time.Millisecond}}}
 	many := &tally{Gaps: map[string][]time.Duration{"transfer": slices.Repeat([]time.Duration{90 * time.Millisecond}, 199)}}
 	many.Gaps["transfer"] = append(many.Gaps["transfer"], time.Second)
@@ -76,19 +76,19 @@ func TestTheLongestPauseCountsIfThereAreFewSamples(t *testing.T) {
 	}
 }
 
-// asked is an operation of a data type that only these tests have.
-type asked string
+// fakeInput is the input of an operation of a fake data type.
+type fakeInput string
 
-func (asked) DataType() string   { return "asked" }
-func (a asked) Describe() string { return string(a) }
+func (fakeInput) DataType() string   { return "asked" }
+func (a fakeInput) Describe() string { return string(a) }
 
-// operation returns an operation from call to end, in milliseconds.
+// operation returns an operation that starts at call and returns at end, both in milliseconds.
 func operation(call, end int, outcome history.Outcome) history.Op {
-	return history.Op{Call: time.Duration(call) * time.Millisecond, Return: time.Duration(end) * time.Millisecond, Outcome: outcome, Input: asked("what")}
+	return history.Op{Call: time.Duration(call) * time.Millisecond, Return: time.Duration(end) * time.Millisecond, Outcome: outcome, Input: fakeInput("what")}
 }
 
 // Only the pause in writes that begins with the fault is measured.
-func TestAPauseBeginsWithItsFault(t *testing.T) {
+func TestGapsMeasuresOnlyPauseThatStartsAtFault(t *testing.T) {
 	r := &run{faults: []Fault{{Kind: "kill-leader", From: 100 * time.Millisecond, Led: []uint32{1}}}}
 	var ops []history.Op
 	for _, end := range []int{10, 90, 110, 2110, 2120, 9000} {
@@ -98,12 +98,12 @@ func TestAPauseBeginsWithItsFault(t *testing.T) {
 	}
 
 	if got := r.gaps(ops)["kill-leader"]; len(got) != 1 || got[0] != 2*time.Second {
-		t.Errorf("got %v, want 2s", got)
+		t.Errorf("gaps() = %v, want [2s]", got)
 	}
 }
 
-// A page of a history with everything in it can be drawn.
-func TestTheTimelineShowsEverything(t *testing.T) {
+// The timeline page shows faults, leader changes, errors, notes and violations, and loads no external resources.
+func TestTimelineRendersAllSections(t *testing.T) {
 	path := t.TempDir() + "/timeline.html"
 	res := &Result{
 		Name: "kill-leader", Nodes: 3, Length: 10 * time.Second, Violations: []string{"a <violation>"}, Errors: map[string]int{"gone": 1}, Notes: []string{"a note"},
@@ -129,26 +129,26 @@ func TestTheTimelineShowsEverything(t *testing.T) {
 		}
 	}
 
-	for _, foreign := range []string{"http://", "https://", "src=", "ZgotmplZ", "NaN"} {
-		if strings.Contains(string(page), foreign) {
-			t.Errorf("%q on the page", foreign)
+	for _, forbidden := range []string{"http://", "https://", "src=", "ZgotmplZ", "NaN"} {
+		if strings.Contains(string(page), forbidden) {
+			t.Errorf("%q on the page", forbidden)
 		}
 	}
 }
 
 // Only entries that carry the result of a checksum comparison count. The first entry has no result yet.
-func TestOnlyResultsOfComparisonsAreCounted(t *testing.T) {
+func TestComparisonsCountsOnlyEntriesWithAgreedChecksum(t *testing.T) {
 	sum := func(agreed uint64) check.Entry {
 		e := fsm.Entry{Kind: fsm.Checksum, Agreed: fsm.Sum{Index: agreed}}
 		return check.Entry{Data: e.Append(nil)}
 	}
 	if n := comparisons([]check.Entry{sum(0), {}, sum(1), sum(3), {Type: raft.LogNoop, Data: sum(3).Data}}); n != 2 {
-		t.Errorf("got %d, want 2", n)
+		t.Errorf("comparisons() = %d, want 2", n)
 	}
 }
 
-// While a majority is available, no failure of a patient client is excused.
-func TestOnlyFaultsWithoutAMajorityExcuseFailures(t *testing.T) {
+// A failure of an operation with a long timeout is tolerated only if it overlaps a fault that removed the majority.
+func TestFailuresAreToleratedOnlyDuringQuorumLoss(t *testing.T) {
 	faults := []Fault{
 		{Kind: "kill-leader", From: 0, To: 2 * time.Second, Recovered: 3 * time.Second, Serving: true},
 		{Kind: "kill-all", From: 20 * time.Second, To: 21 * time.Second, Recovered: 25 * time.Second},
@@ -168,7 +168,7 @@ func TestOnlyFaultsWithoutAMajorityExcuseFailures(t *testing.T) {
 	} {
 		op := operation(tt.call, tt.end, tt.outcome)
 		if got := excused(&op, faults); got != tt.excused {
-			t.Errorf("called at %d ms: excused is %v", tt.call, got)
+			t.Errorf("excused(operation called at %d ms) = %v, want the opposite", tt.call, got)
 		}
 	}
 }
@@ -176,10 +176,10 @@ func TestOnlyFaultsWithoutAMajorityExcuseFailures(t *testing.T) {
 // A node must exit cleanly when it is told to stop, and must not exit at any other time.
 func TestUnexpectedNodeExitsAreReported(t *testing.T) {
 	for name, test := range map[string]struct {
-		script    string
-		stops     bool // the test tells it to stop
-		well      bool
-		surprises int
+		script         string
+		stops          bool // the test tells it to stop
+		wantCleanStop  bool
+		wantUnexpected int
 	}{
 		"exits cleanly":                {"trap 'exit 0' TERM; echo up; while :; do sleep 0.01; done", true, true, 0},
 		"exits with an error":          {"trap 'exit 3' TERM; echo up; while :; do sleep 0.01; done", true, false, 0},
@@ -192,18 +192,18 @@ func TestUnexpectedNodeExitsAreReported(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			for said := []byte(nil); len(said) == 0; time.Sleep(time.Millisecond) { // until it has started
-				said, _ = os.ReadFile(n.log)
+			for output := []byte(nil); len(output) == 0; time.Sleep(time.Millisecond) { // until it has started
+				output, _ = os.ReadFile(n.log)
 			}
 
 			if !test.stops {
 				<-n.finished
 			}
-			if err := n.Stop(10 * time.Second); (err == nil) != test.well {
+			if err := n.Stop(10 * time.Second); (err == nil) != test.wantCleanStop {
 				t.Errorf("Stop: %v", err)
 			}
-			if got := n.UnexpectedExits(); len(got) != test.surprises {
-				t.Errorf("got %d surprises: %v", len(got), got)
+			if got := n.UnexpectedExits(); len(got) != test.wantUnexpected {
+				t.Errorf("UnexpectedExits() returned an unexpected number of exits, %d: %v", len(got), got)
 			}
 		})
 	}
@@ -215,7 +215,7 @@ func TestCrashesAreRecognizedByTheirFirstLine(t *testing.T) {
 		"holdfast: the state of replica n1/1 is not that of the others": false, "	panic: in the midst": false, "": false,
 	} {
 		if crashed([]byte(line)) != want {
-			t.Errorf("%q: %v", line, !want)
+			t.Errorf("crashed(%q) = %v, want the opposite", line, !want)
 		}
 	}
 }

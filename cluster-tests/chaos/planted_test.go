@@ -11,8 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// oracle is a check, identified by a substring of its violations.
-type oracle struct{ name, says string }
+// oracle is a correctness check. Its violations are recognized by a substring of their message.
+type oracle struct{ name, substring string }
 
 var (
 	byCounts    = oracle{"counts", ", want at least"}
@@ -24,10 +24,10 @@ var (
 
 // injectedBugs lists the injected bugs, each with the checks that must all detect it.
 var injectedBugs = []struct {
-	bug   inject.Bug
-	name  string
-	kinds []string
-	by    []oracle
+	bug        inject.Bug
+	name       string
+	kinds      []string
+	detectedBy []oracle
 }{
 	{inject.SkipDedup, "a repeated frame is executed again", []string{"kill-leader", "vanish-leader", "kill-leader", "kill-leader", "vanish-leader", "kill-leader"}, []oracle{byCounts, byPorcupine, byReplay}},
 	{inject.AckBeforeQuorum, "writes are acknowledged before a follower has them", []string{"partition-leader", "vanish-leader"}, []oracle{byCounts, byPorcupine, byLogs}},
@@ -50,14 +50,14 @@ func TestInjectedBugsAreDetected(t *testing.T) {
 
 	for i, b := range injectedBugs {
 		t.Run(strings.ReplaceAll(b.name, " ", "-"), func(t *testing.T) {
-			// A check that sees only some keys finds a bug only if a fault hits a request for one of them. So the faults are
-			// repeated until every check has had its chance.
+			// A check that samples keys detects a bug only if a fault hits a request for a sampled key. Repeat the run until every check
+			// has detected the bug.
 			var violations []string
-			isBlind := func(o oracle) bool {
-				return !slices.ContainsFunc(violations, func(v string) bool { return strings.Contains(v, o.says) })
+			missedBug := func(o oracle) bool {
+				return !slices.ContainsFunc(violations, func(v string) bool { return strings.Contains(v, o.substring) })
 			}
 
-			for run := 0; run < maxRunsPerBug && slices.ContainsFunc(b.by, isBlind); run++ {
+			for run := 0; run < maxRunsPerBug && slices.ContainsFunc(b.detectedBy, missedBug); run++ {
 				// A cluster stops when its test ends, which frees its network names for the next cluster.
 				t.Run(fmt.Sprint("run ", run+1), func(t *testing.T) {
 					res := Run(t, Plan{
@@ -69,10 +69,10 @@ func TestInjectedBugsAreDetected(t *testing.T) {
 			}
 
 			var found []string
-			for _, o := range b.by {
+			for _, o := range b.detectedBy {
 				n := 0
 				for _, v := range violations {
-					if !strings.Contains(v, o.says) {
+					if !strings.Contains(v, o.substring) {
 						continue
 					}
 					if n++; n == 1 {

@@ -13,8 +13,9 @@ import (
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 )
 
-// The simulation cannot run the catalog's log, because BoltDB needs real files. The only node has no other copy.
-func TestTheCatalogKeepsItsWritesThroughPowerCutsOfARealFileSystem(t *testing.T) {
+// The simulation cannot cover the catalog's log, because BoltDB needs real files. The cluster has one node, so no other
+// replica can hide a lost write.
+func TestCatalogWritesSurvivePowerCutsOnRealFileSystem(t *testing.T) {
 	s := readSettings(t)
 	if s.minutes == 0 || len(s.kinds) > 0 {
 		t.Skip("takes half a minute and needs root: make chaos runs it")
@@ -41,9 +42,9 @@ func TestTheCatalogKeepsItsWritesThroughPowerCutsOfARealFileSystem(t *testing.T)
 		var writer sync.WaitGroup
 		writer.Go(func() {
 			for i := 0; ctx.Err() == nil && i < 400; i++ {
-				q := &limitspb.CreatePolicyRequest{Name: fmt.Sprintf("p%d-%d", cut, i), RateLimit: 1, TimeWindow: 1}
-				if _, err := policies.CreatePolicy(ctx, q); err == nil {
-					acknowledged = append(acknowledged, q.Name)
+				req := &limitspb.CreatePolicyRequest{Name: fmt.Sprintf("p%d-%d", cut, i), RateLimit: 1, TimeWindow: 1}
+				if _, err := policies.CreatePolicy(ctx, req); err == nil {
+					acknowledged = append(acknowledged, req.Name)
 				}
 			}
 		})
@@ -67,7 +68,7 @@ func TestTheCatalogKeepsItsWritesThroughPowerCutsOfARealFileSystem(t *testing.T)
 	}
 
 	if t.Logf("%d writes were acknowledged", len(acknowledged)); len(acknowledged) < 8 {
-		t.Error("too few writes to show anything")
+		t.Error("too few writes were acknowledged for the test to be meaningful")
 	}
 }
 
@@ -75,7 +76,7 @@ func TestTheCatalogKeepsItsWritesThroughPowerCutsOfARealFileSystem(t *testing.T)
 const failoverKills = 50
 
 // The goal is 500 ms at the 99th percentile, which depends on the machine. The test fails if elections wait for timeouts.
-func TestWritesResumeSoonAfterALeaderIsKilled(t *testing.T) {
+func TestWritesResumeSoonAfterLeaderIsKilled(t *testing.T) {
 	s := readSettings(t)
 	if s.minutes == 0 || len(s.kinds) > 0 {
 		t.Skip("takes two minutes: make chaos runs it")
@@ -128,7 +129,7 @@ func TestWritesResumeSoonAfterALeaderIsKilled(t *testing.T) {
 
 	slices.Sort(pauses)
 	t.Logf("writes paused for %v in the median, and at most %v: %v", pauses[failoverKills/2], pauses[failoverKills-1], pauses)
-	if most := pauses[failoverKills*9/10]; most >= time.Second {
-		t.Errorf("a tenth of the pauses took at least %v, as long as a heartbeat timeout", most)
+	if p90 := pauses[failoverKills*9/10]; p90 >= time.Second {
+		t.Errorf("a tenth of the pauses took at least %v, as long as a heartbeat timeout", p90)
 	}
 }

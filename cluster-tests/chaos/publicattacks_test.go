@@ -16,7 +16,8 @@ import (
 	"time"
 )
 
-// publicAccess is what anyone can learn from a web page. The attacker gets it in JSON, so its fields are exported.
+// publicAccess holds the addresses and credentials that any visitor of a tenant's web page can obtain. It is passed to the
+// attacker process as JSON, so its fields are exported.
 type publicAccess struct {
 	// Addr and SQS are the addresses of --public and --sqs.
 	Addr, SQS string
@@ -77,18 +78,18 @@ func publishSite(t *testing.T, admin target) publicAccess {
 
 // createUpload returns the path of an upload that has no bytes yet.
 func createUpload(t *testing.T, admin target) string {
-	q, err := http.NewRequestWithContext(t.Context(), http.MethodPost, "http://"+admin.http+"/api/v1/spaces/shop%2Fmedia/uploads", nil)
+	req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, "http://"+admin.http+"/api/v1/spaces/shop%2Fmedia/uploads", nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	q.Header = http.Header{"Authorization": {"Bearer " + admin.key}, "Tus-Resumable": {"1.0.0"}, "Upload-Length": {"100000000"}}
+	req.Header = http.Header{"Authorization": {"Bearer " + admin.key}, "Tus-Resumable": {"1.0.0"}, "Upload-Length": {"100000000"}}
 
-	r, err := http.DefaultClient.Do(q)
+	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer r.Body.Close()
-	return pathOf(t, r.Header.Get("Location"))
+	defer resp.Body.Close()
+	return pathOf(t, resp.Header.Get("Location"))
 }
 
 // noise returns a string that compresses poorly.
@@ -98,58 +99,59 @@ func noise(size int) string {
 	return base64.StdEncoding.EncodeToString(raw)
 }
 
-// publicAttacks use no credential, or one that anyone can get. Each connection claims another address through a trusted proxy.
+// publicAttacks returns the attacks that use no credential or a public one. Each connection claims a different client address
+// through a trusted proxy.
 func publicAttacks() []attack {
 	const unfinished = "Content-Length: 4000000\r\n\r\n"
 	spaces := strings.Repeat(" ", 300_000)
 	basic := func(p publicAccess) string {
 		return "Authorization: Basic " + base64.StdEncoding.EncodeToString([]byte(p.WriteKey+":")) + "\r\n"
 	}
-	complete := func(body string) string { return fmt.Sprintf("Content-Length: %d\r\n\r\n%s", len(body), body) }
+	withLength := func(body string) string { return fmt.Sprintf("Content-Length: %d\r\n\r\n%s", len(body), body) }
 	events := strings.Repeat(`,{"type":"track","event":"e","userId":"u","properties":{"a":"`+noise(20_000)+`"}}`, 50)
-	batch := complete(`{"batch":[` + events[1:] + `]}`)
-	searches := complete(`{"events":[` + strings.Repeat(`,{"type":"searched","text":"`+noise(200)+`"}`, 100)[1:] + `]}`)
+	batch := withLength(`{"batch":[` + events[1:] + `]}`)
+	searches := withLength(`{"events":[` + strings.Repeat(`,{"type":"searched","text":"`+noise(200)+`"}`, 100)[1:] + `]}`)
 
 	return []attack{
-		held("no credential: batches that never end", 8, func(publicAccess, int) (string, string) {
+		holdConnections("no credential: batches that never end", 8, func(publicAccess, int) (string, string) {
 			return "POST /v1/batch", unfinished + spaces
 		}),
-		held("no credential: 2,048 downloads that are never read", 32, func(p publicAccess, _ int) (string, string) {
+		holdConnections("no credential: 2,048 downloads that are never read", 32, func(p publicAccess, _ int) (string, string) {
 			return "GET " + p.Video, "\r\n"
 		}),
-		held("share link: downloads that are never read", 8, func(p publicAccess, _ int) (string, string) {
+		holdConnections("share link: downloads that are never read", 8, func(p publicAccess, _ int) (string, string) {
 			return "GET " + p.Share, "\r\n"
 		}),
-		held("write key: batches that never end", 8, func(p publicAccess, _ int) (string, string) {
+		holdConnections("write key: batches that never end", 8, func(p publicAccess, _ int) (string, string) {
 			return "POST /v1/batch", basic(p) + unfinished + spaces
 		}),
-		held("write key: large batches", 2, func(p publicAccess, _ int) (string, string) {
+		holdConnections("write key: large batches", 2, func(p publicAccess, _ int) (string, string) {
 			return "POST /v1/batch", basic(p) + batch
 		}),
-		held("upload URL: parts that never end", 8, func(p publicAccess, _ int) (string, string) {
+		holdConnections("upload URL: parts that never end", 8, func(p publicAccess, _ int) (string, string) {
 			return "PATCH " + p.Upload, "Tus-Resumable: 1.0.0\r\nUpload-Offset: 0\r\nContent-Type: application/offset+octet-stream\r\n" + unfinished + spaces
 		}),
-		held("file tickets: uploads that never end", 8, func(p publicAccess, user int) (string, string) {
+		holdConnections("file tickets: uploads that never end", 8, func(p publicAccess, user int) (string, string) {
 			return "POST /api/v1/spaces/shop%2Fmedia/files?ticket=" + p.FileTickets[user], unfinished + spaces
 		}),
-		held("file tickets: lists", 8, func(p publicAccess, user int) (string, string) {
+		holdConnections("file tickets: lists", 8, func(p publicAccess, user int) (string, string) {
 			return "GET /api/v1/spaces/shop%2Fmedia/files?ticket=" + p.FileTickets[user], "\r\n"
 		}),
-		held("inbox tickets: streams", 32, func(p publicAccess, user int) (string, string) {
+		holdConnections("inbox tickets: streams", 32, func(p publicAccess, user int) (string, string) {
 			return fmt.Sprintf("GET /api/v1/users/u%d/inbox/stream?ticket=%s", user, p.InboxTickets[user]), "\r\n"
 		}),
-		held("autocomplete tickets: searches", 8, func(p publicAccess, user int) (string, string) {
+		holdConnections("autocomplete tickets: searches", 8, func(p publicAccess, user int) (string, string) {
 			return "POST /api/v1/suggest/shop%2Fsearch/events?ticket=" + p.SuggestTickets[user], searches
 		}),
-		toSQS(held("id of an access key: bodies that never end", 8, func(p publicAccess, _ int) (string, string) {
+		toSQS(holdConnections("id of an access key: bodies that never end", 8, func(p publicAccess, _ int) (string, string) {
 			return "POST /", wrongSignature(p.AccessKeyID) + unfinished + spaces
 		})),
 	}
 }
 
-// held sends a request on a number of connections, and reads nothing. request returns the method with the path, and what follows
-// the first headers.
-func held(name string, connections int, request func(p publicAccess, user int) (route, rest string)) attack {
+// holdConnections returns an attack that opens connections, sends one raw HTTP request on each, and holds them open without reading the
+// response body. request returns the method and path (route), and the remaining headers and body (rest).
+func holdConnections(name string, connections int, request func(p publicAccess, user int) (route, rest string)) attack {
 	var sent atomic.Int32
 	return attack{name, func(ctx context.Context, n target) {
 		for range connections {
@@ -159,7 +161,7 @@ func held(name string, connections int, request func(p publicAccess, user int) (
 			}
 			context.AfterFunc(ctx, func() { _ = conn.Close() })
 
-			// Small buffers keep the kernel from taking whole downloads off the node.
+			// With a large receive buffer, the kernel would accept the whole download, and the node would not have to hold it.
 			if tcp, ok := conn.(*net.TCPConn); ok {
 				_ = tcp.SetReadBuffer(4 << 10)
 			}
@@ -186,6 +188,7 @@ func mustReachHandler(conn net.Conn, route string) {
 	}
 }
 
+// toSQS redirects an attack from the public listener to the SQS listener.
 func toSQS(a attack) attack {
 	return attack{a.name, func(ctx context.Context, n target) {
 		n.public.Addr = n.public.SQS
@@ -202,7 +205,7 @@ func wrongSignature(accessKeyID string) string {
 }
 
 // largeWork makes memory-intensive calls, which public clients must not be able to starve. It returns the latency of each.
-func (b *bystander) largeWork(ctx context.Context) (times []time.Duration, _ error) {
+func (b *bystander) largeWork(ctx context.Context) (latencies []time.Duration, _ error) {
 	task := []byte(`{"payload": "` + strings.Repeat("x", 150_000) + `"}`)
 	for _, call := range []struct {
 		method, path string
@@ -210,14 +213,14 @@ func (b *bystander) largeWork(ctx context.Context) (times []time.Duration, _ err
 	}{
 		{"POST", "queues/bank%2Fq/tasks", task},
 		{"GET", "queues", nil},
-		{"GET", b.statement, nil},
+		{"GET", b.downloadPath, nil},
 	} {
 		began := time.Now()
 		if _, err := b.rest.send(ctx, http.DefaultClient, call.method, call.path, call.body); err != nil {
 			return nil, err
 		}
-		times = append(times, time.Since(began))
+		latencies = append(latencies, time.Since(began))
 	}
 
-	return times, nil
+	return latencies, nil
 }

@@ -17,7 +17,7 @@ import (
 )
 
 // The nodes restart in turn for as long as the benchmark runs, which is CHAOS_SECONDS in make chaos.
-func TestBenchQueueLosesNoTaskInARollingRestart(t *testing.T) {
+func TestBenchQueueLosesNoTaskInRollingRestart(t *testing.T) {
 	testenv.Slow(t)
 	length := 4 * time.Second
 	if s := readSettings(t); s.minutes > 0 && s.wants("rolling-restart") {
@@ -29,20 +29,20 @@ func TestBenchQueueLosesNoTaskInARollingRestart(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	var printed, complaints bytes.Buffer
+	var stdout, stderr bytes.Buffer
 	cmd := c.command("bench", "queue", "--clients", "8", "--duration", length.String(), "--warmup", "0s", "-o", "json")
-	cmd.Stdout = &printed
+	cmd.Stdout = &stdout
 
-	cmd.Stderr = &complaints
+	cmd.Stderr = &stderr
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
 
-	ended := make(chan error, 1)
-	go func() { ended <- cmd.Wait() }()
+	exited := make(chan error, 1)
+	go func() { exited <- cmd.Wait() }()
 
 	restarts := 0
-	for ; len(ended) == 0 && !t.Failed(); restarts++ {
+	for ; len(exited) == 0 && !t.Failed(); restarts++ {
 		time.Sleep(length / 16)
 		n := c.Nodes[restarts%len(c.Nodes)]
 		if err := cmp.Or(n.Stop(recoveryTimeout), n.Start(), n.WaitReady(recoveryTimeout), c.WaitHealthy(recoveryTimeout)); err != nil {
@@ -50,14 +50,14 @@ func TestBenchQueueLosesNoTaskInARollingRestart(t *testing.T) {
 		}
 	}
 
-	var said struct{ Enqueued, Completed, Lost, Duplicates, Errors int }
-	if err := cmp.Or(<-ended, json.Unmarshal(printed.Bytes(), &said)); err != nil {
-		t.Fatalf("holdfast bench queue: %v\n%s%s", err, &printed, &complaints)
+	var stats struct{ Enqueued, Completed, Lost, Duplicates, Errors int }
+	if err := cmp.Or(<-exited, json.Unmarshal(stdout.Bytes(), &stats)); err != nil {
+		t.Fatalf("holdfast bench queue: %v\n%s%s", err, &stdout, &stderr)
 	}
 
-	t.Logf("%d restarts: %+v", restarts, said)
-	if said.Enqueued == 0 || said.Completed != said.Enqueued || said.Lost+said.Duplicates+said.Errors > 0 {
-		t.Errorf("got %+v, want all tasks completed once, without errors", said)
+	t.Logf("%d restarts: %+v", restarts, stats)
+	if stats.Enqueued == 0 || stats.Completed != stats.Enqueued || stats.Lost+stats.Duplicates+stats.Errors > 0 {
+		t.Errorf("got %+v, want all tasks completed once, without errors", stats)
 	}
 }
 

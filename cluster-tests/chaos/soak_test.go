@@ -28,6 +28,7 @@ func must(t *testing.T, what string, err error) {
 	}
 }
 
+// startUsual starts the three-node cluster that the soak tests use.
 func startUsual(t *testing.T) *Cluster {
 	c, err := Start(t, Options{Nodes: 3, Shards: 2, Direct: true, Checksum: defaultChecksumInterval})
 	must(t, "start the cluster", err)
@@ -42,8 +43,8 @@ func publishSoak(t *testing.T, section, text string) {
 }
 
 func TestSoakIdleNodesStaySmall(t *testing.T) {
-	const settling, measuring = 30 * time.Second, time.Minute
-	const maxReady, maxResident, maxShare = 2 * time.Second, 100e6, 0.05
+	const settleTime, measureTime = 30 * time.Second, time.Minute
+	const maxReady, maxResident, maxCPUShare = 2 * time.Second, 100e6, 0.05
 	c := startUsual(t)
 	first := c.Nodes[0]
 	must(t, "stop a node", first.Stop(20*time.Second))
@@ -51,22 +52,22 @@ func TestSoakIdleNodesStaySmall(t *testing.T) {
 	must(t, "start it again", errors.Join(first.Start(), first.WaitReady(recoveryTimeout)))
 	ready := time.Since(began)
 
-	time.Sleep(settling)
+	time.Sleep(settleTime)
 	before := c.usage(t)
-	time.Sleep(measuring)
-	var share, resident float64
+	time.Sleep(measureTime)
+	var cpuShare, resident float64
 	for i, u := range c.usage(t) {
-		share += (u.cpuSeconds - before[i].cpuSeconds) / measuring.Seconds()
+		cpuShare += (u.cpuSeconds - before[i].cpuSeconds) / measureTime.Seconds()
 		resident = max(resident, u.resident)
 	}
 	publishSoak(t, "idle", fmt.Sprintf("A node is ready %v after its start. The largest has %.1f MB resident, and all three take %.1f %% of a core.\n",
-		ready.Round(time.Millisecond), resident/1e6, 100*share))
-	if ready > maxReady || resident > maxResident || share > maxShare {
-		t.Errorf("want at most %v, %.0f MB and %.0f %%", maxReady, maxResident/1e6, 100*maxShare)
+		ready.Round(time.Millisecond), resident/1e6, 100*cpuShare))
+	if ready > maxReady || resident > maxResident || cpuShare > maxCPUShare {
+		t.Errorf("want at most %v, %.0f MB and %.0f %%", maxReady, maxResident/1e6, 100*maxCPUShare)
 	}
 }
 
-func TestSoakNothingIsLostAndNothingGrows(t *testing.T) {
+func TestSoakNoDataLossOrResourceLeak(t *testing.T) {
 	minutes, err := strconv.Atoi(os.Getenv("SOAK_MINUTES"))
 	must(t, "read SOAK_MINUTES", err)
 	// The SDK warns of each change that a killed node has not confirmed.
@@ -99,9 +100,9 @@ func TestSoakNothingIsLostAndNothingGrows(t *testing.T) {
 	for step := range steps {
 		<-tick
 		samples = append(samples, c.usage(t))
-		if name, cause := c.eventAt(t, step); cause != nil {
+		if name, trigger := c.eventAt(t, step); trigger != nil {
 			t.Logf("%d %%: %s", 100*step/steps, name)
-			must(t, name, cause())
+			must(t, name, trigger())
 			must(t, "recover from the "+name, c.WaitHealthy(recoveryTimeout))
 			events = append(events, event{step, name})
 		}
@@ -130,15 +131,15 @@ func TestSoakNothingIsLostAndNothingGrows(t *testing.T) {
 	publishSoak(t, "soak", page.String())
 }
 
-// event is something that happens to the cluster after a sample.
+// event is a fault or maintenance operation, such as a kill or a backup. It runs after the usage sample with the index step.
 type event struct {
 	step int
 	name string
 }
 
-// eventAt returns what happens after a sample, or nil. The first node is never killed and restarts early, because a restart
-// would hide a leak.
-func (c *Cluster) eventAt(t *testing.T, step int) (name string, cause func() error) {
+// eventAt returns the event that follows the given usage sample. trigger is nil if there is none. The first node is never
+// killed and is restarted only early in the run, because a restart would hide a leak.
+func (c *Cluster) eventAt(t *testing.T, step int) (name string, trigger func() error) {
 	command := func(args ...string) func() error {
 		return func() error {
 			if out, err := c.command(args...).CombinedOutput(); err != nil {
@@ -190,7 +191,7 @@ func (c *Cluster) checkLevels(t *testing.T, samples [][]usage, page *strings.Bui
 			late := slices.Max(values[3*quarter:])
 			line(page, g.name, n.Name, math.Round(early), math.Round(late))
 			if late > maxGrowth*early {
-				t.Errorf("%s, %s: it has not levelled off", n.Name, g.name)
+				t.Errorf("%s, %s: the peak is still growing in the last quarter of the run", n.Name, g.name)
 			}
 		}
 	}

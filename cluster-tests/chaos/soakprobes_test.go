@@ -33,11 +33,12 @@ const (
 	probeAge = 30 * time.Second
 	// retention is how long counters and completed tasks are kept.
 	retention = 2 * time.Minute
-	// soakUsers share the sessions, because each user keeps a history.
+	// soakUsers bounds the number of users that own sessions, because each user's history outlives the sessions.
 	soakUsers = 200
 )
 
-// A probe keeps writing items of one data type. Later it checks each item. Items are then deleted or expire, so its data does not grow.
+// A probe continuously writes items of one data type and verifies each item after probeAge. Items are then deleted or expire,
+// so the stored data does not grow.
 type probe struct {
 	name     string
 	interval time.Duration
@@ -56,10 +57,10 @@ func (p probe) run(ctx context.Context, t *testing.T) (checked, unknown int) {
 	}
 
 	var pending []item
-	calls := context.WithoutCancel(ctx)
+	callCtx := context.WithoutCancel(ctx)
 	for n := 0; ctx.Err() == nil || len(pending) > 0; n++ {
 		if sleep.For(ctx, p.interval) == nil {
-			switch check, err := p.write(calls, fmt.Sprint("item-", n)); {
+			switch check, err := p.write(callCtx, fmt.Sprint("item-", n)); {
 			case err == nil:
 				pending = append(pending, item{time.Now(), check})
 			case errors.Is(err, client.ErrOutcomeUnknown): // the SDK does not retry some settings changes
@@ -74,7 +75,7 @@ func (p probe) run(ctx context.Context, t *testing.T) (checked, unknown int) {
 		}
 
 		for len(pending) > 0 && time.Since(pending[0].at) > probeAge {
-			if err := pending[0].verify(calls); err != nil {
+			if err := pending[0].verify(callCtx); err != nil {
 				t.Errorf("%s: the item of %s: %v", p.name, pending[0].at.Format(time.TimeOnly), err)
 			}
 			pending = pending[1:]
@@ -88,8 +89,8 @@ func (p probe) run(ctx context.Context, t *testing.T) (checked, unknown int) {
 	return checked, unknown
 }
 
-// found returns the read's error, or an error if the item was not found.
-func found(ok bool, err error) error {
+// checkFound returns err if it is not nil, and otherwise an error if ok is false.
+func checkFound(ok bool, err error) error {
 	if err == nil && !ok {
 		return errors.New("it is lost or has changed")
 	}
@@ -98,8 +99,9 @@ func found(ok bool, err error) error {
 
 func errorOf[T any](_ T, err error) error { return err }
 
-// deleted returns the error of a deletion. A deletion with an unknown outcome may leave an item behind, which is harmless.
-func deleted(err error) error {
+// ignoreUnknownOutcome returns err, or nil for ErrOutcomeUnknown. A deletion with an unknown outcome may leave an item behind,
+// which is harmless.
+func ignoreUnknownOutcome(err error) error {
 	if errors.Is(err, client.ErrOutcomeUnknown) {
 		return nil
 	}
@@ -120,14 +122,15 @@ func prepareProbes(ctx context.Context, c *client.Client) error {
 	)
 }
 
-// probes writes infrequently where data is retained for days: audit records of deletions, events and samples.
+// probes returns a probe for each data type. Probes use the long interval where data is retained for days: audit records of
+// deletions, events and samples.
 func probes(c *client.Client) []probe {
-	const often, seldom = 20 * time.Millisecond, 500 * time.Millisecond
+	const shortInterval, longInterval = 20 * time.Millisecond, 500 * time.Millisecond
 	w := writer{c}
 	return []probe{
-		{"rate limits", often, w.limit}, {"sessions", often, w.session}, {"links", seldom, w.link}, {"flags", seldom, w.flag},
-		{"queues", often, w.task}, {"counters", often, w.counter}, {"notifications", seldom, w.notification}, {"files", seldom, w.file},
-		{"activity", seldom, w.event}, {"metrics", seldom, w.sample}, {"autocomplete", seldom, w.phrase},
+		{"rate limits", shortInterval, w.limit}, {"sessions", shortInterval, w.session}, {"links", longInterval, w.link}, {"flags", longInterval, w.flag},
+		{"queues", shortInterval, w.task}, {"counters", shortInterval, w.counter}, {"notifications", longInterval, w.notification}, {"files", longInterval, w.file},
+		{"activity", longInterval, w.event}, {"metrics", longInterval, w.sample}, {"autocomplete", longInterval, w.phrase},
 	}
 }
 
@@ -137,7 +140,7 @@ type writer struct{ *client.Client }
 func (w writer) limit(ctx context.Context, id string) (verify, error) {
 	return func(ctx context.Context) error {
 		second, err := w.Limits().Check(ctx, limits.Request{Client: id})
-		return found(second.Allowed && second.Remaining == 0, err)
+		return checkFound(second.Allowed && second.Remaining == 0, err)
 	}, errorOf(w.Limits().Check(ctx, limits.Request{Client: id}))
 }
 
@@ -145,7 +148,7 @@ func (w writer) session(ctx context.Context, _ string) (verify, error) {
 	login, err := w.Sessions().Create(ctx, sessions.Login{UserID: fmt.Sprint("user-", rand.IntN(soakUsers))})
 	return func(ctx context.Context) error {
 		session, err := w.Sessions().Validate(ctx, login.Token)
-		return errors.Join(found(session.Valid, err), errorOf(w.Sessions().Logout(ctx, login.Token)))
+		return errors.Join(checkFound(session.Valid, err), errorOf(w.Sessions().Logout(ctx, login.Token)))
 	}, err
 }
 
@@ -153,7 +156,7 @@ func (w writer) link(ctx context.Context, id string) (verify, error) {
 	target := "https://example.com/" + id
 	return func(ctx context.Context) error {
 		link, err := w.Links().Resolve(ctx, &links.ResolveRequest{ShortCode: id})
-		return errors.Join(found(link.GetLongUrl() == target, err), deleted(errorOf(w.Links().Delete(ctx, &links.DeleteRequest{ShortCode: id}))))
+		return errors.Join(checkFound(link.GetLongUrl() == target, err), ignoreUnknownOutcome(errorOf(w.Links().Delete(ctx, &links.DeleteRequest{ShortCode: id}))))
 	}, errorOf(w.Links().Create(ctx, &links.CreateRequest{LongUrl: target, Alias: id}))
 }
 
@@ -162,7 +165,7 @@ func (w writer) flag(ctx context.Context, id string) (verify, error) {
 	item, err := f.Put(ctx, &flags.PutRequest{Key: id, Definition: `{"state": "ENABLED", "variants": {"on": true}, "defaultVariant": "on"}`})
 	return func(ctx context.Context) error {
 		err := f.WaitFor(ctx, item.GetRevision())
-		return errors.Join(found(f.Bool(ctx, id, false, nil), err), deleted(errorOf(f.Delete(ctx, &flags.DeleteRequest{Key: id}))))
+		return errors.Join(checkFound(f.Bool(ctx, id, false, nil), err), ignoreUnknownOutcome(errorOf(f.Delete(ctx, &flags.DeleteRequest{Key: id}))))
 	}, err
 }
 
@@ -170,13 +173,13 @@ func (w writer) task(ctx context.Context, id string) (verify, error) {
 	taskID, err := w.Queues().Enqueue(ctx, queues.NewTask{Queue: soakName, Payload: []byte(id)})
 	return func(ctx context.Context) error {
 		task, err := w.Queues().Task(ctx, taskID)
-		return errors.Join(found(err == nil && string(task.Payload) == id, err), w.completeOldest(ctx))
+		return errors.Join(checkFound(err == nil && string(task.Payload) == id, err), w.completeOldest(ctx))
 	}, err
 }
 
 func (w writer) completeOldest(ctx context.Context) error {
 	leased, err := w.Queues().Lease(ctx, queues.LeaseRequest{Queue: soakName})
-	if err := found(len(leased) == 1, err); err != nil {
+	if err := checkFound(len(leased) == 1, err); err != nil {
 		return err
 	}
 	return errorOf(w.Queues().Complete(ctx, leased[0]))
@@ -185,14 +188,14 @@ func (w writer) completeOldest(ctx context.Context) error {
 func (w writer) counter(ctx context.Context, id string) (verify, error) {
 	return func(ctx context.Context) error {
 		counter, err := w.Counters().Get(ctx, id)
-		return found(counter.Value == 1, err)
+		return checkFound(counter.Value == 1, err)
 	}, errorOf(w.Counters().Add(ctx, id, 1, counters.TTL(retention)))
 }
 
 func (w writer) notification(ctx context.Context, id string) (verify, error) {
 	return func(ctx context.Context) error {
 		inbox, err := w.Notifications().Inbox(ctx, id, "")
-		return errors.Join(found(len(inbox.GetItems()) == 1, err), deleted(w.Notifications().Erase(ctx, id)))
+		return errors.Join(checkFound(len(inbox.GetItems()) == 1, err), ignoreUnknownOutcome(w.Notifications().Erase(ctx, id)))
 	}, errorOf(w.Notifications().Send(ctx, notifications.Message{Template: soakName}, id))
 }
 
@@ -206,17 +209,17 @@ func (w writer) file(ctx context.Context, id string) (verify, error) {
 		}
 		defer content.Close()
 		got, err := io.ReadAll(content)
-		return errors.Join(found(string(got) == text, err), deleted(w.Files().Delete(ctx, file.FileId)))
+		return errors.Join(checkFound(string(got) == text, err), ignoreUnknownOutcome(w.Files().Delete(ctx, file.FileId)))
 	}, err
 }
 
-// event leaves its item behind, like sample: the shortest retention is a day.
+// event tracks an activity event. The event is never deleted, nor are metric samples: the shortest retention is a day.
 func (w writer) event(ctx context.Context, id string) (verify, error) {
 	project := w.Activity(soakName)
 	at := time.Now()
 	return func(ctx context.Context) error {
 		person, err := project.Person(ctx, id, at.Add(-time.Second), at.Add(time.Second))
-		return found(len(person.GetEvents()) == 1, err)
+		return checkFound(len(person.GetEvents()) == 1, err)
 	}, project.Track(ctx, activity.Action{User: id, Event: "Probed", At: at})
 }
 
@@ -225,7 +228,7 @@ func (w writer) sample(ctx context.Context, _ string) (verify, error) {
 	return func(ctx context.Context) error {
 		resp, err := w.Metrics().Query(ctx, soakName, at)
 		series := resp.GetSeries()
-		return found(len(series) == 1 && series[0].Values[0] == float64(at.UnixMilli()), err)
+		return checkFound(len(series) == 1 && series[0].Values[0] == float64(at.UnixMilli()), err)
 	}, errorOf(w.Metrics().PushAt(ctx, fmt.Sprint(soakName, " ", at.UnixMilli()), at))
 }
 
@@ -235,6 +238,6 @@ func (w writer) phrase(ctx context.Context, id string) (verify, error) {
 	return func(ctx context.Context) error {
 		list, err := index.Complete(ctx, text)
 		isListed := slices.ContainsFunc(list, func(s *suggest.Suggestion) bool { return s.Text == text })
-		return errors.Join(found(isListed, err), deleted(index.DeletePhrases(ctx, text)))
+		return errors.Join(checkFound(isListed, err), ignoreUnknownOutcome(index.DeletePhrases(ctx, text)))
 	}, errorOf(index.Import(ctx, &suggest.Phrase{Text: text}))
 }

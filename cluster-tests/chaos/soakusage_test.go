@@ -15,7 +15,7 @@ import (
 	"testing"
 )
 
-// usage is what a node uses at one moment. Sizes are in bytes.
+// usage is a sample of a node's resource usage. Sizes are in bytes.
 type usage struct {
 	resident, disk, goroutines, files, cpuSeconds float64
 	// raftWAL is the part of disk in the write-ahead files of the Raft log.
@@ -46,31 +46,31 @@ func (c *Cluster) usage(t *testing.T) (all []usage) {
 
 // plainMetrics returns a node's samples, keyed by metric name and labels.
 func (n *Node) plainMetrics(t *testing.T) (map[string]float64, error) {
-	q, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+n.env.http+"/metrics", nil)
+	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+n.env.http+"/metrics", nil)
 	if err != nil {
 		return nil, err
 	}
 
-	r, err := http.DefaultClient.Do(q)
+	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
 		return nil, err
 	}
-	defer r.Body.Close()
+	defer resp.Body.Close()
 
 	metrics := make(map[string]float64)
-	lines := bufio.NewScanner(r.Body)
+	lines := bufio.NewScanner(resp.Body)
 	for lines.Scan() {
 		name, text, _ := strings.Cut(lines.Text(), " ")
 		metrics[name], _ = strconv.ParseFloat(text, 64) // comments have no value
 	}
 
 	if metrics["process_resident_memory_bytes"] == 0 {
-		return nil, fmt.Errorf("the response has status %s and no samples", r.Status)
+		return nil, fmt.Errorf("the response has status %s and no samples", resp.Status)
 	}
 	return metrics, lines.Err()
 }
 
-// sizeOfTree skips files that are deleted during the walk.
+// sizeOfTree returns the total size in bytes of everything under dir. It skips files that are deleted during the walk.
 func sizeOfTree(dir string) (size float64) {
 	_ = filepath.Walk(dir, func(_ string, info fs.FileInfo, _ error) error {
 		if info != nil {
@@ -91,14 +91,14 @@ func sizeOfRaftWAL(data string) (size float64) {
 
 // gauge is a quantity that must level off.
 type gauge struct {
-	name string
-	of   func(usage) float64
+	name  string
+	value func(usage) float64
 }
 
 func gauges() []gauge {
 	return []gauge{
 		{"memory in MB", func(u usage) float64 { return u.resident / 1e6 }},
-		// Further write-ahead files depend on timing during a start, so they would look like growth, or hide it.
+		// The number of additional write-ahead files depends on timing at startup, so counting them could fake or hide growth.
 		{"disk in MB, with three write-ahead files", func(u usage) float64 { return (u.disk - max(0, u.raftWAL-leastRaftWAL)) / 1e6 }},
 		{"goroutines", func(u usage) float64 { return u.goroutines }},
 		{"open files", func(u usage) float64 { return u.files }},
@@ -107,7 +107,7 @@ func gauges() []gauge {
 
 func (g gauge) series(samples [][]usage, node int) (values []float64) {
 	for _, nodes := range samples {
-		values = append(values, g.of(nodes[node]))
+		values = append(values, g.value(nodes[node]))
 	}
 	return values
 }

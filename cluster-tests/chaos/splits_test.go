@@ -13,8 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
 )
 
-// This runs one history after another until OPS operations are checked. All data types get about the same number. With
-// BURST, most are checks of limits instead, that many at a time.
+// This test runs histories until OPS operations have been checked. By default, all data types get about the same number of
+// operations. If BURST is set, most operations are rate-limit checks, sent in bursts of that size.
 func TestManySplits(t *testing.T) {
 	want, err := strconv.Atoi(os.Getenv("OPS"))
 	if err != nil {
@@ -52,6 +52,6 @@ func TestManySplits(t *testing.T) {
 
 	t.Log("\n" + shares.Table())
 	if names := shares.Lacking(all.Types()); s.burst == 0 && len(names) > 0 {
-		t.Errorf("less than a twentieth of the operations were on %q", names)
+		t.Errorf("data types %q each got less than 5 percent of the operations", names)
 	}
 }

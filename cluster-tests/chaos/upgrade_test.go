@@ -21,11 +21,11 @@ import (
 	declared "github.com/holdfastdb/holdfast/rpc/all"
 )
 
-// mixedFor is how long clients work after each step of an upgrade.
-const mixedFor = 3 * time.Second
+// upgradeStepTime is how long clients work after each step of an upgrade.
+const upgradeStepTime = 3 * time.Second
 
-// previous returns the release from which to upgrade.
-func previous(t *testing.T) Release {
+// previousRelease returns the release from which to upgrade. It skips the test if UPGRADE_FROM is not set.
+func previousRelease(t *testing.T) Release {
 	t.Helper()
 	path := os.Getenv("UPGRADE_FROM")
 	if path == "" {
@@ -74,9 +74,10 @@ func (c *Cluster) waitUpgraded() error {
 	})
 }
 
-// switching replaces the binary on one of the nodes that run release from: the node that leads the most shards, or the fewest.
-func switching(name string, from, to Release, leader bool) nemesis {
-	return nemesis{name: name, minDuration: mixedFor, keepsQuorum: true, inject: func(r *run) (func() error, error) {
+// switchReleaseNemesis returns a nemesis that restarts one node of release from with release to. It picks the node that leads
+// the most shards if leader is true, and otherwise the node that leads the fewest.
+func switchReleaseNemesis(name string, from, to Release, leader bool) nemesis {
+	return nemesis{name: name, minDuration: upgradeStepTime, keepsQuorum: true, inject: func(r *run) (func() error, error) {
 		leads, err := r.leads()
 		if err != nil {
 			return nil, err
@@ -93,10 +94,10 @@ func switching(name string, from, to Release, leader bool) nemesis {
 	}}
 }
 
-// The models hold and the replicas agree with a minority and with a majority of new nodes, under faults and after a
+// Responses match the models and replicas agree while a minority or a majority of nodes is upgraded, under faults and after a
 // rollback.
-func TestUpgradeKeepsAllPromises(t *testing.T) {
-	old := previous(t)
+func TestUpgradeAndRollbackPreserveConsistencyUnderFaults(t *testing.T) {
+	old := previousRelease(t)
 	s := readSettings(t)
 	for i, name := range []string{"leaders-first", "followers-first"} {
 		runUntilConclusive(t, name, func(t *testing.T, tail int) *Result {
@@ -110,9 +111,9 @@ func TestUpgradeKeepsAllPromises(t *testing.T) {
 				return r.failedStartResult(err)
 			}
 
-			up := switching("upgrade", old, Release{}, i == 0)
-			back := switching("rollback", Release{}, old, i == 0)
-			r.nemeses = []nemesis{up, r.nemeses[i], up, r.nemeses[1-i], back, back, up, up, up, r.nemeses[0]}
+			upgrade := switchReleaseNemesis("upgrade", old, Release{}, i == 0)
+			rollback := switchReleaseNemesis("rollback", Release{}, old, i == 0)
+			r.nemeses = []nemesis{upgrade, r.nemeses[i], upgrade, r.nemeses[1-i], rollback, rollback, upgrade, upgrade, upgrade, r.nemeses[0]}
 			return r.history()
 		})
 	}
@@ -122,21 +123,21 @@ func TestUpgradeKeepsAllPromises(t *testing.T) {
 type benchFigures struct{ Ops, Errors, Unknown, Enqueued, Completed int }
 
 // startBench runs a bench workload with the given binary until stop is called. No call may fail.
-func startBench(t *testing.T, c *Cluster, program, workload string) (stop func() benchFigures) {
+func startBench(t *testing.T, c *Cluster, binaryPath, workload string) (stop func() benchFigures) {
 	t.Helper()
-	var printed, complaints bytes.Buffer
-	cmd := exec.CommandContext(t.Context(), program, "bench", workload, "--addr", strings.Join(c.Addrs(), ","),
+	var stdout, stderr bytes.Buffer
+	cmd := exec.CommandContext(t.Context(), binaryPath, "bench", workload, "--addr", strings.Join(c.Addrs(), ","),
 		"--clients", "16", "--keys", "200", "--duration", "1h", "--warmup", "0s", "-o", "json")
-	cmd.Stdout = &printed
+	cmd.Stdout = &stdout
 
-	cmd.Stderr = &complaints
+	cmd.Stderr = &stderr
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
 
 	return func() (got benchFigures) {
-		err := cmp.Or(cmd.Process.Signal(os.Interrupt), cmd.Wait(), json.Unmarshal(printed.Bytes(), &got))
-		t.Logf("bench %s: %+v\n%s", workload, got, &complaints)
+		err := cmp.Or(cmd.Process.Signal(os.Interrupt), cmd.Wait(), json.Unmarshal(stdout.Bytes(), &got))
+		t.Logf("bench %s: %+v\n%s", workload, got, &stderr)
 		if err != nil || got.Ops == 0 || got.Errors+got.Unknown > 0 {
 			t.Errorf("bench %s: got %+v and error %v, want only calls that succeed", workload, got, err)
 		}
@@ -144,8 +145,8 @@ func startBench(t *testing.T, c *Cluster, program, workload string) (stop func()
 	}
 }
 
-func TestUpgradeFailsNoCall(t *testing.T) {
-	old := previous(t)
+func TestUpgradeCausesNoFailedCalls(t *testing.T) {
+	old := previousRelease(t)
 	c, err := Start(t, Options{Nodes: 3, Release: old})
 	if err != nil {
 		t.Fatal(err)
@@ -153,14 +154,14 @@ func TestUpgradeFailsNoCall(t *testing.T) {
 
 	stopNew := startBench(t, c, c.binary, "mixed")
 	stopOld := startBench(t, c, old.Path, "mixed")
-	time.Sleep(2 * mixedFor) // they create their data first
+	time.Sleep(2 * upgradeStepTime) // let the benchmarks create their data
 
 	installAll := func(release Release) {
 		for _, n := range c.Nodes {
 			if err := n.install(release); err != nil {
 				t.Error(err)
 			}
-			time.Sleep(mixedFor)
+			time.Sleep(upgradeStepTime)
 		}
 	}
 
@@ -169,7 +170,7 @@ func TestUpgradeFailsNoCall(t *testing.T) {
 		t.Error(err)
 	}
 
-	time.Sleep(mixedFor)
+	time.Sleep(upgradeStepTime)
 	if levelOf(t, old) == fsm.Level { // only a higher level makes the upgrade final
 		installAll(old)
 	}
@@ -181,9 +182,10 @@ func TestUpgradeFailsNoCall(t *testing.T) {
 	}
 }
 
-// A release of the same feature level can still join and open the data. One of a lower level can do neither.
-func TestUpgradeShutsOutOnlyLowerLevels(t *testing.T) {
-	old := previous(t)
+// After an upgrade, a release with the same feature level can still join the cluster and open the data. A release with a lower
+// level can do neither.
+func TestUpgradeRejectsOnlyReleasesWithLowerFeatureLevel(t *testing.T) {
+	old := previousRelease(t)
 	c, err := Start(t, Options{Nodes: 2, Begin: 1, Replicas: 1, Shards: 1, Release: old})
 	must := func(err error) {
 		t.Helper()
@@ -192,11 +194,11 @@ func TestUpgradeShutsOutOnlyLowerLevels(t *testing.T) {
 		}
 	}
 	must(err)
-	says := func(n *Node, words string) error {
+	awaitLogText := func(n *Node, text string) error {
 		return c.wait(recoveryTimeout, "line in the log of "+n.Name, func() error {
 			log, err := os.ReadFile(n.log)
-			if err == nil && !bytes.Contains(log, []byte(words)) {
-				return fmt.Errorf("want %q", words)
+			if err == nil && !bytes.Contains(log, []byte(text)) {
+				return fmt.Errorf("want %q", text)
 			}
 			return err
 		})
@@ -212,19 +214,19 @@ func TestUpgradeShutsOutOnlyLowerLevels(t *testing.T) {
 		return
 	}
 
-	must(cmp.Or(joiner.Start(), says(joiner, "install the version that the other nodes run")))
+	must(cmp.Or(joiner.Start(), awaitLogText(joiner, "install the version that the other nodes run")))
 	joiner.Kill()
 
 	must(member.Stop(stopTimeout))
 	member.release = old
-	must(cmp.Or(member.Start(), says(member, "newer version")))
+	must(cmp.Or(member.Start(), awaitLogText(member, "newer version")))
 	<-member.expectExit()
 	must(cmp.Or(member.install(Release{}), c.waitUpgraded()))
 }
 
 // The new node executes the logs from their start, including the entries of the bootstrap.
-func TestUpgradeByAddingANode(t *testing.T) {
-	c, err := Start(t, Options{Nodes: 2, Begin: 1, Replicas: 1, Shards: 2, Release: previous(t)})
+func TestUpgradeByAddingNode(t *testing.T) {
+	c, err := Start(t, Options{Nodes: 2, Begin: 1, Replicas: 1, Shards: 2, Release: previousRelease(t)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -236,9 +238,10 @@ func TestUpgradeByAddingANode(t *testing.T) {
 	}
 }
 
-// All nodes run the new version and go back. After a second upgrade, a command makes it final.
+// With --hold-upgrade, the cluster can roll back even after all nodes have run the new version. After a second upgrade,
+// cluster finalize raises the feature level.
 func TestUpgradeCanBeHeldUntilItIsFinalized(t *testing.T) {
-	old := previous(t)
+	old := previousRelease(t)
 	if levelOf(t, old) == fsm.Level {
 		t.Skip("the previous release has the same feature level, so there is nothing to hold")
 	}
@@ -248,7 +251,7 @@ func TestUpgradeCanBeHeldUntilItIsFinalized(t *testing.T) {
 	}
 	stopBench := startBench(t, c, old.Path, "mixed")
 	defer stopBench()
-	time.Sleep(mixedFor)
+	time.Sleep(upgradeStepTime)
 
 	install := func(release Release, nodes ...*Node) {
 		t.Helper()
@@ -267,10 +270,10 @@ func TestUpgradeCanBeHeldUntilItIsFinalized(t *testing.T) {
 
 	held := Release{Flags: "--hold-upgrade"}
 	install(held, c.Nodes[:2]...)
-	expect("n3 runs an older version|the cluster is too old", "cluster", "finalize") // the second is the response of n3 itself
+	expect("n3 runs an older version|the cluster is too old", "cluster", "finalize") // n3 itself responds with the second message
 	install(held, c.Nodes[2])
 	expect("the upgrade is held", "cluster", "health")
-	time.Sleep(mixedFor)
+	time.Sleep(upgradeStepTime)
 	install(old, c.Nodes...)
 
 	install(held, c.Nodes...)

@@ -25,7 +25,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// webApps returns three applications. /APP/login?user=… and /APP/logout change the user, /APP/me prints it.
+// webApps returns a rate-limited handler with three applications, which use scs, gorilla/sessions and httpsession.
+// /APP/login?user=… logs a user in, /APP/logout logs the user out, and /APP/me prints the current user.
 func webApps(t *testing.T, c *client.Client) http.Handler {
 	check := func(err error) {
 		if err != nil {
@@ -33,10 +34,10 @@ func webApps(t *testing.T, c *client.Client) http.Handler {
 		}
 	}
 	mux := http.NewServeMux()
-	all := c.Sessions()
+	sessionsAPI := c.Sessions()
 
 	manager := scs.New()
-	scsstore.Use(manager, all.Saved(), scsstore.Users(all, "user"))
+	scsstore.Use(manager, sessionsAPI.Saved(), scsstore.Users(sessionsAPI, "user"))
 	mux.Handle("/scs/{do}", manager.LoadAndSave(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch r.PathValue("do") {
 		case "login":
@@ -49,8 +50,8 @@ func webApps(t *testing.T, c *client.Client) http.Handler {
 		}
 	})))
 
-	store := gorillastore.New(all.Saved(), []byte("signing key"))
-	store.Users = all
+	store := gorillastore.New(sessionsAPI.Saved(), []byte("signing key"))
+	store.Users = sessionsAPI
 	store.UserKey = "user"
 	mux.HandleFunc("/gorilla/{do}", func(w http.ResponseWriter, r *http.Request) {
 		session, err := store.Get(r, "session")
@@ -68,9 +69,9 @@ func webApps(t *testing.T, c *client.Client) http.Handler {
 		}
 	})
 
-	guard := httpsession.New(all)
+	guard := httpsession.New(sessionsAPI)
 	mux.HandleFunc("/plain/login", func(w http.ResponseWriter, r *http.Request) {
-		tokens, err := all.Create(r.Context(), sessions.Login{UserID: r.FormValue("user")})
+		tokens, err := sessionsAPI.Create(r.Context(), sessions.Login{UserID: r.FormValue("user")})
 		check(err)
 		guard.SetCookie(w, tokens)
 	})
@@ -87,7 +88,7 @@ func webApps(t *testing.T, c *client.Client) http.Handler {
 
 // Browsers log in and out in parallel while the node that leads most shards gets SIGKILL. No request fails, copies of
 // cookies are worthless after a logout, and the rate limit counts every request once.
-func TestWebApplicationsSurviveAKilledNode(t *testing.T) {
+func TestWebApplicationsSurviveKilledNode(t *testing.T) {
 	testenv.Slow(t)
 	const rounds, requestsPerRound = 6, 4
 	must := func(err error) {
@@ -168,20 +169,20 @@ func TestWebApplicationsSurviveAKilledNode(t *testing.T) {
 
 // fetch returns the status and the body of a page, or 0 and an error message.
 func fetch(t *testing.T, browser *http.Client, address string) (int, string) {
-	q, err := http.NewRequestWithContext(t.Context(), http.MethodGet, address, nil)
+	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, address, nil)
 	if err != nil {
 		return 0, err.Error()
 	}
 
-	r, err := browser.Do(q)
+	resp, err := browser.Do(req)
 	if err != nil {
 		return 0, err.Error()
 	}
-	defer r.Body.Close()
+	defer resp.Body.Close()
 
-	body, err := io.ReadAll(r.Body)
+	body, err := io.ReadAll(resp.Body)
 	if err != nil {
 		return 0, err.Error()
 	}
-	return r.StatusCode, string(body)
+	return resp.StatusCode, string(body)
 }

@@ -9,8 +9,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// Copies of an event are only recognized within an hour of the clock, so the two attempts must agree on its time.
-func TestAnImportThatTheSDKRepeatsInTheNextHourCountsOnce(t *testing.T) {
+// Duplicate events are detected only within the same clock hour, so both attempts must give the event the same timestamp.
+func TestActivityImportRetriedInNextHourIsDeduplicated(t *testing.T) {
 	testenv.Slow(t)
 	operate(t, Options{Nodes: 3, Shards: 1}, func(o *operator) {
 		o.awaitReady()
@@ -20,7 +20,7 @@ func TestAnImportThatTheSDKRepeatsInTheNextHourCountsOnce(t *testing.T) {
 
 		nextHour := time.Now().Truncate(time.Hour).Add(time.Hour)
 		time.Sleep(time.Until(nextHour) - time.Second)
-		first, _ := o.askedFirst()
+		first, _ := o.preferredServer()
 		o.net.Cut(network.Link{From: first.ip, To: clientIPs[0]})
 		o.ok(shop.Import(ctx, activity.FormatSegment, []string{`{"type":"track","userId":"ann","event":"Paid"}`}, 0))
 		o.net.HealAll()

@@ -9,8 +9,8 @@ import (
 
 // After a restart at new addresses, the nodes know only the old addresses from the catalog. They must keep trying the
 // addresses in --join until one responds, not only at startup.
-func TestNodesAtNewAddressesMeetInAnyOrder(t *testing.T) {
-	scene(t, 3, func(t *testing.T, _ context.Context, c *Cluster) {
+func TestNodesRejoinAtNewAddressesInAnyStartOrder(t *testing.T) {
+	withIdleCluster(t, 3, func(t *testing.T, _ context.Context, c *Cluster) {
 		for i, s := range c.list() {
 			if err := s.stop(); err != nil {
 				t.Fatal(err)
@@ -26,8 +26,8 @@ func TestNodesAtNewAddressesMeetInAnyOrder(t *testing.T) {
 			s.start()
 		}
 
-		time.Sleep(20 * time.Second) // their first calls have failed
+		time.Sleep(20 * time.Second) // long enough for their first attempts to join to fail
 		first.start()
-		within(t, 30*time.Second, "all nodes serve at their new addresses", func() bool { return c.checkHealth() == nil })
+		eventually(t, 30*time.Second, "all nodes serve at their new addresses", func() bool { return c.checkHealth() == nil })
 	})
 }

@@ -24,8 +24,8 @@ import (
 	format "github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// chain creates numbered links in all shards, each after the previous one was acknowledged. A consistent backup has
-// them without a gap.
+// chain is a fixture that creates numbered links across all shards, each after the previous link was acknowledged. A
+// consistent backup must therefore contain links 1 to n without a gap.
 type chain struct {
 	*Cluster
 	t      *testing.T
@@ -34,7 +34,7 @@ type chain struct {
 	length atomic.Int64
 }
 
-func withChain(t *testing.T, encrypted bool, scene func(*testing.T, *chain)) {
+func withChain(t *testing.T, encrypted bool, test func(*testing.T, *chain)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := &chain{t: t, dir: t.TempDir()}
 		c.Cluster = New(Options{Seed: 1, Nodes: 3, Shards: 3, Encrypted: encrypted, TrailingEntries: 4096, Logger: slog.New(slog.DiscardHandler)})
@@ -54,14 +54,15 @@ func withChain(t *testing.T, encrypted bool, scene func(*testing.T, *chain)) {
 				t.Error(err)
 			}
 		}()
-		scene(t, c)
+		test(t, c)
 	})
 }
 
+// extend creates the next link of the chain, with padding extra bytes in its URL.
 func (c *chain) extend(padding int) {
 	n := c.length.Load() + 1
-	q := &links.CreateRequest{Alias: fmt.Sprint("link", n), LongUrl: fmt.Sprintf("https://example.com/chain%d/%s", n, strings.Repeat("x", padding))}
-	if _, err := c.sdk.Links().Create(c.t.Context(), q); err != nil {
+	req := &links.CreateRequest{Alias: fmt.Sprint("link", n), LongUrl: fmt.Sprintf("https://example.com/chain%d/%s", n, strings.Repeat("x", padding))}
+	if _, err := c.sdk.Links().Create(c.t.Context(), req); err != nil {
 		c.t.Errorf("link %d: %v", n, err)
 	}
 	c.length.Store(n)
@@ -102,7 +103,7 @@ func (c *chain) backUp(o backup.Options) (last int, _ error) {
 	return last, errors.Join(err, b.Close())
 }
 
-func TestABackupUnderLoadIsOneCutThroughAllShards(t *testing.T) {
+func TestBackupUnderLoadIsConsistentAcrossShards(t *testing.T) {
 	testenv.Slow(t)
 	withChain(t, false, func(t *testing.T, c *chain) {
 		for i, s := range c.list() { // each node leads one shard
@@ -128,7 +129,7 @@ func TestABackupUnderLoadIsOneCutThroughAllShards(t *testing.T) {
 			}
 		})
 
-		// One slow link at a time: every leader commits quickly, but one hears late from the node that makes the backup.
+		// Slow down one network link at a time. Every leader still commits quickly, but one leader receives the backup request late.
 		for _, from := range c.list() {
 			for _, to := range c.list() {
 				if from == to {
@@ -149,18 +150,18 @@ func TestABackupUnderLoadIsOneCutThroughAllShards(t *testing.T) {
 	})
 }
 
-func TestABackupSurvivesNewLeadersButNotTheLossOfItsNodes(t *testing.T) {
+func TestBackupSurvivesLeaderChangesButFailsIfAllNodesStop(t *testing.T) {
 	testenv.Slow(t)
 	withChain(t, false, func(t *testing.T, c *chain) {
 		const length = 240 // more than a page in a shard
 		for range length {
 			c.extend(8000)
 		}
-		meanwhile := func(f func()) backup.Options {
+		onFirstProgress := func(f func()) backup.Options {
 			once := sync.OnceFunc(f)
 			return backup.Options{Rate: 128 << 10, Progress: func(int, int, int64) { once() }}
 		}
-		got, err := c.backUp(meanwhile(func() {
+		got, err := c.backUp(onFirstProgress(func() {
 			for _, s := range c.list() {
 				s.running().Node.HandOver(t.Context())
 				c.extend(0)
@@ -170,7 +171,7 @@ func TestABackupSurvivesNewLeadersButNotTheLossOfItsNodes(t *testing.T) {
 			t.Errorf("with new leaders: got %d links, %v; want %d", got, err, length)
 		}
 
-		_, err = c.backUp(meanwhile(func() {
+		_, err = c.backUp(onFirstProgress(func() {
 			for _, s := range c.list() {
 				if err := s.stop(); err != nil { // fails if a view is still open
 					t.Error(err)
@@ -193,7 +194,7 @@ func TestABackupSurvivesNewLeadersButNotTheLossOfItsNodes(t *testing.T) {
 	})
 }
 
-func TestABackupStartsWhicheverNodeHasStopped(t *testing.T) {
+func TestBackupSucceedsWithAnyOneNodeStopped(t *testing.T) {
 	testenv.Slow(t)
 	for i := range 3 {
 		withChain(t, false, func(t *testing.T, c *chain) {
@@ -209,7 +210,7 @@ func TestABackupStartsWhicheverNodeHasStopped(t *testing.T) {
 	}
 }
 
-func TestAnEncryptedClusterGivesAPlainBackupOnlyOnRequest(t *testing.T) {
+func TestPlaintextBackupOfEncryptedClusterRequiresOptIn(t *testing.T) {
 	withChain(t, true, func(t *testing.T, c *chain) {
 		c.extend(0)
 		if _, err := c.backUp(backup.Options{}); err == nil || !strings.Contains(err.Error(), "encrypted at rest") {
@@ -222,12 +223,12 @@ func TestAnEncryptedClusterGivesAPlainBackupOnlyOnRequest(t *testing.T) {
 	})
 }
 
-func TestABackupIsRejectedDuringARestore(t *testing.T) {
+func TestBackupIsRejectedDuringRestore(t *testing.T) {
 	withChain(t, false, func(t *testing.T, c *chain) {
 		api := restorepb.NewRestoreClient(c.sdk.Conn())
-		q := &restorepb.BeginRestoreRequest{BackupId: "old", Types: []string{"links"}, ClientLevel: fsm.Level}
+		req := &restorepb.BeginRestoreRequest{BackupId: "old", Types: []string{"links"}, ClientLevel: fsm.Level}
 		for begin := time.Now(); ; time.Sleep(time.Second) { // leaders may still move
-			if _, err := api.BeginRestore(t.Context(), q); err == nil {
+			if _, err := api.BeginRestore(t.Context(), req); err == nil {
 				break
 			} else if time.Since(begin) > time.Minute {
 				t.Fatal(err)

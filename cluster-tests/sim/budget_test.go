@@ -17,8 +17,8 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
-// price is the cost of one operation across three nodes and the SDK. None of it depends on the speed of the machine.
-type price struct {
+// opCost is the cost of one operation across three nodes and the SDK. None of it depends on the speed of the machine.
+type opCost struct {
 	// Measured with many callers, whose operations share entries.
 	allocations float64
 	logBytes    float64
@@ -29,20 +29,20 @@ type price struct {
 	messages float64 // between nodes
 }
 
-// A budgeted operation receives a number that is unique among its calls.
-type budgeted struct {
-	name   string
-	most   price
-	single bool // only one caller at a time makes sense
-	do     func(ctx context.Context, n int) error
+// budgetedOp is an operation with an upper bound on its cost. The argument n of do is unique for each call.
+type budgetedOp struct {
+	name       string
+	budget     opCost
+	sequential bool // only one caller at a time makes sense
+	do         func(ctx context.Context, n int) error
 }
 
-// budgets lists the main operations of each data type. The limits are about a fifth above the cost, which the test logs with
-// -v. Raise one only with a reason in the commit message, and after make bench-against.
-func (o *operator) budgets() []budgeted {
+// budgets lists the main operations of each data type. Each budget is about 20% above the actual cost, which the test logs
+// with -v. Before raising a budget, run make bench-against, and give the reason in the commit message.
+func (o *operator) budgets() []budgetedOp {
 	var tokens, codes sync.Map // by the number of the call that made them
-	earlier := func(made *sync.Map, n int) string {
-		value, _ := made.Load(n % budgetCallers)
+	lookup := func(values *sync.Map, n int) string {
+		value, _ := values.Load(n % budgetCallers)
 		return value.(string)
 	}
 
@@ -58,57 +58,57 @@ func (o *operator) budgets() []budgeted {
 		o.t.Fatal(err)
 	}
 
-	return []budgeted{
-		{name: "check a new client", most: price{54, 97, 0.2, 7.2, 3.8, 5}, do: func(ctx context.Context, n int) error {
+	return []budgetedOp{
+		{name: "check a new client", budget: opCost{54, 97, 0.2, 7.2, 3.8, 5}, do: func(ctx context.Context, n int) error {
 			return errorOf(o.check(ctx, fmt.Sprint("new-", n)))
 		}},
-		{name: "check a known client", most: price{28, 97, 0.2, 0.5, 3.8, 5}, do: func(ctx context.Context, n int) error {
+		{name: "check a known client", budget: opCost{28, 97, 0.2, 0.5, 3.8, 5}, do: func(ctx context.Context, n int) error {
 			return errorOf(o.check(ctx, fmt.Sprint("new-", n%budgetCallers)))
 		}},
-		{name: "add to a counter", most: price{54, 66, 0.2, 0.5, 3.8, 5}, do: func(ctx context.Context, n int) error {
+		{name: "add to a counter", budget: opCost{54, 66, 0.2, 0.5, 3.8, 5}, do: func(ctx context.Context, n int) error {
 			return errorOf(o.sdk.Counters().Add(ctx, fmt.Sprint("counter-", n%budgetCallers), 1))
 		}},
-		{name: "read a counter", most: price{25, 1, 0.2, 0.1, 0.5, 5}, do: func(ctx context.Context, n int) error {
+		{name: "read a counter", budget: opCost{25, 1, 0.2, 0.1, 0.5, 5}, do: func(ctx context.Context, n int) error {
 			return errorOf(o.sdk.Counters().Get(ctx, fmt.Sprint("counter-", n%budgetCallers)))
 		}},
-		{name: "create a session", most: price{121, 350, 0.2, 11, 3.8, 5}, do: func(ctx context.Context, n int) error {
+		{name: "create a session", budget: opCost{121, 350, 0.2, 11, 3.8, 5}, do: func(ctx context.Context, n int) error {
 			s, err := o.sdk.Sessions().Create(ctx, sessions.Login{UserID: fmt.Sprint("user-", n)})
 			if err == nil {
 				tokens.Store(n, s.Token)
 			}
 			return err
 		}},
-		{name: "validate a session", most: price{32, 1, 0.2, 0.1, 0.5, 5}, do: func(ctx context.Context, n int) error {
-			return errorOf(o.sdk.Sessions().Validate(ctx, earlier(&tokens, n)))
+		{name: "validate a session", budget: opCost{32, 1, 0.2, 0.1, 0.5, 5}, do: func(ctx context.Context, n int) error {
+			return errorOf(o.sdk.Sessions().Validate(ctx, lookup(&tokens, n)))
 		}},
-		{name: "create a link", most: price{230, 180, 0.2, 14.5, 3.8, 5}, do: func(ctx context.Context, n int) error {
+		{name: "create a link", budget: opCost{230, 180, 0.2, 14.5, 3.8, 5}, do: func(ctx context.Context, n int) error {
 			l, err := o.sdk.Links().Create(ctx, &links.CreateRequest{LongUrl: fmt.Sprint("https://example.com/", n)})
 			if err == nil {
 				codes.Store(n, l.ShortCode)
 			}
 			return err
 		}},
-		{name: "resolve a link", most: price{56, 1, 0.2, 0.1, 0.5, 5}, do: func(ctx context.Context, n int) error {
-			return errorOf(o.sdk.Links().Resolve(ctx, &links.ResolveRequest{ShortCode: earlier(&codes, n)}))
+		{name: "resolve a link", budget: opCost{56, 1, 0.2, 0.1, 0.5, 5}, do: func(ctx context.Context, n int) error {
+			return errorOf(o.sdk.Links().Resolve(ctx, &links.ResolveRequest{ShortCode: lookup(&codes, n)}))
 		}},
-		{name: "enqueue a task", most: price{124, 455, 0.2, 7.3, 3.8, 5}, do: func(ctx context.Context, _ int) error {
+		{name: "enqueue a task", budget: opCost{124, 455, 0.2, 7.3, 3.8, 5}, do: func(ctx context.Context, _ int) error {
 			return errorOf(o.sdk.Queues().Enqueue(ctx, queues.NewTask{Queue: "budget", Payload: make([]byte, 100)}))
 		}},
-		{name: "lease and complete a task", most: price{258, 250, 0.2, 4, 7.4, 10}, do: func(ctx context.Context, _ int) error {
+		{name: "lease and complete a task", budget: opCost{258, 250, 0.2, 4, 7.4, 10}, do: func(ctx context.Context, _ int) error {
 			tasks, err := o.sdk.Queues().Lease(ctx, queues.LeaseRequest{Queue: "budget", Max: 1})
 			if err != nil || len(tasks) != 1 {
 				return fmt.Errorf("leased %d tasks: %w", len(tasks), err)
 			}
 			return errorOf(o.sdk.Queues().Complete(ctx, tasks[0]))
 		}},
-		{name: "schedule a notification", most: price{460, 580, 3.6, 29, 7.4, 14.6}, do: func(ctx context.Context, n int) error {
+		{name: "schedule a notification", budget: opCost{460, 580, 3.6, 29, 7.4, 14.6}, do: func(ctx context.Context, n int) error {
 			m := notifications.Message{Template: "budget", At: time.Now().Add(24 * time.Hour)}
 			return errorOf(o.sdk.Notifications().Send(ctx, m, fmt.Sprint("user-", n)))
 		}},
-		{name: "upload a small file", most: price{4700, 1520, 2, 46, 11, 38}, single: true, do: func(ctx context.Context, _ int) error {
+		{name: "upload a small file", budget: opCost{4700, 1520, 2, 46, 11, 38}, sequential: true, do: func(ctx context.Context, _ int) error {
 			return errorOf(o.sdk.Files().Upload(ctx, "budget", strings.NewReader("hello"), 5, files.UploadOptions{}))
 		}},
-		{name: "put a flag", most: price{15900, 3030, 245, 91, 18, 54}, single: true, do: func(ctx context.Context, n int) error {
+		{name: "put a flag", budget: opCost{15900, 3030, 245, 91, 18, 54}, sequential: true, do: func(ctx context.Context, n int) error {
 			return errorOf(o.sdk.Flags("budget").Put(ctx, &flags.PutRequest{Key: fmt.Sprint("flag-", n), Definition: flag}))
 		}},
 	}
@@ -124,26 +124,27 @@ func TestMainOperationsStayWithinTheirBudgets(t *testing.T) {
 		time.Sleep(10 * time.Second) // until leadership is stable
 		for _, op := range o.budgets() {
 			callers := budgetCallers
-			if op.single {
+			if op.sequential {
 				callers = 1
 			}
 
 			next := 0
-			o.priceOf(op, &next, callers, 1) // opens streams and fills caches
-			got := o.priceOf(op, &next, callers, 8)
-			alone := o.priceOf(op, &next, 1, 32)
-			got.syncs = alone.syncs
-			got.messages = alone.messages
+			o.measureCost(op, &next, callers, 1) // opens streams and fills caches
+			got := o.measureCost(op, &next, callers, 8)
+			oneCaller := o.measureCost(op, &next, 1, 32)
+			got.syncs = oneCaller.syncs
+			got.messages = oneCaller.messages
 
 			t.Logf("%s: %.1f", op.name, got)
-			if over := got.beyond(op.most); over != "" {
+			if over := got.overBudget(op.budget); over != "" {
 				t.Errorf("%s costs too much: %s", op.name, over)
 			}
 		}
 	})
 }
 
-func (p price) beyond(most price) string {
+// overBudget describes the costs that exceed the budget. It returns "" if there are none.
+func (p opCost) overBudget(budget opCost) string {
 	var over []string
 	compare := func(name string, got, limit float64) {
 		if got > limit {
@@ -151,27 +152,28 @@ func (p price) beyond(most price) string {
 		}
 	}
 
-	compare("allocations", p.allocations, most.allocations)
-	compare("bytes of logs", p.logBytes, most.logBytes)
-	compare("reads from Pebble", p.reads, most.reads)
-	compare("writes to Pebble", p.writes, most.writes)
-	compare("syncs", p.syncs, most.syncs)
-	compare("messages", p.messages, most.messages)
+	compare("allocations", p.allocations, budget.allocations)
+	compare("bytes of logs", p.logBytes, budget.logBytes)
+	compare("reads from Pebble", p.reads, budget.reads)
+	compare("writes to Pebble", p.writes, budget.writes)
+	compare("syncs", p.syncs, budget.syncs)
+	compare("messages", p.messages, budget.messages)
 	return strings.Join(over, "; ")
 }
 
-// priceOf lets each caller repeat an operation, and returns the average price.
-func (o *operator) priceOf(op budgeted, next *int, callers, each int) price {
-	o.storeStates()
-	before := o.spent()
+// measureCost runs op from concurrent callers, callsEach times per caller, and returns the average cost of a call. next holds the
+// next unused call number.
+func (o *operator) measureCost(op budgetedOp, next *int, callers, callsEach int) opCost {
+	o.flushReplicas()
+	before := o.totalCost()
 
 	var running sync.WaitGroup
 	for range callers {
 		first := *next
-		*next += each
+		*next += callsEach
 
 		running.Go(func() {
-			for n := first; n < first+each; n++ {
+			for n := first; n < first+callsEach; n++ {
 				if err := op.do(o.t.Context(), n); err != nil {
 					o.t.Errorf("%s: %v", op.name, err)
 				}
@@ -180,18 +182,18 @@ func (o *operator) priceOf(op budgeted, next *int, callers, each int) price {
 	}
 	running.Wait()
 
-	o.storeStates()
-	after := o.spent()
-	calls := float64(callers * each)
-	return price{
+	o.flushReplicas()
+	after := o.totalCost()
+	calls := float64(callers * callsEach)
+	return opCost{
 		allocations: (after.allocations - before.allocations) / calls, logBytes: (after.logBytes - before.logBytes) / calls,
 		reads: (after.reads - before.reads) / calls, writes: (after.writes - before.writes) / calls,
 		syncs: (after.syncs - before.syncs) / calls, messages: (after.messages - before.messages) / calls,
 	}
 }
 
-// storeStates makes all replicas apply the log, and write the rows that they have changed in memory.
-func (o *operator) storeStates() {
+// flushReplicas waits until all replicas have applied the log, and makes them flush their changed rows from memory to Pebble.
+func (o *operator) flushReplicas() {
 	leader, _ := o.leader(1).running().Node.Group(1)
 	last := leader.Applied().Index
 	leader.ProposeNoop() // it tells the followers what is committed
@@ -205,8 +207,8 @@ func (o *operator) storeStates() {
 	}
 }
 
-// spent returns what the cluster has used so far.
-func (o *operator) spent() (sum price) {
+// totalCost returns the resources that the cluster has used since it started.
+func (o *operator) totalCost() (sum opCost) {
 	var memory runtime.MemStats
 	runtime.ReadMemStats(&memory)
 	sum.allocations, sum.messages = float64(memory.Mallocs), float64(o.net.Sent(peerPort).Messages)

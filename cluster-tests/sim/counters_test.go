@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// stockKey returns a key that moves to the new shard when the shard of the first third of the slots splits.
+// stockKey returns a key that moves to the new shard when the first of three shards splits.
 func stockKey() string {
 	for i := 0; ; i++ {
 		if key := fmt.Sprint("stock/", i); routing.Slot(key) > 1<<14 && routing.Slot(key) < 1<<16/3 {
@@ -22,9 +22,9 @@ func stockKey() string {
 	}
 }
 
-func TestStockIsSoldExactlyOnceWhileLeadersAreKilledAndItsShardSplits(t *testing.T) {
+func TestBoundedCounterDecrementsExactlyOnceAcrossLeaderKillsAndSplit(t *testing.T) {
 	const stock, callers, attempts = 1000, 50, 2000
-	withWorker(t, 3, func(s *workerScene) {
+	withWorker(t, 3, func(s *workerFixture) {
 		ctx := s.t.Context()
 		key := stockKey()
 		_, err := s.consumer.Counters().Set(ctx, key, stock)
@@ -39,7 +39,7 @@ func TestStockIsSoldExactlyOnceWhileLeadersAreKilledAndItsShardSplits(t *testing
 		}
 
 		var mu sync.Mutex
-		var left []int64 // after each sale
+		var remaining []int64 // after each sale
 		var done atomic.Int64
 		var calling sync.WaitGroup
 		for i := range callers {
@@ -54,13 +54,13 @@ func TestStockIsSoldExactlyOnceWhileLeadersAreKilledAndItsShardSplits(t *testing
 					done.Add(1)
 					if c.Applied {
 						mu.Lock()
-						left = append(left, c.Value)
+						remaining = append(remaining, c.Value)
 						mu.Unlock()
 					}
 				}
 			})
 		}
-		after := func(calls int64) {
+		awaitCalls := func(calls int64) {
 			for done.Load() < calls {
 				time.Sleep(time.Millisecond)
 			}
@@ -69,15 +69,15 @@ func TestStockIsSoldExactlyOnceWhileLeadersAreKilledAndItsShardSplits(t *testing
 		killLeader := func() {
 			shard, _ := s.list()[0].running().Node.ShardOf(key)
 			leader := s.leader(shard)
-			end := s.dropResponses()
+			stopDropping := s.dropResponses()
 			time.Sleep(200 * time.Millisecond)
 			leader.kill()
-			end()
+			stopDropping()
 			time.Sleep(3 * time.Second)
 			leader.start()
 			s.must(s.WaitHealthy(ctx))
 		}
-		after(100)
+		awaitCalls(100)
 		killLeader()
 		first := s.list()[0].running().Node
 		parent, _ := first.ShardOf(key)
@@ -90,9 +90,9 @@ func TestStockIsSoldExactlyOnceWhileLeadersAreKilledAndItsShardSplits(t *testing
 		killLeader()
 		calling.Wait()
 
-		slices.Sort(left)
-		if len(left) != stock || len(slices.Compact(slices.Clone(left))) != stock || left[0] != 0 || left[stock-1] != stock-1 {
-			s.t.Errorf("got %d sales, want %d that leave each value from 0 to %d once", len(left), stock, stock-1)
+		slices.Sort(remaining)
+		if len(remaining) != stock || len(slices.Compact(slices.Clone(remaining))) != stock || remaining[0] != 0 || remaining[stock-1] != stock-1 {
+			s.t.Errorf("got %d sales, want %d that leave each value from 0 to %d once", len(remaining), stock, stock-1)
 		}
 		if c, err := s.consumer.Counters().Get(ctx, key); err != nil || c.Value != 0 {
 			s.t.Errorf("got %d and %v at the end, want 0", c.Value, err)

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-func TestAnIdleClientSurvivesTheLossOfItsOnlyNodeSoonAfterOthersHaveJoined(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
+func TestIdleClientFailsOverToRecentlyJoinedNodes(t *testing.T) {
+	withWorker(t, 1, func(s *workerFixture) {
 		first := s.list()[0]
 		time.Sleep(2 * time.Second) // the client begins to watch
 		s.addServer().start()

@@ -6,10 +6,10 @@ import (
 	"time"
 )
 
-// A leader whose disk hangs still sends heartbeats, so no other node takes over (hashicorp/raft #503). In Holdfast,
-// another node leads within 10 s, and the old leader becomes a follower when its disk works again. The disk hangs until
-// there is a new leader: if it recovered before, the old one might be elected again.
-func TestRaft503ALeaderWhoseDiskHangsIsReplacedWithinTenSeconds(t *testing.T) {
+// A leader whose disk hangs still sends heartbeats, so in plain hashicorp/raft no other node takes over (issue #503). In
+// Holdfast, another node must lead within 10 s, and the old leader becomes a follower when its disk recovers. The test stalls
+// the disk until there is a new leader, because the old leader could otherwise be re-elected.
+func TestRaft503LeaderWithStalledDiskIsReplacedWithinTenSeconds(t *testing.T) {
 	underLoad(t, func(ctx context.Context, c *Cluster) {
 		for _, group := range []uint32{0, 1} {
 			old := c.leader(group)

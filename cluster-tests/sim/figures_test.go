@@ -17,23 +17,23 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/results"
 )
 
-// totals has the sums of all runs of a test.
+// totals accumulates the reports of all simulation runs of a test.
 type totals struct {
-	mu       sync.Mutex
-	runs     int
-	first    uint64 // seed
-	last     uint64
-	faults   map[string]int
-	ops      map[history.Outcome]int
-	shares   models.Shares
-	sum      Report // sums of the numbers
-	sampled  check.Sampled
-	violated map[string]int
-	used     time.Duration // CPU time of all runs
+	mu               sync.Mutex
+	runs             int
+	firstSeed        uint64
+	lastSeed         uint64
+	faults           map[string]int
+	ops              map[history.Outcome]int
+	shares           models.Shares
+	sum              Report // sums of the numbers
+	sampled          check.Sampled
+	violationsByKind map[string]int
+	cpuTime          time.Duration // CPU time of all runs
 }
 
 func newTotals() *totals {
-	return &totals{faults: make(map[string]int), ops: make(map[history.Outcome]int), shares: make(models.Shares), violated: make(map[string]int)}
+	return &totals{faults: make(map[string]int), ops: make(map[history.Outcome]int), shares: make(models.Shares), violationsByKind: make(map[string]int)}
 }
 
 func (s *totals) add(r *Report, sampled *check.Sampled) {
@@ -41,12 +41,12 @@ func (s *totals) add(r *Report, sampled *check.Sampled) {
 	defer s.mu.Unlock()
 
 	if s.runs++; s.runs == 1 {
-		s.first = r.Seed
-		s.last = r.Seed
+		s.firstSeed = r.Seed
+		s.lastSeed = r.Seed
 	}
 
-	s.first = min(s.first, r.Seed)
-	s.last = max(s.last, r.Seed)
+	s.firstSeed = min(s.firstSeed, r.Seed)
+	s.lastSeed = max(s.lastSeed, r.Seed)
 
 	for kind, n := range r.Faults {
 		s.faults[kind] += n
@@ -58,7 +58,7 @@ func (s *totals) add(r *Report, sampled *check.Sampled) {
 
 	s.shares.Add(r.Shares)
 	for _, v := range r.Violations {
-		s.violated[v.Kind]++
+		s.violationsByKind[v.Kind]++
 	}
 
 	t := &s.sum
@@ -101,14 +101,14 @@ func (s *totals) faultCount() (sum int) {
 func (s *totals) wantEveryType(t *testing.T) {
 	t.Helper()
 	if names := s.shares.Lacking(all.Types()); len(names) > 0 {
-		t.Errorf("less than a twentieth of the operations were on %q: %v", names, s.shares)
+		t.Errorf("data types %q each got less than 5 percent of the operations: %v", names, s.shares)
 	}
 }
 
 // goalSpeed is how many virtual minutes should take one minute of CPU time.
 const goalSpeed = 100
 
-// page returns the section for the page.
+// page renders the totals as the simulation's section of the results page.
 func (s *totals) page() string {
 	var b strings.Builder
 	cuts := 0
@@ -123,9 +123,9 @@ func (s *totals) page() string {
 		fmt.Fprintf(&b, "| %s | %s |\n", what, fmt.Sprintf(format, args...))
 	}
 
-	row("seeds", "%d, from %d to %d", s.runs, s.first, s.last)
+	row("seeds", "%d, from %d to %d", s.runs, s.firstSeed, s.lastSeed)
 	row("virtual time under faults", "%.1f hours", s.sum.Faulted.Hours())
-	speed := s.sum.Faulted.Minutes() / max(s.used.Minutes(), 1e-9)
+	speed := s.sum.Faulted.Minutes() / max(s.cpuTime.Minutes(), 1e-9)
 
 	verdict := "missed"
 	if speed >= goalSpeed {
@@ -157,13 +157,13 @@ func (s *totals) page() string {
 	row("recovery after the last fault", "%v at most", s.sum.Healed.Round(time.Millisecond))
 
 	violations := 0
-	for _, n := range s.violated {
+	for _, n := range s.violationsByKind {
 		violations += n
 	}
 
 	row("violations", "%d", violations)
-	for _, kind := range slices.Sorted(maps.Keys(s.violated)) {
-		row("of these, "+kind, "%d", s.violated[kind])
+	for _, kind := range slices.Sorted(maps.Keys(s.violationsByKind)) {
+		row("of these, "+kind, "%d", s.violationsByKind[kind])
 	}
 
 	b.WriteString("\n" + s.shares.Table())
@@ -177,7 +177,7 @@ func (s *totals) page() string {
 	return b.String()
 }
 
-func TestThePageHasTheFigures(t *testing.T) {
+func TestTotalsPageContainsFigures(t *testing.T) {
 	s := newTotals()
 	r := &Report{
 		Seed: 7, Faulted: 90 * time.Minute, Faults: map[string]int{"kill": 2, "power cut of all": 3}, Ops: map[history.Outcome]int{history.Unknown: 4},
@@ -186,7 +186,7 @@ func TestThePageHasTheFigures(t *testing.T) {
 
 	s.add(r, &check.Sampled{Operations: 9})
 	s.add(&Report{Seed: 8, Checked: 1}, &check.Sampled{})
-	s.used = 3 * time.Minute
+	s.cpuTime = 3 * time.Minute
 
 	text := s.page()
 	for _, want := range []string{

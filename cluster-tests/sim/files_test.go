@@ -25,12 +25,12 @@ import (
 
 // browser sends plain HTTP requests to the nodes.
 type browser struct {
-	*workerScene
+	*workerFixture
 	client *http.Client
 }
 
-func withBrowser(t *testing.T, scene func(b *browser)) {
-	withWorker(t, 3, func(s *workerScene) {
+func withBrowser(t *testing.T, test func(b *browser)) {
+	withWorker(t, 3, func(s *workerFixture) {
 		dial := func(ctx context.Context, _, addr string) (net.Conn, error) {
 			ctx, cancel := context.WithTimeout(ctx, time.Second) // net/http lets a dial outlive its request
 			defer cancel()
@@ -39,37 +39,38 @@ func withBrowser(t *testing.T, scene func(b *browser)) {
 
 		_, err := s.consumer.Files().PutSpace(s.t.Context(), &files.Space{Space: "s"})
 		s.must(err)
-		scene(&browser{s, &http.Client{Timeout: 15 * time.Second, Transport: &http.Transport{DialContext: dial, DisableKeepAlives: true}}})
+		test(&browser{s, &http.Client{Timeout: 15 * time.Second, Transport: &http.Transport{DialContext: dial, DisableKeepAlives: true}}})
 	})
 }
 
-// send returns a status of 0 if there is no complete response.
+// send makes a tus request to a node and returns the response status and headers. The status is 0 if there is no complete
+// response. header holds alternating names and values.
 func (b *browser) send(to *server, method, target string, body []byte, header ...string) (status int, _ http.Header) {
 	u, _ := url.Parse(target) // it comes from a node
-	q, _ := http.NewRequestWithContext(b.t.Context(), method, fmt.Sprintf("http://%s:%d%s", to.ip, httpPort, u.Path), bytes.NewReader(body))
-	q.Header.Set("Tus-Resumable", "1.0.0")
+	req, _ := http.NewRequestWithContext(b.t.Context(), method, fmt.Sprintf("http://%s:%d%s", to.ip, httpPort, u.Path), bytes.NewReader(body))
+	req.Header.Set("Tus-Resumable", "1.0.0")
 
 	for i := 0; i < len(header); i += 2 {
-		q.Header.Set(header[i], header[i+1])
+		req.Header.Set(header[i], header[i+1])
 	}
 
-	r, err := b.client.Do(q)
+	resp, err := b.client.Do(req)
 	if err != nil {
 		return 0, nil
 	}
-	defer r.Body.Close()
+	defer resp.Body.Close()
 
-	if _, err := io.Copy(io.Discard, r.Body); err != nil {
+	if _, err := io.Copy(io.Discard, resp.Body); err != nil {
 		return 0, nil
 	}
-	return r.StatusCode, r.Header
+	return resp.StatusCode, resp.Header
 }
 
-func TestNoAcknowledgedOffsetGoesBackThroughKillsAndPowerCuts(t *testing.T) {
+func TestUploadOffsetNeverRegressesAcrossPowerCuts(t *testing.T) {
 	testenv.Slow(t)
 	withBrowser(t, func(b *browser) {
-		const piece = 20_000
-		data := make([]byte, 300*piece)
+		const chunkSize = 20_000
+		data := make([]byte, 300*chunkSize)
 		_, _ = rand.NewChaCha8([32]byte{}).Read(data)
 		_, created := b.send(b.list()[0], "POST", "/api/v1/spaces/s/uploads", nil, "Upload-Length", fmt.Sprint(len(data)))
 
@@ -80,7 +81,7 @@ func TestNoAcknowledgedOffsetGoesBackThroughKillsAndPowerCuts(t *testing.T) {
 				time.Sleep(50 * time.Millisecond)
 				to, at := b.list()[i%3], acked.Load()
 
-				status, header := b.send(to, "PATCH", created.Get("Location"), data[at:min(at+piece, int64(len(data)))],
+				status, header := b.send(to, "PATCH", created.Get("Location"), data[at:min(at+chunkSize, int64(len(data)))],
 					"Content-Type", "application/offset+octet-stream", "Upload-Offset", fmt.Sprint(at))
 				if status == http.StatusConflict {
 					status, header = b.send(to, "HEAD", created.Get("Location"), nil)
@@ -96,7 +97,7 @@ func TestNoAcknowledgedOffsetGoesBackThroughKillsAndPowerCuts(t *testing.T) {
 		})
 
 		for round := range 6 {
-			for acked.Load() < int64(round+1)*40*piece && !b.t.Failed() {
+			for acked.Load() < int64(round+1)*40*chunkSize && !b.t.Failed() {
 				time.Sleep(7 * time.Millisecond)
 			}
 
@@ -122,28 +123,28 @@ func TestNoAcknowledgedOffsetGoesBackThroughKillsAndPowerCuts(t *testing.T) {
 		defer content.Close()
 
 		if got, err := io.ReadAll(content); err != nil || !bytes.Equal(got, data) {
-			b.t.Errorf("got %d other bytes and the error %v", len(got), err)
+			b.t.Errorf("downloaded %d bytes with error %v, want the uploaded content", len(got), err)
 		}
 	})
 }
 
-func TestARequestThatTheNetworkHasDelayedDoesNotBringADeletedFileBack(t *testing.T) {
+func TestDelayedUploadDoesNotResurrectDeletedFile(t *testing.T) {
 	withBrowser(t, func(b *browser) {
 		ctx := b.t.Context()
 		host := b.net.Host("10.0.2.1")
 		node := b.list()[0].ip
-		// The first HTTP connection ends in this test, which delivers its bytes later.
-		near, far := net.Pipe()
+		// Divert the SDK's first HTTP connection into a buffer, so that the test can deliver the request later.
+		sdkEnd, testEnd := net.Pipe()
 		var diverted atomic.Bool
 		dial := func(ctx context.Context, addr string) (net.Conn, error) {
 			if strings.HasSuffix(addr, fmt.Sprint(":", httpPort)) && !diverted.Swap(true) {
-				return near, nil
+				return sdkEnd, nil
 			}
 			return host.Dial(ctx, addr)
 		}
 		var delayed bytes.Buffer
 		var reading sync.WaitGroup
-		reading.Go(func() { _, _ = delayed.ReadFrom(far) }) // until the SDK gives up
+		reading.Go(func() { _, _ = delayed.ReadFrom(testEnd) }) // until the SDK gives up
 		sdk, err := client.Dial(ctx, client.Config{Addrs: []string{fmt.Sprint(node, ":", grpcPort)}, Dial: dial})
 		b.must(err)
 		defer sdk.Close()
@@ -155,12 +156,12 @@ func TestARequestThatTheNetworkHasDelayedDoesNotBringADeletedFileBack(t *testing
 		uploadAndDelete()
 		reading.Wait()
 
-		late, err := host.Dial(ctx, fmt.Sprint(node, ":", httpPort))
+		lateConn, err := host.Dial(ctx, fmt.Sprint(node, ":", httpPort))
 		b.must(err)
-		defer late.Close()
-		_, err = delayed.WriteTo(late)
+		defer lateConn.Close()
+		_, err = delayed.WriteTo(lateConn)
 		b.must(err)
-		resp, err := http.ReadResponse(bufio.NewReader(late), nil)
+		resp, err := http.ReadResponse(bufio.NewReader(lateConn), nil)
 		b.must(err)
 		defer resp.Body.Close()
 		if resp.StatusCode != http.StatusPreconditionFailed {
@@ -170,7 +171,7 @@ func TestARequestThatTheNetworkHasDelayedDoesNotBringADeletedFileBack(t *testing
 	})
 }
 
-func TestAShareAllowsThreeDownloadsWhileLeadersAreKilled(t *testing.T) {
+func TestShareDownloadLimitHoldsAcrossLeaderKill(t *testing.T) {
 	withBrowser(t, func(b *browser) {
 		ctx := b.t.Context()
 		api := b.consumer.Files()

@@ -18,13 +18,13 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// flagSite is three nodes and an SDK. Its tests use one flag, "ramp".
+// flagSite is a fixture with three nodes and a flags SDK. Its tests use a single flag, "ramp".
 type flagSite struct {
 	site
 	sdk *flags.Flags
 }
 
-func withFlags(t *testing.T, scene func(w *flagSite, nodes []*server)) {
+func withFlags(t *testing.T, test func(w *flagSite, nodes []*server)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := New(Options{Seed: 1, Nodes: 3, Shards: 1, TrailingEntries: 4096, Checksum: time.Hour, Logger: slog.New(slog.DiscardHandler)})
 		defer func() {
@@ -49,17 +49,17 @@ func withFlags(t *testing.T, scene func(w *flagSite, nodes []*server)) {
 
 		host := c.net.Host(clientIPs[0])
 		dial := func(ctx context.Context, _, addr string) (net.Conn, error) { return host.Dial(ctx, addr) }
-		scene(&flagSite{site{c, t, &http.Transport{DialContext: dial, DisableKeepAlives: true}}, cl.Flags("default")}, c.list())
+		test(&flagSite{site{c, t, &http.Transport{DialContext: dial, DisableKeepAlives: true}}, cl.Flags("default")}, c.list())
 	})
 }
 
 // put defines the flag, and waits until the SDK has it.
-func (w *flagSite) put(members string) {
+func (w *flagSite) put(jsonFields string) {
 	w.t.Helper()
 	ctx, cancel := context.WithTimeout(w.t.Context(), maxWait)
 	defer cancel()
 
-	item, err := w.sdk.Put(ctx, &flags.PutRequest{Key: "ramp", Definition: `{"state": "ENABLED", "variants": {"on": true, "off": false}, ` + members + `}`})
+	item, err := w.sdk.Put(ctx, &flags.PutRequest{Key: "ramp", Definition: `{"state": "ENABLED", "variants": {"on": true, "off": false}, ` + jsonFields + `}`})
 	if err == nil {
 		err = w.sdk.WaitFor(ctx, item.Revision)
 	}
@@ -75,24 +75,24 @@ func (w *flagSite) ofrep(s *server, user string) (on bool, etag string) {
 	defer cancel()
 
 	url := fmt.Sprint("http://", s.ip, ":", httpPort, "/ofrep/v1/evaluate/flags")
-	q, _ := http.NewRequestWithContext(ctx, http.MethodPost, url, strings.NewReader(`{"context": {"targetingKey": "`+user+`"}}`))
-	q.Header.Set("Content-Type", "application/json")
+	req, _ := http.NewRequestWithContext(ctx, http.MethodPost, url, strings.NewReader(`{"context": {"targetingKey": "`+user+`"}}`))
+	req.Header.Set("Content-Type", "application/json")
 
-	r, err := w.http.RoundTrip(q)
+	httpResp, err := w.http.RoundTrip(req)
 	if err != nil {
 		w.t.Fatalf("OFREP on %s: %v", s.name, err)
 	}
-	defer r.Body.Close()
+	defer httpResp.Body.Close()
 
 	var resp struct{ Flags []struct{ Value *bool } }
-	if err := json.NewDecoder(r.Body).Decode(&resp); err != nil || r.StatusCode != http.StatusOK || len(resp.Flags) != 1 || resp.Flags[0].Value == nil {
-		w.t.Fatalf("OFREP on %s: got %d %v, %v, want 200 and one value", s.name, r.StatusCode, resp, err)
+	if err := json.NewDecoder(httpResp.Body).Decode(&resp); err != nil || httpResp.StatusCode != http.StatusOK || len(resp.Flags) != 1 || resp.Flags[0].Value == nil {
+		w.t.Fatalf("OFREP on %s: got %d %v, %v, want 200 and one value", s.name, httpResp.StatusCode, resp, err)
 	}
-	return *resp.Flags[0].Value, r.Header.Get("ETag")
+	return *resp.Flags[0].Value, httpResp.Header.Get("ETag")
 }
 
-// agree checks that nodes serve a value with the same ETag, which it returns.
-func (w *flagSite) agree(want bool, nodes ...*server) string {
+// expectFlag checks that all the nodes evaluate the flag to want and return the same ETag. It returns that ETag.
+func (w *flagSite) expectFlag(want bool, nodes ...*server) string {
 	w.t.Helper()
 	_, first := w.ofrep(nodes[0], "ada")
 	for _, s := range nodes {
@@ -103,32 +103,32 @@ func (w *flagSite) agree(want bool, nodes ...*server) string {
 	return first
 }
 
-func TestANodeThatIsCutOffServesItsLastFlags(t *testing.T) {
+func TestPartitionedNodeServesLastKnownFlags(t *testing.T) {
 	for i := range 3 { // one of them leads the catalog
 		t.Run(fmt.Sprint("n", i+1), func(t *testing.T) {
 			withFlags(t, func(w *flagSite, nodes []*server) {
-				lonely := nodes[i]
+				isolated := nodes[i]
 				others := []*server{nodes[(i+1)%3], nodes[(i+2)%3]}
 				w.put(`"defaultVariant": "on"`)
 
-				before := w.agree(true, nodes...)
+				before := w.expectFlag(true, nodes...)
 				for _, s := range others {
-					w.net.Cut(network.Link{From: lonely.ip, To: s.ip})
-					w.net.Cut(network.Link{From: s.ip, To: lonely.ip})
+					w.net.Cut(network.Link{From: isolated.ip, To: s.ip})
+					w.net.Cut(network.Link{From: s.ip, To: isolated.ip})
 				}
 
 				for range 20 {
-					w.agree(true, nodes...)
+					w.expectFlag(true, nodes...)
 					time.Sleep(time.Second)
 				}
 
 				w.put(`"defaultVariant": "off"`)
-				w.agree(false, others...)
-				w.agree(true, lonely)
+				w.expectFlag(false, others...)
+				w.expectFlag(true, isolated)
 				w.net.HealAll()
 
 				time.Sleep(maxWait)
-				if after := w.agree(false, nodes...); after == before {
+				if after := w.expectFlag(false, nodes...); after == before {
 					w.t.Errorf("got ETag %s after a change, want a new one", after)
 				}
 			})
@@ -136,11 +136,11 @@ func TestANodeThatIsCutOffServesItsLastFlags(t *testing.T) {
 	}
 }
 
-func TestANodeThatRestartsAloneServesItsLastFlags(t *testing.T) {
+func TestNodeRestartedWithoutQuorumServesLastKnownFlags(t *testing.T) {
 	withFlags(t, func(w *flagSite, nodes []*server) {
 		w.put(`"defaultVariant": "off"`)
 		w.put(`"defaultVariant": "on"`)
-		want := w.agree(true, nodes...)
+		want := w.expectFlag(true, nodes...)
 
 		for _, s := range nodes {
 			s.powerCut(0)
@@ -150,7 +150,7 @@ func TestANodeThatRestartsAloneServesItsLastFlags(t *testing.T) {
 			s.start()
 			for range 10 {
 				time.Sleep(2 * time.Second)
-				if got := w.agree(true, s); got != want {
+				if got := w.expectFlag(true, s); got != want {
 					w.t.Errorf("%s: got ETag %s, want %s as before", s.name, got, want)
 				}
 			}
@@ -169,7 +169,7 @@ func TestFlagsCanBeChangedRightAfterAnyNodeLosesPower(t *testing.T) {
 			w.put(`"defaultVariant": "on"`)
 			nodes[i].powerCut(0)
 			w.put(`"defaultVariant": "off"`)
-			w.agree(false, nodes[(i+1)%3], nodes[(i+2)%3])
+			w.expectFlag(false, nodes[(i+1)%3], nodes[(i+2)%3])
 		})
 	}
 }
@@ -198,7 +198,7 @@ func (w *flagSite) enabled() map[string][]int {
 }
 
 // In thomaspoignant/go-feature-flag#4630, a rollout went on growing after its end.
-func TestARolloutOfFlagsStopsAtItsEnd(t *testing.T) {
+func TestFlagRolloutStopsGrowingAfterLastStep(t *testing.T) {
 	testenv.Slow(t)
 	withFlags(t, func(w *flagSite, nodes []*server) {
 		want := []int{16, 22, 25, 29, 33, 34, 35, 36, 38, 39}
@@ -207,7 +207,7 @@ func TestARolloutOfFlagsStopsAtItsEnd(t *testing.T) {
 			begin.Format(time.RFC3339), begin.Add(time.Minute).Format(time.RFC3339)))
 
 		var before map[string][]int
-		look := func(at time.Duration) {
+		checkRollout := func(at time.Duration) {
 			now := w.enabled()
 			for who, got := range now {
 				lost := slices.ContainsFunc(before[who], func(user int) bool { return !slices.Contains(got, user) })
@@ -221,7 +221,7 @@ func TestARolloutOfFlagsStopsAtItsEnd(t *testing.T) {
 
 		for _, at := range []time.Duration{-4 * time.Second, 15 * time.Second, 30 * time.Second, 45 * time.Second, time.Minute, 10 * time.Minute} {
 			time.Sleep(time.Until(begin.Add(at)))
-			look(at)
+			checkRollout(at)
 		}
 
 		const late = 31 * time.Hour // too long to simulate, so all nodes' clocks jump
@@ -234,6 +234,6 @@ func TestARolloutOfFlagsStopsAtItsEnd(t *testing.T) {
 			w.t.Fatalf("the shard time is %v after the start, want %v", got, late)
 		}
 
-		look(late)
+		checkRollout(late)
 	})
 }

@@ -20,10 +20,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// ailments are faults that last until they are reverted.
-var ailments = []struct {
-	name  string
-	cause func(o *operator, s, other *server) (cure func())
+// lastingFaults are faults that last until they are reverted.
+var lastingFaults = []struct {
+	name   string
+	inject func(o *operator, s, other *server) (revert func())
 }{
 	{"none", func(*operator, *server, *server) func() { return func() {} }},
 	{"killed", func(_ *operator, s, _ *server) func() { s.kill(); return s.start }},
@@ -48,20 +48,21 @@ var ailments = []struct {
 	}},
 }
 
-// noticeTime is how long nodes may take to notice a fault that causes no error, such as a cut between two followers.
-const noticeTime = 15 * time.Second
+// faultDetectionTime is how long nodes may take to detect a fault that causes no error, such as a partition between two
+// followers.
+const faultDetectionTime = 15 * time.Second
 
-// Whenever health says that more nodes or a zone may fail, writes of every type succeed, before and after they do.
-// HEALTH_ROUNDS sets the number of situations for each cluster.
+// If the health report says that the cluster tolerates the loss of some nodes or of a zone, writes must succeed after that
+// loss. HEALTH_ROUNDS sets the number of fault scenarios for each cluster.
 func TestWhatHealthSaysMayFailMayFail(t *testing.T) {
 	testenv.Slow(t)
-	rounds, given := number(t, "HEALTH_ROUNDS")
-	if !given {
+	rounds, isSet := envNumber(t, "HEALTH_ROUNDS")
+	if !isSet {
 		rounds = 4
 	}
 
-	seed, given := number(t, "SIM_SEED")
-	if !given {
+	seed, isSet := envNumber(t, "SIM_SEED")
+	if !isSet {
 		seed = float64(rand.Uint32())
 	}
 
@@ -70,42 +71,43 @@ func TestWhatHealthSaysMayFailMayFail(t *testing.T) {
 		t.Run(fmt.Sprintf("%d nodes with SIM_SEED=%d", opts.Nodes, opts.Seed), func(t *testing.T) {
 			operate(t, opts, func(o *operator) {
 				rng := rand.New(rand.NewPCG(opts.Seed, uint64(opts.Nodes)))
-				promises := 0
+				checkedClaims := 0
 				for round := range int(rounds) {
-					promises += o.tryPromise(rng, min(round, 1+rng.IntN(2))) // the first round has no fault
+					checkedClaims += o.checkFaultTolerance(rng, min(round, 1+rng.IntN(2))) // the first round has no fault
 				}
 
-				if promises == 0 {
+				if checkedClaims == 0 {
 					t.Error("health never said that a node may fail")
 				}
 
-				t.Logf("%d promises in %v situations were kept", promises, rounds)
+				t.Logf("verified the reported fault tolerance in %d of %v scenarios", checkedClaims, rounds)
 			})
 		})
 	}
 }
 
-// tryPromise injects some faults and then stops the nodes that the health report says may fail. It returns 1 if it stopped any.
-func (o *operator) tryPromise(rng *rand.Rand, faults int) (promises int) {
+// checkFaultTolerance injects random faults, stops as many nodes as the health report says may fail, and checks that writes succeed. It
+// returns 1 if it stopped any node, and otherwise 0.
+func (o *operator) checkFaultTolerance(rng *rand.Rand, faults int) (checkedClaims int) {
 	servers := slices.Clone(o.list())
 	shuffle := func() { rng.Shuffle(len(servers), func(i, j int) { servers[i], servers[j] = servers[j], servers[i] }) }
 	shuffle()
 
 	var situation []string
-	var cures []func()
+	var reverts []func()
 	for i := range faults {
-		a := ailments[rng.IntN(len(ailments))]
-		situation, cures = append(situation, servers[i].name+": "+a.name), append(cures, a.cause(o, servers[i], servers[i+1]))
+		a := lastingFaults[rng.IntN(len(lastingFaults))]
+		situation, reverts = append(situation, servers[i].name+": "+a.name), append(reverts, a.inject(o, servers[i], servers[i+1]))
 	}
 
 	wrongClocks := strings.Count(strings.Join(situation, ""), "wrong clock")
-	time.Sleep(noticeTime)
+	time.Sleep(faultDetectionTime)
 	if rng.IntN(3) == 0 { // health must also be right while the cluster recovers
-		for _, cure := range cures {
-			cure()
+		for _, revert := range reverts {
+			revert()
 		}
 		situation = append(situation, "just cured")
-		cures = nil
+		reverts = nil
 		time.Sleep(time.Duration(rng.Int64N(int64(5 * time.Second))))
 	}
 
@@ -124,8 +126,8 @@ func (o *operator) tryPromise(rng *rand.Rand, faults int) (promises int) {
 				s.powerCut(50)
 			}
 
-			cures = append(cures, s.start)
-			promises = 1
+			reverts = append(reverts, s.start)
+			checkedClaims = 1
 		}
 
 		if err := o.writeEveryType(); err != nil {
@@ -133,8 +135,8 @@ func (o *operator) tryPromise(rng *rand.Rand, faults int) (promises int) {
 		}
 	}
 
-	for _, cure := range cures {
-		cure()
+	for _, revert := range reverts {
+		revert()
 	}
 
 	o.await("the cluster is healthy", func() bool {
@@ -145,10 +147,10 @@ func (o *operator) tryPromise(rng *rand.Rand, faults int) (promises int) {
 		}
 		return h.GetHealthy()
 	})
-	return promises
+	return checkedClaims
 }
 
-func TestNineNodesInThreeZonesLoseAnyZoneWithoutAFailedCall(t *testing.T) {
+func TestZoneOutageCausesNoFailedCalls(t *testing.T) {
 	testenv.Slow(t)
 	operate(t, Options{Nodes: 9, Begin: 3, Shards: 9, Zones: "aaabbbccc"}, func(o *operator) {
 		for range 6 { // in this order, the first five nodes are a bad choice of voters
@@ -178,7 +180,7 @@ func TestNineNodesInThreeZonesLoseAnyZoneWithoutAFailedCall(t *testing.T) {
 	})
 }
 
-func TestOnlyANodeThatMayBeCutOffIsNotReady(t *testing.T) {
+func TestOnlyPossiblyPartitionedNodeReportsNotReady(t *testing.T) {
 	testenv.Slow(t)
 	operate(t, Options{Nodes: 5, Shards: 8}, func(o *operator) {
 		all := o.list()
@@ -215,14 +217,14 @@ func TestOnlyANodeThatMayBeCutOffIsNotReady(t *testing.T) {
 		}
 
 		time.Sleep(30 * time.Second)
-		staysReady(all[:2]...) // nor has the catalog, but no other node is running
+		staysReady(all[:2]...) // the catalog has no majority either, but there is no better node to use
 	})
 }
 
 // The SDK retries an expensive read only if the first node fails a health check. A partitioned node stays ready for a while.
-func TestAnExpensiveReadSucceedsAlthoughItsNodeIsCutOffFromTheOthers(t *testing.T) {
+func TestExpensiveReadFailsOverFromPartitionedNode(t *testing.T) {
 	testenv.Slow(t)
-	const patience = 8 * time.Second // enough for an election with a split vote, and less than a node stays ready
+	const readTimeout = 8 * time.Second // enough for an election with a split vote, and less than a node stays ready
 
 	partitions := []struct {
 		name               string
@@ -234,17 +236,17 @@ func TestAnExpensiveReadSucceedsAlthoughItsNodeIsCutOffFromTheOthers(t *testing.
 			t.Run(p.name+", "+role, func(t *testing.T) {
 				operate(t, Options{Nodes: 5, Shards: 2}, func(o *operator) {
 					o.awaitReady() // until its first successful check, a node is not ready without a leader
-					first, other := o.askedFirst()
+					first, other := o.preferredServer()
 					leader := other.running().Node
 					if leads {
 						leader = first.running().Node
 					}
 
 					o.must(leader.Transfer(o.t.Context(), serve.CatalogGroup, leader.ID()))
-					o.passesAThoroughCheck() // otherwise the SDK would retry every slow call
+					o.expectThoroughCheckPasses() // otherwise the SDK would retry every slow call
 					defer o.cutOff(first, p.incoming, p.outgoing)()
 
-					ctx, cancel := context.WithTimeout(o.t.Context(), patience)
+					ctx, cancel := context.WithTimeout(o.t.Context(), readTimeout)
 					defer cancel()
 
 					for _, err := range o.sdk.Counters().List(ctx, "") {
@@ -256,8 +258,8 @@ func TestAnExpensiveReadSucceedsAlthoughItsNodeIsCutOffFromTheOthers(t *testing.
 	}
 }
 
-// passesAThoroughCheck fails the test unless the node that the SDK asks first passes a thorough health check.
-func (o *operator) passesAThoroughCheck() {
+// expectThoroughCheckPasses fails the test unless the node that the SDK asks first passes a thorough health check.
+func (o *operator) expectThoroughCheckPasses() {
 	ctx := metadata.AppendToOutgoingContext(o.t.Context(), pb.HeaderThorough, "yes")
 	health, err := grpc_health_v1.NewHealthClient(o.sdk.Conn()).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
 	if health.GetStatus() != grpc_health_v1.HealthCheckResponse_SERVING {
@@ -265,8 +267,9 @@ func (o *operator) passesAThoroughCheck() {
 	}
 }
 
-// askedFirst returns the server to which the SDK sends calls outside of frames, and another one that votes in the catalog.
-func (o *operator) askedFirst() (first, other *server) {
+// preferredServer returns the server to which the SDK first sends calls that do not use frames, and another server that votes in
+// the catalog.
+func (o *operator) preferredServer() (first, other *server) {
 	var asked peer.Peer
 	o.ok(pb.NewDataClient(o.sdk.Conn()).ClusterMap(o.t.Context(), &pb.ClusterMapRequest{}, grpc.Peer(&asked)))
 

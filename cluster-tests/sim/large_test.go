@@ -36,15 +36,15 @@ func (o *operator) logLength(s *server) uint64 {
 	return status.Last - status.First + 1
 }
 
-func TestLargeEntriesAreDeletedEarlyUnlessAReplicaLacksThem(t *testing.T) {
+func TestLargeEntriesAreTruncatedEarlyUnlessReplicaLags(t *testing.T) {
 	operate(t, Options{Nodes: 3, Shards: 1}, func(o *operator) {
-		const tasks, kept = 64, 24 // at most 2 MiB arrive between two deletions
+		const tasks, maxKept = 64, 24 // at most 2 MiB arrive between two log truncations
 		ids := o.enqueueLarge(nil, tasks)
 		time.Sleep(time.Second)
 
 		for _, s := range o.list() {
-			if n := o.logLength(s); n > kept {
-				t.Errorf("%s keeps %d entries that all replicas have, want at most %d", s.name, n, kept)
+			if n := o.logLength(s); n > maxKept {
+				t.Errorf("%s keeps %d entries that all replicas have, want at most %d", s.name, n, maxKept)
 			}
 		}
 
@@ -60,12 +60,12 @@ func TestLargeEntriesAreDeletedEarlyUnlessAReplicaLacksThem(t *testing.T) {
 	})
 }
 
-// The logs have only the last few tasks, so the states must have all others on disk. Each cut comes a little later after a
-// deletion.
+// The logs keep only the last few tasks, so the state machines must have all earlier tasks on disk. Each round cuts the power
+// a little later after a log truncation.
 func TestLargeTasksSurvivePowerCutsOfAllNodes(t *testing.T) {
 	testenv.Slow(t)
-	for _, survives := range []int{0, 50} {
-		t.Run(fmt.Sprintf("%d percent of unsynced data survive", survives), func(t *testing.T) {
+	for _, survivingPercent := range []int{0, 50} {
+		t.Run(fmt.Sprintf("%d percent of unsynced data survive", survivingPercent), func(t *testing.T) {
 			operate(t, Options{Nodes: 3, Shards: 1, Checksum: time.Hour}, func(o *operator) {
 				var ids []string
 				for round := range 6 {
@@ -73,7 +73,7 @@ func TestLargeTasksSurvivePowerCutsOfAllNodes(t *testing.T) {
 					time.Sleep(time.Duration(round) * time.Millisecond)
 
 					for _, s := range o.list() {
-						s.powerCut(survives)
+						s.powerCut(survivingPercent)
 					}
 
 					for _, s := range o.list() {

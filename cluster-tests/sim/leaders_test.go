@@ -13,71 +13,72 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// busy writes to all shards for a while, and calls meanwhile after each round.
-func (o *operator) busy(d time.Duration, meanwhile func()) {
+// writeFor writes to all shards for the duration d, and calls afterRound after each round of writes.
+func (o *operator) writeFor(d time.Duration, afterRound func()) {
 	o.t.Helper()
 	for begin := time.Now(); time.Since(begin) < d; time.Sleep(500 * time.Millisecond) {
 		for i := range 4 * o.opts.Shards {
 			o.ok(o.sdk.Counters().Add(o.t.Context(), fmt.Sprint("busy", i), 1))
 		}
-		meanwhile()
+		afterRound()
 	}
 }
 
+// leadsNothing returns a function that fails the test if s leads any group.
 func (o *operator) leadsNothing(s *server) func() {
 	return func() {
 		o.t.Helper()
-		if led := o.led(s); led > 0 {
+		if led := o.groupsLed(s); led > 0 {
 			o.t.Fatalf("%s leads %d groups, want none", s.name, led)
 		}
 	}
 }
 
-func TestLeadershipAvoidsASlowDisk(t *testing.T) {
+func TestLeadershipAvoidsSlowDisk(t *testing.T) {
 	testenv.Slow(t)
 	operate(t, Options{Nodes: 3, Shards: 3}, func(o *operator) {
 		slow := o.list()[0]
 		slow.currentDisk().Slow(200 * time.Millisecond)
-		o.busy(20*time.Second, func() {})
-		o.busy(40*time.Second, o.leadsNothing(slow))
+		o.writeFor(20*time.Second, func() {})
+		o.writeFor(40*time.Second, o.leadsNothing(slow))
 		if h := o.awaitIssue("disk_slow"); !h.Healthy {
 			t.Errorf("got %v, want only a warning", h)
 		}
 		slow.currentDisk().Slow(0)
-		o.busy(20*time.Second, func() {})
-		if o.led(slow) == 0 {
+		o.writeFor(20*time.Second, func() {})
+		if o.groupsLed(slow) == 0 {
 			t.Error("the node leads nothing although its disk is fast again")
 		}
 
 		for _, s := range o.list() {
 			s.currentDisk().Slow(200 * time.Millisecond)
 		}
-		o.busy(20*time.Second, func() {})
+		o.writeFor(20*time.Second, func() {})
 		before := o.terms()
-		if o.busy(40*time.Second, func() {}); o.terms() != before {
+		if o.writeFor(40*time.Second, func() {}); o.terms() != before {
 			t.Error("leaders keep changing while all disks are slow")
 		}
 	})
 }
 
-func TestANodeThatKeepsGoingAwayGetsNoLeadershipBack(t *testing.T) {
+func TestFlappingNodeDoesNotRegainLeadership(t *testing.T) {
 	testenv.Slow(t)
 	operate(t, Options{Nodes: 3, Shards: 3}, func(o *operator) {
 		flapping := o.list()[2]
-		o.await("the node leads", func() bool { return o.led(flapping) > 0 })
+		o.await("the node leads", func() bool { return o.groupsLed(flapping) > 0 })
 
 		for range 4 {
 			heal := o.isolate(flapping)
 			time.Sleep(5 * time.Second)
 			heal()
-			o.busy(14*time.Second, o.leadsNothing(flapping))
+			o.writeFor(14*time.Second, o.leadsNothing(flapping))
 		}
 
-		o.await("the node leads again", func() bool { return o.led(flapping) > 0 })
+		o.await("the node leads again", func() bool { return o.groupsLed(flapping) > 0 })
 	})
 }
 
-func TestOperatorsDecideWhereLeadersAre(t *testing.T) {
+func TestLeaderPlacementFollowsTransferDrainAndLeaderZone(t *testing.T) {
 	testenv.Slow(t)
 	operate(t, Options{Nodes: 3, Shards: 3, Zones: "abc"}, func(o *operator) {
 		ctx := o.t.Context()
@@ -85,35 +86,35 @@ func TestOperatorsDecideWhereLeadersAre(t *testing.T) {
 		for group := range uint32(4) {
 			o.ok(o.api.TransferLeader(ctx, &pb.TransferLeaderRequest{Shard: group, Node: "n2"}))
 		}
-		if time.Sleep(time.Minute); o.led(all[1]) != 4 {
-			t.Fatalf("n2 leads %d groups a minute after it got all 4", o.led(all[1]))
+		if time.Sleep(time.Minute); o.groupsLed(all[1]) != 4 {
+			t.Fatalf("n2 leads %d groups a minute after it got all 4", o.groupsLed(all[1]))
 		}
 
 		o.ok(o.api.Drain(ctx, &pb.DrainRequest{Node: "n2", Leaders: true}))
 		time.Sleep(10 * time.Second)
 		o.must(all[1].stop())
 		all[1].start()
-		o.busy(time.Minute, o.leadsNothing(all[1]))
+		o.writeFor(time.Minute, o.leadsNothing(all[1]))
 		if _, err := o.api.TransferLeader(ctx, &pb.TransferLeaderRequest{Shard: 1, Node: "n2"}); err == nil {
 			t.Error("a transfer to a drained node was accepted")
 		}
 		o.ok(o.api.Undrain(ctx, &pb.UndrainRequest{Node: "n2"}))
-		o.await("the transfers apply again", func() bool { return o.led(all[1]) == 4 })
+		o.await("the transfers apply again", func() bool { return o.groupsLed(all[1]) == 4 })
 
 		o.ok(o.api.Configure(ctx, &pb.ConfigureRequest{LeaderZone: new("c")}))
 		for group := range uint32(4) {
 			o.ok(o.api.TransferLeader(ctx, &pb.TransferLeaderRequest{Shard: group, Release: true}))
 		}
-		o.await("zone c leads all groups", func() bool { return o.led(all[2]) == 4 })
+		o.await("zone c leads all groups", func() bool { return o.groupsLed(all[2]) == 4 })
 		all[2].kill()
 		o.must(o.writeEveryType())
 		all[2].start()
 		o.ok(o.api.Configure(ctx, &pb.ConfigureRequest{LeaderZone: new("")}))
-		o.await("all nodes lead", func() bool { return !slices.ContainsFunc(all, func(s *server) bool { return o.led(s) == 0 }) })
+		o.await("all nodes lead", func() bool { return !slices.ContainsFunc(all, func(s *server) bool { return o.groupsLed(s) == 0 }) })
 	})
 }
 
-// slowestWrite returns the longest time that a write takes, among writes to all shards at the same time.
+// slowestWrite writes to all shards concurrently and returns the latency of the slowest write.
 func (o *operator) slowestWrite() time.Duration {
 	begin := time.Now()
 	var writes sync.WaitGroup
@@ -128,7 +129,7 @@ func (o *operator) slowestWrite() time.Duration {
 	return time.Since(begin)
 }
 
-func TestWritesResumeWithinHalfASecondAfterAProcessDies(t *testing.T) {
+func TestWritesResumeWithinHalfSecondAfterProcessDies(t *testing.T) {
 	testenv.Slow(t)
 	for _, nodes := range []int{3, 5} {
 		operate(t, Options{Nodes: nodes, Shards: 3}, func(o *operator) {
@@ -147,7 +148,7 @@ func TestWritesResumeWithinHalfASecondAfterAProcessDies(t *testing.T) {
 	}
 }
 
-func TestAFlakyLinkCausesNoElection(t *testing.T) {
+func TestFlakyLinkCausesNoElection(t *testing.T) {
 	testenv.Slow(t)
 	operate(t, Options{Nodes: 3, Shards: 1}, func(o *operator) {
 		time.Sleep(time.Minute) // until leadership is balanced
@@ -159,7 +160,7 @@ func TestAFlakyLinkCausesNoElection(t *testing.T) {
 		for round := range 40 {
 			o.net.Refuse(link, round%2 == 0) // like a firewall, which makes the leader look dead to one follower
 			o.net.Reset(follower.ip, leader.ip)
-			o.busy(time.Second, func() {})
+			o.writeFor(time.Second, func() {})
 		}
 
 		if after := o.terms(); after != before {
@@ -188,9 +189,9 @@ func TestLatenciesBetweenRegions(t *testing.T) {
 			}
 		}
 
-		far, err := o.Dial(ctx, clientIPs[1])
+		remoteSDK, err := o.Dial(ctx, clientIPs[1])
 		o.must(err)
-		defer far.Close()
+		defer remoteSDK.Close()
 
 		measure := func(what string, sdk *client.Client) (write time.Duration) {
 			var writes, reads time.Duration
@@ -212,31 +213,31 @@ func TestLatenciesBetweenRegions(t *testing.T) {
 		time.Sleep(time.Minute)
 		measure("leaders spread", o.sdk)
 		o.ok(o.api.Configure(ctx, &pb.ConfigureRequest{LeaderZone: new("a")}))
-		o.await("zone a leads all groups", func() bool { return o.led(all[0]) == 4 })
+		o.await("zone a leads all groups", func() bool { return o.groupsLed(all[0]) == 4 })
 
 		before := o.terms()
 		if near := measure("caller in the leaders' zone", o.sdk); near > roundTrip*5/4 {
 			t.Errorf("a write in the leaders' zone takes %v, want one round trip", near)
 		}
 
-		if remote := measure("caller in another zone", far); remote > 2*roundTrip*5/4 {
+		if remote := measure("caller in another zone", remoteSDK); remote > 2*roundTrip*5/4 {
 			t.Errorf("a write from another zone takes %v, want two round trips", remote)
 		}
 		if h := o.health(); !h.Healthy || !h.GetZoneMayFail() || o.terms() != before {
-			t.Errorf("got health {%v} and %d elections, want a calm and healthy cluster", h, o.terms()-before)
+			t.Errorf("got health {%v} and %d elections, want a healthy cluster and no elections", h, o.terms()-before)
 		}
 
-		for _, end := range []struct {
+		for _, failure := range []struct {
 			how string
 			do  func()
 		}{{"its process is killed", func() { all[0].kill() }}, {"it is cut off", func() { all[0].powerCut(0) }}} {
-			end.do()
+			failure.do()
 			begin := time.Now()
-			o.ok(far.Counters().Add(ctx, "k0", 1))
-			t.Logf("the leaders' zone fails, and %s: a write from another zone takes %v", end.how, time.Since(begin).Round(10*time.Millisecond))
+			o.ok(remoteSDK.Counters().Add(ctx, "k0", 1))
+			t.Logf("the leaders' zone fails, and %s: a write from another zone takes %v", failure.how, time.Since(begin).Round(10*time.Millisecond))
 			all[0].start()
-			o.await("zone a leads all groups again", func() bool { return o.led(all[0]) == 4 })
-			o.ok(far.Counters().Add(ctx, "k0", 1))
+			o.await("zone a leads all groups again", func() bool { return o.groupsLed(all[0]) == 4 })
+			o.ok(remoteSDK.Counters().Add(ctx, "k0", 1))
 		}
 	})
 }

@@ -22,14 +22,14 @@ const (
 	oldTarget  = "https://old.example/"
 )
 
-// site is three nodes with the link /docs, which was visited once on each of them.
+// site is a fixture with three nodes and an HTTP client. withLink creates the link /docs and visits it once on each node.
 type site struct {
 	*Cluster
 	t    *testing.T
 	http *http.Transport
 }
 
-func withLink(t *testing.T, scene func(w *site, nodes []*server)) {
+func withLink(t *testing.T, test func(w *site, nodes []*server)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := New(Options{Seed: 1, Nodes: 3, Shards: 1, TrailingEntries: 4096, Logger: slog.New(slog.DiscardHandler)})
 		ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
@@ -44,7 +44,7 @@ func withLink(t *testing.T, scene func(w *site, nodes []*server)) {
 		w := &site{c, t, &http.Transport{DialContext: func(ctx context.Context, _, addr string) (net.Conn, error) { return host.Dial(ctx, addr) }}}
 		w.change(c.list()[0], "POST", "", `{"alias": "docs", "long_url": "`+oldTarget+`"}`)
 		w.expect(http.StatusFound, oldTarget, c.list()...)
-		scene(w, c.list())
+		test(w, c.list())
 
 		w.http.CloseIdleConnections()
 		if err := c.Stop(); err != nil {
@@ -54,18 +54,19 @@ func withLink(t *testing.T, scene func(w *site, nodes []*server)) {
 }
 
 func (w *site) send(s *server, method, path, body string) (status int, location string) {
-	q, _ := http.NewRequestWithContext(w.t.Context(), method, fmt.Sprint("http://", s.ip, ":", httpPort, path), strings.NewReader(body))
-	q.Header.Set("Content-Type", "application/json")
-	r, err := w.http.RoundTrip(q)
+	req, _ := http.NewRequestWithContext(w.t.Context(), method, fmt.Sprint("http://", s.ip, ":", httpPort, path), strings.NewReader(body))
+	req.Header.Set("Content-Type", "application/json")
+	resp, err := w.http.RoundTrip(req)
 	if err != nil {
 		w.t.Errorf("%s %s on %s: %v", method, path, s.name, err)
 		return 0, ""
 	}
-	defer r.Body.Close()
-	_, _ = io.Copy(io.Discard, r.Body)
-	return r.StatusCode, r.Header.Get("Location")
+	defer resp.Body.Close()
+	_, _ = io.Copy(io.Discard, resp.Body)
+	return resp.StatusCode, resp.Header.Get("Location")
 }
 
+// change sends a write request to the links API of s, and expects status 200.
 func (w *site) change(s *server, method, path, body string) {
 	w.t.Helper()
 	if status, _ := w.send(s, method, "/api/v1/links"+path, body); status != http.StatusOK {
@@ -73,6 +74,7 @@ func (w *site) change(s *server, method, path, body string) {
 	}
 }
 
+// expect visits /docs on each of the given nodes, and checks the status and the Location header.
 func (w *site) expect(status int, location string, on ...*server) {
 	w.t.Helper()
 	for _, s := range on {
@@ -89,7 +91,7 @@ func (w *site) warm(nodes ...*server) {
 	time.Sleep(staleBound / 10)
 }
 
-func TestADeletedAliasIsFreeOnEveryNode(t *testing.T) {
+func TestDeletedAliasIsFreeOnEveryNode(t *testing.T) {
 	withLink(t, func(w *site, nodes []*server) {
 		w.warm(nodes...)
 		w.change(nodes[0], "DELETE", "/docs", "")
@@ -103,52 +105,52 @@ func TestADeletedAliasIsFreeOnEveryNode(t *testing.T) {
 	})
 }
 
-func TestLimitsThatAreAddedToALinkApplyOnEveryNode(t *testing.T) {
+func TestLinkClickLimitAndExpiryUpdatesApplyOnEveryNode(t *testing.T) {
 	withLink(t, func(w *site, nodes []*server) {
 		w.warm(nodes...) // six clicks so far
 		w.change(nodes[0], "PATCH", "/docs", `{"max_clicks": 2}`)
 		w.expect(http.StatusGone, "", nodes...)
 
-		end := time.Now().Add(2 * time.Second)
-		w.change(nodes[1], "PATCH", "/docs", fmt.Sprintf(`{"max_clicks": 8, "expires_at": %q}`, end.Format(time.RFC3339Nano)))
+		expiry := time.Now().Add(2 * time.Second)
+		w.change(nodes[1], "PATCH", "/docs", fmt.Sprintf(`{"max_clicks": 8, "expires_at": %q}`, expiry.Format(time.RFC3339Nano)))
 		w.expect(http.StatusFound, oldTarget, nodes[2])
-		time.Sleep(time.Until(end) + 100*time.Millisecond)
+		time.Sleep(time.Until(expiry) + 100*time.Millisecond)
 		w.expect(http.StatusGone, "", nodes...)
 		w.change(nodes[2], "PATCH", "/docs", `{"max_clicks": null, "expires_at": null}`)
 		w.expect(http.StatusFound, oldTarget, nodes...)
 	})
 }
 
-func TestANodeThatIsCutOffStopsRedirectingAfterATakedown(t *testing.T) {
+func TestPartitionedNodeStopsRedirectingAfterTakedown(t *testing.T) {
 	for i := range 3 { // one of them leads the shard
 		t.Run(fmt.Sprint("n", i+1), func(t *testing.T) {
 			withLink(t, func(w *site, nodes []*server) {
-				lonely := nodes[i]
+				isolated := nodes[i]
 				others := []*server{nodes[(i+1)%3], nodes[(i+2)%3]}
 				w.warm(nodes...)
 
-				led := w.leader(1) == lonely
+				wasLeader := w.leader(1) == isolated
 				for _, s := range others {
-					w.net.Cut(network.Link{From: lonely.ip, To: s.ip})
-					w.net.Cut(network.Link{From: s.ip, To: lonely.ip})
+					w.net.Cut(network.Link{From: isolated.ip, To: s.ip})
+					w.net.Cut(network.Link{From: s.ip, To: isolated.ip})
 				}
 
 				var visiting sync.WaitGroup
 				for n := range 20 {
 					visiting.Go(func() {
 						time.Sleep(staleBound + time.Duration(n)*staleBound/2)
-						w.expect(http.StatusServiceUnavailable, "", lonely)
+						w.expect(http.StatusServiceUnavailable, "", isolated)
 					})
 				}
 
-				w.expect(http.StatusFound, oldTarget, lonely) // from its copy
-				if led {
+				w.expect(http.StatusFound, oldTarget, isolated) // from its copy
+				if wasLeader {
 					time.Sleep(5 * time.Second) // for an election
 				}
 
 				w.change(others[0], "POST", "/docs/takedown", `{"reason": "phishing"}`)
 				w.expect(http.StatusGone, "", others...)
-				w.expect(http.StatusServiceUnavailable, "", lonely)
+				w.expect(http.StatusServiceUnavailable, "", isolated)
 				visiting.Wait()
 
 				w.net.HealAll()

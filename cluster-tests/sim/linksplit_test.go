@@ -23,8 +23,8 @@ func TestLinksAreCreatedRenamedAndTakenDownWhileShardsSplit(t *testing.T) {
 		defer sdk.Close()
 		var writers sync.WaitGroup
 		var stop atomic.Bool
-		made := make([][]string, 4)
-		for i := range made {
+		created := make([][]string, 4)
+		for i := range created {
 			writers.Go(func() {
 				for ; !stop.Load(); time.Sleep(5 * time.Millisecond) {
 					l, err := sdk.Links().Create(ctx, &links.CreateRequest{LongUrl: oldTarget, UserId: "alice"})
@@ -36,7 +36,7 @@ func TestLinksAreCreatedRenamedAndTakenDownWhileShardsSplit(t *testing.T) {
 						t.Error(err)
 						return
 					}
-					made[i] = append(made[i], l.ShortCode)
+					created[i] = append(created[i], l.ShortCode)
 				}
 			})
 		}
@@ -60,7 +60,7 @@ func TestLinksAreCreatedRenamedAndTakenDownWhileShardsSplit(t *testing.T) {
 				t.Error(err)
 			}
 		}
-		want := slices.Sorted(slices.Values(slices.Concat(made...)))
+		want := slices.Sorted(slices.Values(slices.Concat(created...)))
 		if slices.Sort(got); len(want) == 0 || !slices.Equal(got, want) {
 			t.Errorf("the %d links found are not the %d created", len(got), len(want))
 		}

@@ -20,7 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-func (s *workerScene) putInboxTemplate() *notifications.Notifications {
+func (s *workerFixture) putInboxTemplate() *notifications.Notifications {
 	api := s.consumer.Notifications()
 	_, err := api.PutTemplate(s.t.Context(), &notifications.Template{
 		TemplateId: "note", Channels: []string{notifications.InApp}, Content: []*notifications.Content{{Body: "Hello"}},
@@ -29,21 +29,21 @@ func (s *workerScene) putInboxTemplate() *notifications.Notifications {
 	return api
 }
 
-// killLeaderOf kills the leader of a key while its responses are lost, and starts it again.
-func (s *workerScene) killLeaderOf(key string) {
+// killLeaderOf drops responses for a moment, kills the leader of the key's shard, and restarts that node.
+func (s *workerFixture) killLeaderOf(key string) {
 	shard, _ := s.list()[0].running().Node.ShardOf(key)
 	leader := s.leader(shard)
-	end := s.dropResponses()
+	stopDropping := s.dropResponses()
 	time.Sleep(50 * time.Millisecond)
 	leader.kill()
-	end()
+	stopDropping()
 	time.Sleep(3 * time.Second)
 	leader.start()
 	s.must(s.WaitHealthy(s.t.Context()))
 }
 
-func TestACapHoldsForSendsThroughAllNodesWhileTheLeaderIsKilled(t *testing.T) {
-	withWorker(t, 3, func(s *workerScene) {
+func TestFrequencyCapHoldsAcrossNodesAndLeaderKill(t *testing.T) {
+	withWorker(t, 3, func(s *workerFixture) {
 		ctx := s.t.Context()
 		api := s.putInboxTemplate()
 		s.must(api.PutPreferences(ctx, "ann", &notifications.Preference{Category: "*", Channel: "*", Settings: &notifications.Settings{FrequencyCap: 3}}))
@@ -82,11 +82,11 @@ func TestACapHoldsForSendsThroughAllNodesWhileTheLeaderIsKilled(t *testing.T) {
 	})
 }
 
-// With BULK_USERS=100000, it takes a few minutes.
-func TestABulkSendReachesEachUserOnceThroughAKillAndASplit(t *testing.T) {
+// BULK_USERS sets the number of recipients. With 100000, the test takes a few minutes.
+func TestBulkSendReachesEachUserOnceAcrossLeaderKillAndSplit(t *testing.T) {
 	testenv.Slow(t)
 	users, _ := strconv.Atoi(cmp.Or(os.Getenv("BULK_USERS"), "8000"))
-	withWorker(t, 3, func(s *workerScene) {
+	withWorker(t, 3, func(s *workerFixture) {
 		ctx := s.t.Context()
 		api := s.putInboxTemplate()
 
@@ -113,11 +113,11 @@ func TestABulkSendReachesEachUserOnceThroughAKillAndASplit(t *testing.T) {
 			time.Sleep(time.Millisecond)
 		}
 
-		reached := status().TotalRecipients
+		recipientsBeforeFaults := status().TotalRecipients
 		var splitting sync.WaitGroup
 		splitting.Go(func() { // the job is in the first shard now
 			if _, err := s.list()[0].running().Node.Split(ctx, 1, "test"); err != nil {
-				s.t.Log("the caller of the split has got:", err)
+				s.t.Log("Split returned:", err)
 			}
 		})
 
@@ -130,8 +130,8 @@ func TestABulkSendReachesEachUserOnceThroughAKillAndASplit(t *testing.T) {
 		}
 
 		shards := len(s.list()[0].running().Node.Topology().Shards)
-		if got := status(); int(got.TotalRecipients) != users || int(got.Deliveries[0].Delivered) != users || int(reached) > users/2 || shards != 4 {
-			s.t.Errorf("got {%v} in %d shards, with %d recipients before the faults; want %d items in 4 shards", got, shards, reached, users)
+		if got := status(); int(got.TotalRecipients) != users || int(got.Deliveries[0].Delivered) != users || int(recipientsBeforeFaults) > users/2 || shards != 4 {
+			s.t.Errorf("got {%v} in %d shards, with %d recipients before the faults; want %d items in 4 shards", got, shards, recipientsBeforeFaults, users)
 		}
 
 		eachUser(func(user string) error {
@@ -152,23 +152,23 @@ func keyInSlot(slot uint16) string {
 	}
 }
 
-func TestAJobCanBeCancelledWhileAnyNodeIsCutOff(t *testing.T) {
-	withWorker(t, 3, func(s *workerScene) {
+func TestJobCanBeCancelledWhileAnyNodeIsCutOff(t *testing.T) {
+	withWorker(t, 3, func(s *workerFixture) {
 		ctx := s.t.Context()
 		api := s.putInboxTemplate()
 		o := &operator{Cluster: s.Cluster, t: s.t}
-		for _, cut := range s.list() {
+		for _, isolated := range s.list() {
 			job, err := api.Send(ctx, notifications.Message{Template: "note", At: time.Now().Add(time.Hour)}, "ann", "bob")
 			s.must(err)
 
 			// The SDK begins with the node that is then cut off.
-			sdk, err := client.Dial(ctx, client.Config{Addrs: []string{fmt.Sprintf("%s:%d", cut.ip, grpcPort)}, Dial: s.net.Host("10.0.2.1").Dial})
+			sdk, err := client.Dial(ctx, client.Config{Addrs: []string{fmt.Sprintf("%s:%d", isolated.ip, grpcPort)}, Dial: s.net.Host("10.0.2.1").Dial})
 			s.must(err)
 			defer sdk.Close()
 
-			heal := o.isolate(cut)
+			heal := o.isolate(isolated)
 			if status, err := sdk.Notifications().Cancel(ctx, job.JobId); status.GetStatus() != "cancelled" {
-				s.t.Errorf("without %s: got {%v} and %v, want a cancelled job", cut.ip, status, err)
+				s.t.Errorf("without %s: got {%v} and %v, want a cancelled job", isolated.ip, status, err)
 			}
 
 			heal()

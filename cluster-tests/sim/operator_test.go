@@ -22,7 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
 )
 
-// operator has a cluster without load, and looks at it only through the API.
+// operator is a fixture with a cluster without background load, an SDK and a client for the cluster API.
 type operator struct {
 	*Cluster
 	t      *testing.T
@@ -31,7 +31,7 @@ type operator struct {
 	writes int
 }
 
-// operate runs a test in virtual time, on a healthy cluster with a policy for every client of the resource api.
+// operate runs a test in virtual time, on a healthy cluster with the rate-limit policy "api" (2 requests in 2 s).
 func operate(t *testing.T, o Options, test func(o *operator)) {
 	synctest.Test(t, func(t *testing.T) {
 		o.Seed, o.TrailingEntries, o.Logger = max(o.Seed, 1), 4096, slog.New(slog.DiscardHandler)
@@ -70,6 +70,7 @@ func (o *operator) must(err error) {
 	}
 }
 
+// ok discards the result of a call and fails the test if the call returned an error.
 func (o *operator) ok(_ any, err error) {
 	o.t.Helper()
 	o.must(err)
@@ -81,12 +82,12 @@ func (o *operator) health() *pb.ClusterHealth {
 	return h
 }
 
-// await waits up to two minutes until something is true.
+// await polls done until it returns true, and fails the test after two minutes. what describes the condition.
 func (o *operator) await(what string, done func() bool) {
 	o.t.Helper()
 	for begin := time.Now(); !done(); time.Sleep(500 * time.Millisecond) {
 		if time.Since(begin) > 2*time.Minute {
-			o.t.Fatalf("waited in vain until %s; health: %v", what, o.health())
+			o.t.Fatalf("timed out waiting until %s; health: %v", what, o.health())
 		}
 	}
 }
@@ -96,7 +97,8 @@ func (o *operator) awaitHealthy() {
 	o.await("the cluster is healthy", func() bool { return o.health().GetHealthy() })
 }
 
-// awaitReady waits until each node has been ready once. Until then, a healthy cluster's change of leaders makes it wait.
+// awaitReady waits until each node has been ready once. Before that point, even an ordinary leader change delays a node's
+// readiness.
 func (o *operator) awaitReady() {
 	o.t.Helper()
 	for _, s := range o.list() {
@@ -117,26 +119,27 @@ func (o *operator) awaitIssue(kind string) (h *pb.ClusterHealth) {
 	return h
 }
 
+// check performs a rate-limit check against the policy "api".
 func (o *operator) check(ctx context.Context, client string) (limits.Decision, error) {
 	return o.sdk.Limits().Check(ctx, limits.Request{Client: client, Policies: []string{"api"}})
 }
 
-// writeEveryType writes each data type, with enough keys to reach all shards.
+// writeEveryType writes limits, sessions, links, queues and counters, with enough keys to reach all shards, and then one flag.
 func (o *operator) writeEveryType() error {
 	ctx, cancel := context.WithTimeout(o.t.Context(), 5*time.Minute)
 	defer cancel()
 
 	var errs []error
-	note := func(_ any, err error) { errs = append(errs, err) }
+	collect := func(_ any, err error) { errs = append(errs, err) }
 	for range 3 * o.opts.Shards {
 		o.writes++
 		key := fmt.Sprint("k", o.writes)
-		note(o.check(ctx, key))
-		note(o.sdk.Sessions().Create(ctx, sessions.Login{UserID: key}))
-		note(o.sdk.Links().Create(ctx, &links.CreateRequest{LongUrl: "https://example.com/" + key}))
-		note(o.sdk.Queues().Enqueue(ctx, queues.NewTask{Queue: key}))
+		collect(o.check(ctx, key))
+		collect(o.sdk.Sessions().Create(ctx, sessions.Login{UserID: key}))
+		collect(o.sdk.Links().Create(ctx, &links.CreateRequest{LongUrl: "https://example.com/" + key}))
+		collect(o.sdk.Queues().Enqueue(ctx, queues.NewTask{Queue: key}))
 
-		note(o.sdk.Counters().Add(ctx, key, 1))
+		collect(o.sdk.Counters().Add(ctx, key, 1))
 		if err := errors.Join(errs...); err != nil {
 			return err
 		}
@@ -152,8 +155,8 @@ func (o *operator) inZone(zone rune) []*server {
 	return slices.DeleteFunc(slices.Clone(o.list()), func(s *server) bool { return s.zone != string(zone) })
 }
 
-// led returns how many groups a server leads, including the catalog.
-func (o *operator) led(s *server) (groups int) {
+// groupsLed returns how many groups a server leads, including the catalog.
+func (o *operator) groupsLed(s *server) (groups int) {
 	for group := range o.opts.Shards + 1 {
 		if s.leads(group) {
 			groups++
@@ -165,7 +168,7 @@ func (o *operator) led(s *server) (groups int) {
 // isolate cuts a server off from the others, until heal is called.
 func (o *operator) isolate(s *server) (heal func()) { return o.cutOff(s, true, true) }
 
-// cutOff is like isolate, but can leave one direction open.
+// cutOff cuts the incoming links of a server, its outgoing links, or both, until heal is called.
 func (o *operator) cutOff(s *server, incoming, outgoing bool) (heal func()) {
 	var links []network.Link
 	for _, other := range o.list() {

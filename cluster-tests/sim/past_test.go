@@ -11,7 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/node"
 )
 
-// replaceDisk gives a stopped server another disk, and starts it. It returns the reason why its node then stops.
+// replaceDisk starts a stopped server with the disk d. It returns the fatal error with which the node then stops, or nil if
+// the node is still running after 30 s.
 func (o *operator) replaceDisk(s *server, d *disk.Disk) error {
 	stopped := make(chan error, 1)
 	s.expectedFatal.Store(&stopped)
@@ -30,7 +31,7 @@ func (o *operator) replaceDisk(s *server, d *disk.Disk) error {
 	}
 }
 
-func TestANodeWhoseDiskWasPutBackStopsBeforeItLosesWrites(t *testing.T) {
+func TestNodeWithRolledBackDiskStopsBeforeLosingWrites(t *testing.T) {
 	testenv.Slow(t)
 	for name, restart := range map[string]bool{"snapshot of a stopped node": true, "snapshot of a running node": false} {
 		t.Run(name, func(t *testing.T) {
@@ -44,7 +45,7 @@ func TestANodeWhoseDiskWasPutBackStopsBeforeItLosesWrites(t *testing.T) {
 				o.awaitHealthy()
 				time.Sleep(time.Second) // so that the node's greeting reaches the other follower
 				if !restart {
-					o.busy(12*time.Second, func() {})
+					o.writeFor(12*time.Second, func() {})
 				}
 				o.must(all[1].stop())
 				o.ok(o.sdk.Counters().Add(o.t.Context(), "acknowledged", 20))
@@ -67,7 +68,7 @@ func TestANodeWhoseDiskWasPutBackStopsBeforeItLosesWrites(t *testing.T) {
 	}
 }
 
-func TestAFounderWithoutItsDiskStopsWhateverItsClockSays(t *testing.T) {
+func TestWipedBootstrapNodeStopsDespiteClockSkew(t *testing.T) {
 	testenv.Slow(t)
 	operate(t, Options{Nodes: 3, Shards: 1}, func(o *operator) {
 		all := o.list()
@@ -81,7 +82,7 @@ func TestAFounderWithoutItsDiskStopsWhateverItsClockSays(t *testing.T) {
 	})
 }
 
-func TestAFounderThatHasLostItsDiskStopsAndTheOthersGoOn(t *testing.T) {
+func TestWipedBootstrapNodeStopsAndClusterKeepsServing(t *testing.T) {
 	testenv.Slow(t)
 	operate(t, Options{Nodes: 3, Shards: 1}, func(o *operator) {
 		all := o.list()

@@ -16,7 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
 )
 
-func TestALongPollWorksAtANodeWithoutAReplica(t *testing.T) {
+func TestLongPollWorksAtNodeWithoutReplica(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := New(Options{Seed: 1, Nodes: 4, Shards: 1, TrailingEntries: 4096, Logger: slog.New(slog.DiscardHandler)})
 		ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
@@ -32,24 +32,24 @@ func TestALongPollWorksAtANodeWithoutAReplica(t *testing.T) {
 		host := c.net.Host(clientIPs[0])
 		web := &http.Transport{DisableKeepAlives: true, DialContext: func(ctx context.Context, _, addr string) (net.Conn, error) { return host.Dial(ctx, addr) }}
 		post := func(s *server, verb, body string) string {
-			q, _ := http.NewRequestWithContext(t.Context(), http.MethodPost, fmt.Sprintf("http://%s:%d/api/v1/queues/q/%s", s.ip, httpPort, verb), strings.NewReader(body))
-			r, err := web.RoundTrip(q)
+			req, _ := http.NewRequestWithContext(t.Context(), http.MethodPost, fmt.Sprintf("http://%s:%d/api/v1/queues/q/%s", s.ip, httpPort, verb), strings.NewReader(body))
+			httpResp, err := web.RoundTrip(req)
 			if err != nil {
 				return err.Error()
 			}
-			defer r.Body.Close()
-			text, _ := io.ReadAll(r.Body)
+			defer httpResp.Body.Close()
+			text, _ := io.ReadAll(httpResp.Body)
 			return string(text)
 		}
-		outsider := c.list()[slices.IndexFunc(c.list(), func(s *server) bool {
+		nonReplica := c.list()[slices.IndexFunc(c.list(), func(s *server) bool {
 			_, has := s.running().Node.Group(1)
 			return !has
 		})]
-		poll := func(name, want string, within time.Duration, meanwhile func()) {
+		poll := func(name, want string, within time.Duration, whilePolling func()) {
 			resp := make(chan string, 1)
-			go func() { resp <- post(outsider, "lease", `{"wait_seconds":60,"lease_seconds":3600}`) }()
+			go func() { resp <- post(nonReplica, "lease", `{"wait_seconds":60,"lease_seconds":3600}`) }()
 			time.Sleep(time.Second)
-			meanwhile()
+			whilePolling()
 
 			begin := time.Now()
 			if got := <-resp; !strings.Contains(got, want) || time.Since(begin) > within {
@@ -62,8 +62,8 @@ func TestALongPollWorksAtANodeWithoutAReplica(t *testing.T) {
 		poll("longer than the timeouts of HTTP", none, 2*time.Second, func() { time.Sleep(58 * time.Second) })
 		poll("new task", task, soon, enqueue)
 		leader := c.leader(1)
-		c.net.Cut(network.Link{From: outsider.ip, To: leader.ip})
-		c.net.Cut(network.Link{From: leader.ip, To: outsider.ip})
+		c.net.Cut(network.Link{From: nonReplica.ip, To: leader.ip})
+		c.net.Cut(network.Link{From: leader.ip, To: nonReplica.ip})
 		poll("cut off from the leader", task, 3*time.Second, func() {
 			time.Sleep(2 * time.Second)
 			enqueue()
@@ -75,7 +75,7 @@ func TestALongPollWorksAtANodeWithoutAReplica(t *testing.T) {
 			enqueue()
 		})
 		poll("shutdown", none, soon, func() {
-			if err := outsider.stop(); err != nil {
+			if err := nonReplica.stop(); err != nil {
 				t.Error(err)
 			}
 		})

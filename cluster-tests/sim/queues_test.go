@@ -19,14 +19,14 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// This runs one seed after another, from SIM_SEED on, until TASKS tasks have been checked.
+// This test runs consecutive seeds, starting at SIM_SEED, until TASKS tasks have been checked.
 func TestManyTasks(t *testing.T) {
-	want, ok := number(t, "TASKS")
+	want, ok := envNumber(t, "TASKS")
 	if !ok {
 		t.Skip("takes ten minutes or more: run make sim-tasks")
 	}
 
-	first, _ := number(t, "SIM_SEED")
+	first, _ := envNumber(t, "SIM_SEED")
 	sum := newTotals()
 	for seed := cmp.Or(uint64(first), uint64(time.Now().Unix())); sum.sum.Looked[tasks.Followed] < int(want) && !t.Failed(); seed++ {
 		opts := FromSeed(seed)
@@ -39,12 +39,12 @@ func TestManyTasks(t *testing.T) {
 		simulate(t, opts, fmt.Sprint("make sim-tasks SIM_SEED=", seed), sum)
 	}
 
-	sum.used = cpu()
+	sum.cpuTime = processCPUTime()
 	t.Log("\n" + sum.page())
 }
 
 // Workers complete their tasks within 20 ms of the end of the lease, and the leader is killed twice.
-func TestEitherCompletionOrExpiryOfALeaseWinsForGood(t *testing.T) {
+func TestLeaseCompletionAndExpiryAreMutuallyExclusive(t *testing.T) {
 	testenv.Slow(t)
 	const total, workers, batch = 10_000, 10, 100
 	synctest.Test(t, func(t *testing.T) {

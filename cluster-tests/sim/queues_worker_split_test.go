@@ -10,8 +10,9 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// moveQueue splits the shard of the queue q. Its slot is so high that it goes to the new shard twice in a row.
-func (s *workerScene) moveQueue() {
+// moveQueue splits the shard of the queue "q". The queue's slot is high enough to move to the new shard in two consecutive
+// splits.
+func (s *workerFixture) moveQueue() {
 	s.t.Helper()
 	ctx, cancel := context.WithTimeout(s.t.Context(), time.Minute)
 	defer cancel()
@@ -26,8 +27,8 @@ func (s *workerScene) moveQueue() {
 	}
 }
 
-func TestAWorkerKeepsItsLeasesAndRunsEachTaskOnceAcrossSplits(t *testing.T) {
-	withWorker(t, 3, func(s *workerScene) {
+func TestWorkerKeepsItsLeasesAndRunsEachTaskOnceAcrossSplits(t *testing.T) {
+	withWorker(t, 3, func(s *workerFixture) {
 		var runs atomic.Int64
 		s.run(s.worker(queues.WorkerConfig{Lease: 6 * time.Second}, func(ctx context.Context, task *queues.Task) error {
 			if runs.Add(1); task.Type == "long" {
@@ -52,8 +53,8 @@ func TestAWorkerKeepsItsLeasesAndRunsEachTaskOnceAcrossSplits(t *testing.T) {
 	})
 }
 
-func TestWaitOutlastsASplitAndTheChildFiresSchedulesAndFinishesJobs(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
+func TestWaitSchedulesAndJobsSurviveSplit(t *testing.T) {
+	withWorker(t, 1, func(s *workerFixture) {
 		ctx, cancel := context.WithTimeout(s.t.Context(), 40*time.Second)
 		defer cancel()
 

@@ -22,8 +22,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// workerScene is a cluster with a producer and a worker on different hosts.
-type workerScene struct {
+// workerFixture is a fixture with a cluster and two SDKs on different hosts: a producer and a consumer, which runs the workers.
+type workerFixture struct {
 	*Cluster
 	t        *testing.T
 	producer *queues.Queues
@@ -31,10 +31,10 @@ type workerScene struct {
 }
 
 // withWorker runs a test in virtual time. The cluster has a shard for each node.
-func withWorker(t *testing.T, nodes int, scene func(s *workerScene)) {
+func withWorker(t *testing.T, nodes int, test func(s *workerFixture)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := New(Options{Seed: 1, Nodes: nodes, Shards: uint32(nodes), TrailingEntries: 4096, Logger: slog.New(slog.DiscardHandler)})
-		s := &workerScene{Cluster: c, t: t}
+		s := &workerFixture{Cluster: c, t: t}
 		ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
 		defer cancel()
 
@@ -49,18 +49,18 @@ func withWorker(t *testing.T, nodes int, scene func(s *workerScene)) {
 		}
 
 		s.producer, s.consumer = dial(clientIPs[0]).Queues(), dial(clientIPs[1])
-		scene(s)
+		test(s)
 	})
 }
 
-func (s *workerScene) must(err error) {
+func (s *workerFixture) must(err error) {
 	s.t.Helper()
 	if err != nil {
 		s.t.Fatal(err)
 	}
 }
 
-func (s *workerScene) enqueue(t queues.NewTask) string {
+func (s *workerFixture) enqueue(t queues.NewTask) string {
 	s.t.Helper()
 	id, err := s.producer.Enqueue(s.t.Context(), t)
 	s.must(err)
@@ -68,7 +68,7 @@ func (s *workerScene) enqueue(t queues.NewTask) string {
 }
 
 // fill enqueues n tasks and returns the id of the last one.
-func (s *workerScene) fill(queue string, n int) string {
+func (s *workerFixture) fill(queue string, n int) string {
 	s.t.Helper()
 	results, err := s.producer.EnqueueBatch(s.t.Context(), queue, make([]queues.NewTask, n))
 	s.must(err)
@@ -76,7 +76,7 @@ func (s *workerScene) fill(queue string, n int) string {
 }
 
 // worker returns a worker, by default for the queue "q".
-func (s *workerScene) worker(cfg queues.WorkerConfig, h queues.Handler) *queues.Worker {
+func (s *workerFixture) worker(cfg queues.WorkerConfig, h queues.Handler) *queues.Worker {
 	if cfg.Queues == nil {
 		cfg.Queues = []string{"q"}
 	}
@@ -88,7 +88,7 @@ func (s *workerScene) worker(cfg queues.WorkerConfig, h queues.Handler) *queues.
 }
 
 // run starts a worker. It stops at the end of the test, or when stop is called.
-func (s *workerScene) run(w *queues.Worker) (stop func() error) {
+func (s *workerFixture) run(w *queues.Worker) (stop func() error) {
 	ctx, cancel := context.WithCancel(s.t.Context())
 	var running sync.WaitGroup
 	var err error
@@ -102,28 +102,28 @@ func (s *workerScene) run(w *queues.Worker) (stop func() error) {
 	}
 }
 
-// expect waits for a task to be in a state.
-func (s *workerScene) expect(id string, state queues.State, attempt int, within time.Duration) *queues.Task {
+// expect waits until a task has the given state and attempt number, and returns the task. It fails the test on a timeout.
+func (s *workerFixture) expect(id string, state queues.State, attempt int, within time.Duration) *queues.Task {
 	s.t.Helper()
-	for end := time.Now().Add(within); ; time.Sleep(100 * time.Millisecond) {
+	for deadline := time.Now().Add(within); ; time.Sleep(100 * time.Millisecond) {
 		task, err := s.producer.Task(s.t.Context(), id)
 		s.must(err)
 		if task.State == state && task.Attempt == attempt {
 			return task
 		}
-		if time.Now().After(end) {
+		if time.Now().After(deadline) {
 			s.t.Fatalf("task of type %q: got %s with attempt %d and error %q, want %s with attempt %d", task.Type, task.State, task.Attempt, task.Error, state, attempt)
 		}
 	}
 }
 
 // disconnect silently cuts the worker off from a server.
-func (s *workerScene) disconnect(from *server) {
+func (s *workerFixture) disconnect(from *server) {
 	s.net.Cut(network.Link{From: clientIPs[1], To: from.ip})
 	s.net.Cut(network.Link{From: from.ip, To: clientIPs[1]})
 }
 
-func (s *workerScene) leaderOf(queue string) *server {
+func (s *workerFixture) leaderOf(queue string) *server {
 	return s.leader(s.consumer.Conn().(*conn.Conn).ShardOf(queue))
 }
 
@@ -132,7 +132,7 @@ func sleepingHandler(d time.Duration) queues.Handler {
 }
 
 // blockingHandler returns a handler that waits for its context, and a function that checks why the context has ended.
-func (s *workerScene) blockingHandler() (h queues.Handler, endedWith func(error)) {
+func (s *workerFixture) blockingHandler() (h queues.Handler, expectCause func(error)) {
 	var cause atomic.Pointer[error]
 	cause.Store(new(error))
 
@@ -150,8 +150,8 @@ func (s *workerScene) blockingHandler() (h queues.Handler, endedWith func(error)
 	}
 }
 
-func TestWorkerReportsHowAHandlerEnded(t *testing.T) {
-	broken := errors.New("broken")
+func TestWorkerMapsHandlerOutcomeToTaskState(t *testing.T) {
+	errHandler := errors.New("broken")
 	cases := map[string]struct {
 		do      func(*queues.Task) error
 		state   queues.State
@@ -160,13 +160,13 @@ func TestWorkerReportsHowAHandlerEnded(t *testing.T) {
 	}{
 		"success":       {func(*queues.Task) error { return nil }, queues.Completed, 1, ""},
 		"changed task":  {func(t *queues.Task) error { *t = queues.Task{}; return nil }, queues.Completed, 1, ""},
-		"error":         {func(*queues.Task) error { return broken }, queues.Retrying, 1, "broken"},
+		"error":         {func(*queues.Task) error { return errHandler }, queues.Retrying, 1, "broken"},
 		"binary error":  {func(*queues.Task) error { return errors.New(strings.Repeat("a\xff", 1<<18)) }, queues.Retrying, 1, "a?"},
 		"nil pointer":   {func(*queues.Task) error { return (*url.Error)(nil) }, queues.Retrying, 1, "panic"},
 		"panic":         {func(*queues.Task) error { panic("boom") }, queues.Retrying, 1, "panic: boom"},
 		"goexit":        {func(*queues.Task) error { runtime.Goexit(); return nil }, queues.Retrying, 1, "Goexit"},
-		"permanent":     {func(*queues.Task) error { return fmt.Errorf("send: %w", queues.Permanent(broken)) }, queues.Dead, 1, "send: broken"},
-		"retry after":   {func(*queues.Task) error { return queues.RetryAfter(broken, 0) }, queues.Dead, 3, "broken"},
+		"permanent":     {func(*queues.Task) error { return fmt.Errorf("send: %w", queues.Permanent(errHandler)) }, queues.Dead, 1, "send: broken"},
+		"retry after":   {func(*queues.Task) error { return queues.RetryAfter(errHandler, 0) }, queues.Dead, 3, "broken"},
 		"postpone":      {func(*queues.Task) error { return queues.Postpone(time.Hour) }, queues.Scheduled, 0, ""},
 		"endless delay": {func(*queues.Task) error { return queues.Postpone(1<<63 - 1) }, queues.Retrying, 1, "delay was rejected"},
 		"full result":   {func(t *queues.Task) error { t.Result = make([]byte, 200_000); return nil }, queues.Completed, 1, ""},
@@ -174,7 +174,7 @@ func TestWorkerReportsHowAHandlerEnded(t *testing.T) {
 		"bad follow-up": {func(t *queues.Task) error { t.FollowUps = []queues.NewTask{{Priority: 11}}; return nil }, queues.Dead, 1, "priority"},
 	}
 
-	withWorker(t, 1, func(s *workerScene) {
+	withWorker(t, 1, func(s *workerFixture) {
 		s.run(s.worker(queues.WorkerConfig{Concurrency: 1}, func(_ context.Context, t *queues.Task) error {
 			return cases[string(t.Payload)].do(t)
 		}))
@@ -191,7 +191,7 @@ func TestWorkerReportsHowAHandlerEnded(t *testing.T) {
 }
 
 func TestWorkerRoutesByTypeThroughMiddleware(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
+	withWorker(t, 1, func(s *workerFixture) {
 		w := s.worker(queues.WorkerConfig{}, nil)
 		for _, mark := range []byte("12") {
 			w.Use(func(next queues.Handler) queues.Handler {
@@ -220,8 +220,8 @@ func TestWorkerRoutesByTypeThroughMiddleware(t *testing.T) {
 	})
 }
 
-func TestWorkerPassesTheTraceToFollowUps(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
+func TestWorkerPassesTraceToFollowUps(t *testing.T) {
+	withWorker(t, 1, func(s *workerFixture) {
 		s.run(s.worker(queues.WorkerConfig{}, func(_ context.Context, t *queues.Task) error {
 			t.FollowUps = []queues.NewTask{{Queue: "next"}}
 			return nil
@@ -237,8 +237,8 @@ func TestWorkerPassesTheTraceToFollowUps(t *testing.T) {
 	})
 }
 
-func TestWorkersShareAPeriodicTask(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
+func TestWorkersSharePeriodicTask(t *testing.T) {
+	withWorker(t, 1, func(s *workerFixture) {
 		var runs atomic.Int32
 		for range 3 {
 			cfg := queues.WorkerConfig{Schedules: []queues.NewSchedule{{Name: "tick", Cron: "@every 5s"}}}
@@ -252,8 +252,8 @@ func TestWorkersShareAPeriodicTask(t *testing.T) {
 	})
 }
 
-func TestWorkerUsesItsConcurrencyAndNoMore(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
+func TestWorkerRespectsConcurrencyLimit(t *testing.T) {
+	withWorker(t, 1, func(s *workerFixture) {
 		s.fill("a", 20)
 		s.fill("b", 2)
 
@@ -273,8 +273,8 @@ func TestWorkerUsesItsConcurrencyAndNoMore(t *testing.T) {
 	})
 }
 
-func TestWorkerServesQueuesInTurnsOrInOrder(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
+func TestWorkerServesQueuesRoundRobinOrInStrictOrder(t *testing.T) {
+	withWorker(t, 1, func(s *workerFixture) {
 		for strict, want := range map[bool][]string{true: {"aaabbb"}, false: {"ababab", "bababa"}} {
 			s.fill("b", 3)
 			s.fill("a", 3)
@@ -291,8 +291,8 @@ func TestWorkerServesQueuesInTurnsOrInOrder(t *testing.T) {
 	})
 }
 
-func TestWorkerServesMoreQueuesThanAConnectionHasStreams(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
+func TestWorkerServesMoreQueuesThanConnectionHasStreams(t *testing.T) {
+	withWorker(t, 1, func(s *workerFixture) {
 		var cfg queues.WorkerConfig
 		for i := range 270 {
 			cfg.Queues = append(cfg.Queues, fmt.Sprint("q", i))
@@ -316,16 +316,16 @@ func TestWorkerServesMoreQueuesThanAConnectionHasStreams(t *testing.T) {
 	})
 }
 
-func TestWorkerKeepsTheLeaseOfALongTask(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
+func TestWorkerKeepsLeaseOfLongTask(t *testing.T) {
+	withWorker(t, 1, func(s *workerFixture) {
 		s.run(s.worker(queues.WorkerConfig{Lease: time.Second}, sleepingHandler(5*time.Second)))
 		s.expect(s.fill("q", 1), queues.Completed, 1, 6*time.Second)
 	})
 }
 
-func TestWorkerStopsACancelledTaskAndFreesItsGroup(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
-		h, endedWith := s.blockingHandler()
+func TestWorkerStopsCancelledTaskAndFreesItsGroup(t *testing.T) {
+	withWorker(t, 1, func(s *workerFixture) {
+		h, expectCause := s.blockingHandler()
 		s.run(s.worker(queues.WorkerConfig{Lease: 9 * time.Second, StopTimeout: -1}, h))
 		first := s.enqueue(queues.NewTask{Queue: "q", Group: "g"})
 		second := s.enqueue(queues.NewTask{Queue: "q", Group: "g"})
@@ -334,35 +334,35 @@ func TestWorkerStopsACancelledTaskAndFreesItsGroup(t *testing.T) {
 		_, err := s.producer.Cancel(s.t.Context(), first)
 		s.must(err)
 		s.expect(second, queues.Running, 1, 4*time.Second)
-		endedWith(queues.ErrCancelled)
+		expectCause(queues.ErrCancelled)
 	})
 }
 
-func TestWorkerReportsATimeoutAsAFailure(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
-		h, endedWith := s.blockingHandler()
+func TestWorkerReportsTimeoutAsFailure(t *testing.T) {
+	withWorker(t, 1, func(s *workerFixture) {
+		h, expectCause := s.blockingHandler()
 		s.run(s.worker(queues.WorkerConfig{Lease: time.Second}, h))
 		id := s.enqueue(queues.NewTask{Queue: "q", Timeout: 3 * time.Second, Backoff: &queues.Backoff{Initial: time.Hour}})
 		s.expect(id, queues.Retrying, 1, 4*time.Second)
-		endedWith(context.DeadlineExceeded)
+		expectCause(context.DeadlineExceeded)
 	})
 }
 
-func TestWorkerStopsAHandlerBeforeOthersCanLeaseItsTask(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
-		h, endedWith := s.blockingHandler()
+func TestWorkerStopsHandlerBeforeOthersCanLeaseItsTask(t *testing.T) {
+	withWorker(t, 1, func(s *workerFixture) {
+		h, expectCause := s.blockingHandler()
 		s.run(s.worker(queues.WorkerConfig{Lease: 3 * time.Second}, h))
 		s.fill("q", 1)
 		time.Sleep(1500 * time.Millisecond)
 		s.disconnect(s.leaderOf("q"))
 		s.must(s.producer.Wait(s.t.Context(), queues.LeaseRequest{Queue: "q"}))
-		endedWith(queues.ErrLeaseLost)
+		expectCause(queues.ErrLeaseLost)
 	})
 }
 
 func TestWorkerStopFinishesOrReleasesTasks(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
-		h, endedWith := s.blockingHandler()
+	withWorker(t, 1, func(s *workerFixture) {
+		h, expectCause := s.blockingHandler()
 		w := s.worker(queues.WorkerConfig{Lease: time.Second, StopTimeout: 5 * time.Second}, h)
 		w.Handle("short", sleepingHandler(4*time.Second))
 
@@ -373,12 +373,12 @@ func TestWorkerStopFinishesOrReleasesTasks(t *testing.T) {
 		s.must(stop())
 		s.expect(short, queues.Completed, 1, 0)
 		s.expect(long, queues.Ready, 0, 0)
-		endedWith(queues.ErrStopped)
+		expectCause(queues.ErrStopped)
 	})
 }
 
-func TestWorkerStopDoesNotWaitForAStuckHandler(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
+func TestWorkerStopDoesNotWaitForStuckHandler(t *testing.T) {
+	withWorker(t, 1, func(s *workerFixture) {
 		id := s.fill("q", 1)
 		stop := s.run(s.worker(queues.WorkerConfig{StopTimeout: -1}, func(context.Context, *queues.Task) error {
 			<-s.t.Context().Done()
@@ -394,8 +394,8 @@ func TestWorkerStopDoesNotWaitForAStuckHandler(t *testing.T) {
 	})
 }
 
-func TestWorkerReleasesALeaseThatArrivesDuringTheStop(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
+func TestWorkerReleasesLeaseThatArrivesDuringStop(t *testing.T) {
+	withWorker(t, 1, func(s *workerFixture) {
 		id, err := s.consumer.Queues().Enqueue(s.t.Context(), queues.NewTask{Queue: "q"}) // also opens the stream
 		s.must(err)
 		s.net.Cut(network.Link{From: s.leaderOf("q").ip, To: clientIPs[1]})
@@ -408,8 +408,8 @@ func TestWorkerReleasesALeaseThatArrivesDuringTheStop(t *testing.T) {
 	})
 }
 
-func TestWorkerCompletesATaskAfterAnOutage(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
+func TestWorkerCompletesTaskAfterOutage(t *testing.T) {
+	withWorker(t, 1, func(s *workerFixture) {
 		id := s.fill("q", 1)
 		s.run(s.worker(queues.WorkerConfig{Lease: time.Minute}, sleepingHandler(2*time.Second)))
 		time.Sleep(time.Second)
@@ -428,8 +428,8 @@ func TestWorkerCompletesATaskAfterAnOutage(t *testing.T) {
 	})
 }
 
-func TestWorkerServesOtherQueuesWhileAShardIsSilent(t *testing.T) {
-	withWorker(t, 3, func(s *workerScene) {
+func TestWorkerServesOtherQueuesWhileShardIsSilent(t *testing.T) {
+	withWorker(t, 3, func(s *workerFixture) {
 		other := "q"
 		for i := 0; s.leaderOf(other) == s.leaderOf("q") || s.leaderOf(other) == nil || s.leaderOf("q") == nil; i++ {
 			time.Sleep(10 * time.Second) // until leadership is balanced
@@ -445,8 +445,8 @@ func TestWorkerServesOtherQueuesWhileAShardIsSilent(t *testing.T) {
 	})
 }
 
-func TestWorkerThatIsIdleFindsANewLeader(t *testing.T) {
-	withWorker(t, 3, func(s *workerScene) {
+func TestWorkerFindsNewLeaderWhileIdle(t *testing.T) {
+	withWorker(t, 3, func(s *workerFixture) {
 		time.Sleep(10 * time.Second) // until leadership is balanced
 		s.run(s.worker(queues.WorkerConfig{}, sleepingHandler(0)))
 		time.Sleep(time.Second)
@@ -457,7 +457,7 @@ func TestWorkerThatIsIdleFindsANewLeader(t *testing.T) {
 }
 
 func TestWorkerReturnsErrorsThatRetriesCannotFix(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
+	withWorker(t, 1, func(s *workerFixture) {
 		ctx, cancel := context.WithTimeout(s.t.Context(), time.Minute)
 		defer cancel()
 
@@ -477,8 +477,8 @@ func TestWorkerReturnsErrorsThatRetriesCannotFix(t *testing.T) {
 	})
 }
 
-func TestWorkerGivesAHungTaskOnlyOneSlot(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
+func TestWorkerGivesHungTaskOnlyOneSlot(t *testing.T) {
+	withWorker(t, 1, func(s *workerFixture) {
 		var started atomic.Int32
 		stop := s.run(s.worker(queues.WorkerConfig{Concurrency: 2}, func(_ context.Context, task *queues.Task) error {
 			if task.Type == "hung" {
@@ -503,8 +503,8 @@ func TestWorkerGivesAHungTaskOnlyOneSlot(t *testing.T) {
 	})
 }
 
-func TestWorkerKeepsWorkThatEndedDuringAnOutageLongerThanItsLease(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
+func TestWorkerCompletesTaskAfterOutageLongerThanLease(t *testing.T) {
+	withWorker(t, 1, func(s *workerFixture) {
 		s.run(s.worker(queues.WorkerConfig{Lease: 5 * time.Second}, sleepingHandler(2*time.Second)))
 		id := s.enqueue(queues.NewTask{Queue: "q", MaxAttempts: 1})
 		s.expect(id, queues.Running, 1, time.Second)
@@ -517,8 +517,8 @@ func TestWorkerKeepsWorkThatEndedDuringAnOutageLongerThanItsLease(t *testing.T) 
 	})
 }
 
-func TestWorkerDoesNotTakeOverTheScheduleOfAnotherQueue(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
+func TestWorkerDoesNotTakeOverScheduleOfAnotherQueue(t *testing.T) {
+	withWorker(t, 1, func(s *workerFixture) {
 		cleanup := []queues.NewSchedule{{Name: "cleanup", Cron: "@daily"}}
 		s.run(s.worker(queues.WorkerConfig{Schedules: cleanup}, sleepingHandler(0)))
 		time.Sleep(time.Second)
@@ -530,8 +530,8 @@ func TestWorkerDoesNotTakeOverTheScheduleOfAnotherQueue(t *testing.T) {
 	})
 }
 
-func TestFieldsOfABackoffThatAreLeftOutTakeTheDefaults(t *testing.T) {
-	withWorker(t, 1, func(s *workerScene) {
+func TestUnsetBackoffFieldsUseDefaults(t *testing.T) {
+	withWorker(t, 1, func(s *workerFixture) {
 		s.run(s.worker(queues.WorkerConfig{}, func(context.Context, *queues.Task) error { return errors.New("broken") }))
 		id := s.enqueue(queues.NewTask{Queue: "q", Backoff: &queues.Backoff{Max: 5 * time.Minute}})
 		time.Sleep(2 * time.Second)

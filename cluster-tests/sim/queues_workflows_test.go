@@ -16,7 +16,7 @@ import (
 )
 
 // withTwoSDKs runs a test on three nodes with two shards.
-func withTwoSDKs(t *testing.T, scene func(ctx context.Context, t *testing.T, c *Cluster, sdks [2]*queues.Queues)) {
+func withTwoSDKs(t *testing.T, test func(ctx context.Context, t *testing.T, c *Cluster, sdks [2]*queues.Queues)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := New(Options{Seed: 1, Nodes: 3, Shards: 2, TrailingEntries: 4096, Logger: slog.New(slog.DiscardHandler)})
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
@@ -42,7 +42,7 @@ func withTwoSDKs(t *testing.T, scene func(ctx context.Context, t *testing.T, c *
 			sdks[i] = sdk.Queues()
 		}
 
-		scene(ctx, t, c, sdks)
+		test(ctx, t, c, sdks)
 	})
 }
 
@@ -59,7 +59,7 @@ func killLeaderOf(c *Cluster, key string) {
 	}
 }
 
-func TestTwoProcessesThatRegisterAScheduleGetOneRunForEachTime(t *testing.T) {
+func TestScheduleRegisteredTwiceFiresOncePerOccurrence(t *testing.T) {
 	withTwoSDKs(t, func(ctx context.Context, t *testing.T, c *Cluster, sdks [2]*queues.Queues) {
 		start := time.Now().Truncate(time.Minute)
 		var registering sync.WaitGroup
@@ -93,7 +93,7 @@ func TestTwoProcessesThatRegisterAScheduleGetOneRunForEachTime(t *testing.T) {
 	})
 }
 
-func TestWorkflowsAndFollowUpsSurviveTheDeathOfLeaders(t *testing.T) {
+func TestWorkflowsAndFollowUpsSurviveLeaderKills(t *testing.T) {
 	withTwoSDKs(t, func(ctx context.Context, t *testing.T, c *Cluster, sdks [2]*queues.Queues) {
 		sdk := sdks[0]
 		var chain []queues.NewTask

@@ -23,7 +23,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// disaster is a cluster that loses nodes, with an SDK that runs all the time.
+// disaster is a fixture for disaster recovery: a cluster that loses nodes, and an SDK that stays open throughout.
 type disaster struct {
 	*Cluster
 	t   *testing.T
@@ -31,7 +31,7 @@ type disaster struct {
 	sdk *client.Client
 }
 
-func withDisaster(t *testing.T, o Options, scene func(t *testing.T, d *disaster)) {
+func withDisaster(t *testing.T, o Options, test func(t *testing.T, d *disaster)) {
 	synctest.Test(t, func(t *testing.T) {
 		o.Seed, o.TrailingEntries, o.Checksum, o.Logger = 1, 4096, time.Hour, slog.New(slog.DiscardHandler)
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
@@ -46,7 +46,7 @@ func withDisaster(t *testing.T, o Options, scene func(t *testing.T, d *disaster)
 		d.sdk, err = d.Dial(ctx, clientIPs[0])
 		d.must(err)
 		defer d.sdk.Close()
-		scene(t, d)
+		test(t, d)
 	})
 }
 
@@ -57,7 +57,7 @@ func (d *disaster) must(err error) {
 	}
 }
 
-// cutPower stops servers when they have all writes so far, and waits for elections.
+// cutPower waits for pending writes to replicate, cuts the power of the servers, and waits for elections.
 func (d *disaster) cutPower(servers ...*server) {
 	time.Sleep(time.Second)
 	for _, s := range servers {
@@ -66,7 +66,7 @@ func (d *disaster) cutPower(servers ...*server) {
 	time.Sleep(20 * time.Second)
 }
 
-// recoverWith stops all servers, and recovers and starts the survivors.
+// recoverWith stops all servers, runs offline recovery on the survivors, and restarts them. It returns the recovery plan.
 func (d *disaster) recoverWith(survivors ...*server) *recovery.Plan {
 	d.t.Helper()
 	d.cutPower(d.list()...)
@@ -105,6 +105,7 @@ func (d *disaster) recoverWith(survivors ...*server) *recovery.Plan {
 	return plan
 }
 
+// growBack adds and starts servers until the cluster has enough nodes for its replication factor.
 func (d *disaster) growBack() {
 	d.t.Helper()
 	for len(d.list()) < replicas {
@@ -134,7 +135,7 @@ func (d *disaster) lease(queue string) *queues.Task {
 	return tasks[0]
 }
 
-func TestOneSurvivorOfThreeContinuesWithoutTracesOfLostWrites(t *testing.T) {
+func TestRecoveryFromOneSurvivorLeavesNoTraceOfLostWrites(t *testing.T) {
 	withDisaster(t, Options{Nodes: 3, Shards: 1, Encrypted: true}, func(t *testing.T, d *disaster) {
 		survivor, lost := d.list()[2], d.list()[:2]
 		site := flagSite{site{d.Cluster, t, nil}, d.sdk.Flags("default")}
@@ -200,36 +201,36 @@ func TestOneSurvivorOfThreeContinuesWithoutTracesOfLostWrites(t *testing.T) {
 	})
 }
 
-func TestEachShardContinuesFromItsBestSurvivor(t *testing.T) {
+func TestRecoveryUsesMostRecentSurvivingReplicaOfEachShard(t *testing.T) {
 	testenv.Slow(t)
 	for name, survivors := range map[string]int{"the catalog has a majority": 3, "a shard has no replica": 2} {
 		t.Run(name, func(t *testing.T) {
 			withDisaster(t, Options{Nodes: 5, Shards: 5}, func(t *testing.T, d *disaster) {
-				holds := func(s *server, shard uint32) int {
+				replicaCount := func(s *server, shard uint32) int {
 					if _, ok := s.running().Node.Group(shard); ok {
 						return 1
 					}
 					return 0
 				}
 
-				left := slices.SortedStableFunc(slices.Values(d.list()), func(a, b *server) int { return holds(a, 1) - holds(b, 1) })[:survivors]
+				surviving := slices.SortedStableFunc(slices.Values(d.list()), func(a, b *server) int { return replicaCount(a, 1) - replicaCount(b, 1) })[:survivors]
 				copies := make(map[uint32]int)
-				kept := make(map[string]bool)
+				wantKept := make(map[string]bool)
 				for shard := uint32(1); shard <= 5; shard++ {
-					for _, s := range left {
-						copies[shard] += holds(s, shard)
+					for _, s := range surviving {
+						copies[shard] += replicaCount(s, shard)
 					}
 					_, id := d.enqueue(shard)
-					kept[id] = copies[shard] > 0
+					wantKept[id] = copies[shard] > 0
 				}
 
-				d.cutPower(left[0])
+				d.cutPower(surviving[0])
 				for shard := range copies {
 					_, id := d.enqueue(shard)
-					kept[id] = slices.ContainsFunc(left[1:], func(s *server) bool { return holds(s, shard) > 0 })
+					wantKept[id] = slices.ContainsFunc(surviving[1:], func(s *server) bool { return replicaCount(s, shard) > 0 })
 				}
 
-				plan := d.recoverWith(left...)
+				plan := d.recoverWith(surviving...)
 				if got := plan.Groups[0].Loss; (got == recovery.Nothing) != (survivors == 3) {
 					t.Errorf("with %d of 5 voters, the catalog may lose: %s", survivors, got)
 				}
@@ -240,12 +241,12 @@ func TestEachShardContinuesFromItsBestSurvivor(t *testing.T) {
 						t.Errorf("shard %d may lose %s, want %s", g.ID, g.Loss, want)
 					}
 					_, id := d.enqueue(g.ID)
-					if _, used := kept[id]; used {
+					if _, used := wantKept[id]; used {
 						t.Errorf("the id %s was used again", id)
 					}
 				}
 
-				for id, want := range kept {
+				for id, want := range wantKept {
 					if _, err := d.sdk.Queues().Task(d.ctx, id); (err == nil) != want || (!want && !strings.Contains(err.Error(), "not found")) {
 						t.Errorf("task %s: got error %v, want it kept: %v", id, err, want)
 					}

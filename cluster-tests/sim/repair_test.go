@@ -12,8 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/node/placement"
 )
 
-// scene runs a test on a healthy cluster in virtual time, without load.
-func scene(t *testing.T, nodes int, play func(t *testing.T, ctx context.Context, c *Cluster)) {
+// withIdleCluster runs a test on a healthy cluster in virtual time, without load.
+func withIdleCluster(t *testing.T, nodes int, test func(t *testing.T, ctx context.Context, c *Cluster)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := New(Options{Seed: 1, Nodes: nodes, Shards: 4, TrailingEntries: 4096, Logger: slog.New(slog.DiscardHandler)})
 		ctx, cancel := context.WithTimeout(context.Background(), time.Hour)
@@ -23,27 +23,27 @@ func scene(t *testing.T, nodes int, play func(t *testing.T, ctx context.Context,
 			t.Fatal(err)
 		}
 
-		play(t, ctx, c)
+		test(t, ctx, c)
 		if err := c.Stop(); err != nil {
 			t.Error(err)
 		}
 	})
 }
 
-// lose takes a server out of the cluster for good, without notice.
-func lose(c *Cluster, s *server) (nodeID string) {
+// killPermanently kills a server permanently, without draining it first.
+func killPermanently(c *Cluster, s *server) (nodeID string) {
 	nodeID = s.running().Node.ID()
 	c.retire(s)
 	s.kill()
 	return nodeID
 }
 
-// within fails the test if ok does not become true in time.
-func within(t *testing.T, d time.Duration, what string, ok func() bool) {
+// eventually fails the test if ok does not become true in time.
+func eventually(t *testing.T, d time.Duration, what string, ok func() bool) {
 	t.Helper()
 	for begin := time.Now(); !ok(); time.Sleep(100 * time.Millisecond) {
 		if time.Since(begin) > d {
-			t.Fatalf("not within %v: %s", d, what)
+			t.Fatalf("timed out after %v waiting for: %s", d, what)
 		}
 	}
 }
@@ -53,37 +53,37 @@ func topology(c *Cluster) *catalog.Topology { return c.list()[0].running().Node.
 // An operator can replace the disks of several nodes, one after another, without losing data.
 func TestWipedNodesAreReplacedUnderTheirNames(t *testing.T) {
 	testenv.Slow(t)
-	scene(t, 3, func(t *testing.T, ctx context.Context, c *Cluster) {
+	withIdleCluster(t, 3, func(t *testing.T, ctx context.Context, c *Cluster) {
 		for _, name := range []string{"n3", "n2"} {
 			for _, s := range c.list() {
 				if s.node == name {
-					lose(c, s)
+					killPermanently(c, s)
 				}
 			}
 
 			next := c.addServer()
 			next.node = name
 			next.start()
-			within(t, 20*time.Second, "all replicas on three nodes", func() bool { return c.checkHealth() == nil })
+			eventually(t, 20*time.Second, "all replicas on three nodes", func() bool { return c.checkHealth() == nil })
 		}
 	})
 }
 
 // Clients see nothing worse than an election while nodes join, drain, leave and are replaced, and other nodes are killed meanwhile.
-func TestNoCallFailsWhileNodesComeAndGo(t *testing.T) {
+func TestNoCallFailsDuringMembershipChurn(t *testing.T) {
 	testenv.Slow(t)
-	scene(t, 3, func(t *testing.T, ctx context.Context, c *Cluster) {
-		end := steadyLoad(ctx, t, c, 5*time.Second)
-		busy, cancel := context.WithTimeout(ctx, 30*time.Second)
+	withIdleCluster(t, 3, func(t *testing.T, ctx context.Context, c *Cluster) {
+		stopLoad := steadyLoad(ctx, t, c, 5*time.Second)
+		churnCtx, cancel := context.WithTimeout(ctx, 30*time.Second)
 		defer cancel()
 
 		n := newNemesis(c)
-		c.churn(busy, n)
-		end()
+		c.churn(churnCtx, n)
+		stopLoad()
 
 		changes := n.applied["a node joins"] + n.applied["a node is drained and removed"] + n.applied["a machine is lost and replaced"]
 		if changes < 3 {
-			t.Errorf("only %d changes", changes)
+			t.Errorf("got %d membership changes, want at least 3", changes)
 		}
 
 		for _, v := range c.recordedViolations() {
@@ -93,31 +93,31 @@ func TestNoCallFailsWhileNodesComeAndGo(t *testing.T) {
 }
 
 // Machines that are lost for good, one after another, are replaced without an operator.
-func TestFiveNodesThatLoseTwoRepairThemselves(t *testing.T) {
+func TestClusterReplacesReplicasOfLostNodes(t *testing.T) {
 	testenv.Slow(t)
-	const after = 40 * time.Second
-	scene(t, 5, func(t *testing.T, ctx context.Context, c *Cluster) {
-		err := c.list()[0].running().Node.Configure(ctx, catalog.SetCluster{RepairAfter: after.Milliseconds(), Reason: "test"})
+	const repairAfter = 40 * time.Second
+	withIdleCluster(t, 5, func(t *testing.T, ctx context.Context, c *Cluster) {
+		err := c.list()[0].running().Node.Configure(ctx, catalog.SetCluster{RepairAfter: repairAfter.Milliseconds(), Reason: "test"})
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		for range 2 {
-			id := lose(c, c.list()[len(c.list())-1])
-			time.Sleep(after / 2)
+			id := killPermanently(c, c.list()[len(c.list())-1])
+			time.Sleep(repairAfter / 2)
 			if placement.Replicas(topology(c), id) == 0 {
 				t.Fatal("its replicas were moved although the node may still come back")
 			}
 
-			within(t, 2*time.Minute, "no replica on the lost node, and all elsewhere", func() bool {
-				return placement.Replicas(topology(c), id) == 0 && !short(topology(c))
+			eventually(t, 2*time.Minute, "no replica on the lost node, and all elsewhere", func() bool {
+				return placement.Replicas(topology(c), id) == 0 && !hasIncompleteShard(topology(c))
 			})
 		}
 	})
 }
 
-// short reports whether a shard has too few or too many replicas, or some that do not vote.
-func short(t *catalog.Topology) bool {
+// hasIncompleteShard reports whether a shard has too few or too many replicas, or some that do not vote.
+func hasIncompleteShard(t *catalog.Topology) bool {
 	for _, s := range t.Shards {
 		if len(s.Replicas) != t.Cluster.Replicas {
 			return true
@@ -133,23 +133,23 @@ func short(t *catalog.Topology) bool {
 }
 
 // A node that comes back after its replicas were replaced gives up the old ones and gets new ones.
-func TestANodeThatComesBackLateServesAgain(t *testing.T) {
+func TestNodeReturningAfterRepairGetsNewReplicas(t *testing.T) {
 	testenv.Slow(t)
-	scene(t, 4, func(t *testing.T, ctx context.Context, c *Cluster) {
+	withIdleCluster(t, 4, func(t *testing.T, ctx context.Context, c *Cluster) {
 		s := c.list()[3]
 		id := s.running().Node.ID()
 		s.kill()
-		within(t, placement.DefaultRepairAfter+time.Minute, "no replica on the lost node", func() bool { return placement.Replicas(topology(c), id) == 0 })
+		eventually(t, placement.DefaultRepairAfter+time.Minute, "no replica on the lost node", func() bool { return placement.Replicas(topology(c), id) == 0 })
 		s.start()
-		within(t, time.Minute, "a share for the node that is back", func() bool {
-			return !short(topology(c)) && placement.Replicas(topology(c), id) >= 2 && s.running() != nil && s.running().Node.Ready() == nil
+		eventually(t, time.Minute, "a share for the node that is back", func() bool {
+			return !hasIncompleteShard(topology(c)) && placement.Replicas(topology(c), id) >= 2 && s.running() != nil && s.running().Node.Ready() == nil
 		})
 	})
 }
 
 // A node that is lost before it has caught up must not prevent others from taking its place.
-func TestANodeLostWhileItJoinsIsForgotten(t *testing.T) {
-	scene(t, 1, func(t *testing.T, ctx context.Context, c *Cluster) {
+func TestNodeLostWhileJoiningDoesNotBlockLaterJoins(t *testing.T) {
+	withIdleCluster(t, 1, func(t *testing.T, ctx context.Context, c *Cluster) {
 		lost := c.addServer()
 		lost.start()
 
@@ -161,6 +161,6 @@ func TestANodeLostWhileItJoinsIsForgotten(t *testing.T) {
 		lost.kill()
 		c.addServer().start()
 		c.addServer().start()
-		within(t, 2*time.Minute, "three replicas of each shard", func() bool { return c.checkHealth() == nil })
+		eventually(t, 2*time.Minute, "three replicas of each shard", func() bool { return c.checkHealth() == nil })
 	})
 }

@@ -22,13 +22,13 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
-// restShop is three nodes with four shards, an SDK and an HTTP client.
+// restShop is a fixture with three nodes, four shards, an SDK and an HTTP client.
 type restShop struct {
 	shop
 	http *http.Client
 }
 
-func withREST(t *testing.T, scene func(ctx context.Context, s restShop)) {
+func withREST(t *testing.T, test func(ctx context.Context, s restShop)) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
 		defer cancel()
@@ -36,7 +36,7 @@ func withREST(t *testing.T, scene func(ctx context.Context, s restShop)) {
 		withShop(ctx, t, 3, 4, func(s shop) {
 			host := s.net.Host(clientIPs[0])
 			dial := func(ctx context.Context, _, addr string) (net.Conn, error) { return host.Dial(ctx, addr) }
-			scene(ctx, restShop{s, &http.Client{Transport: &http.Transport{DialContext: dial, DisableKeepAlives: true}}})
+			test(ctx, restShop{s, &http.Client{Transport: &http.Transport{DialContext: dial, DisableKeepAlives: true}}})
 		})
 	})
 }
@@ -46,28 +46,28 @@ func (s *server) url(path string) string { return fmt.Sprint("http://", s.ip, ":
 // request sends JSON to a node and checks the response status. header holds alternating names and values.
 func (s restShop) request(want int, to *server, method, path, body string, header ...string) {
 	s.t.Helper()
-	q, _ := http.NewRequestWithContext(s.t.Context(), method, to.url(path), strings.NewReader(body))
-	q.Header.Set("Content-Type", "application/json")
+	req, _ := http.NewRequestWithContext(s.t.Context(), method, to.url(path), strings.NewReader(body))
+	req.Header.Set("Content-Type", "application/json")
 
 	for i := 0; i < len(header); i += 2 {
-		q.Header.Set(header[i], header[i+1])
+		req.Header.Set(header[i], header[i+1])
 	}
 
-	r, err := s.http.Do(q)
+	httpResp, err := s.http.Do(req)
 	if err != nil {
 		s.t.Errorf("%s %s on %s: %v", method, path, to.name, err)
 		return
 	}
-	defer r.Body.Close()
+	defer httpResp.Body.Close()
 
-	if resp, err := io.ReadAll(r.Body); err != nil || r.StatusCode != want {
-		s.t.Errorf("%s %s on %s: got %d %.300s, %v; want %d", method, path, to.name, r.StatusCode, resp, err, want)
+	if resp, err := io.ReadAll(httpResp.Body); err != nil || httpResp.StatusCode != want {
+		s.t.Errorf("%s %s on %s: got %d %.300s, %v; want %d", method, path, to.name, httpResp.StatusCode, resp, err, want)
 	}
 }
 
 func TestConcurrentAttributeChangesAreMerged(t *testing.T) {
 	withREST(t, func(ctx context.Context, s restShop) {
-		id := need(s.sdk.Sessions().Create(ctx, sessions.Login{UserID: "ann"}))(s.t).SessionID
+		id := mustValue(s.sdk.Sessions().Create(ctx, sessions.Login{UserID: "ann"}))(s.t).SessionID
 		want := make(map[string]int)
 		var changing sync.WaitGroup
 		for i := range 32 {
@@ -82,14 +82,14 @@ func TestConcurrentAttributeChangesAreMerged(t *testing.T) {
 			})
 		}
 		changing.Wait()
-		s.expect("attributes", need(s.sdk.Sessions().Get(ctx, id))(s.t).Attributes, want)
+		s.expect("attributes", mustValue(s.sdk.Sessions().Get(ctx, id))(s.t).Attributes, want)
 	})
 }
 
-func TestTopAddsUpAllNodesAndNamesMissingOnes(t *testing.T) {
+func TestTopAggregatesAllNodesAndListsMissingNodes(t *testing.T) {
 	withREST(t, func(ctx context.Context, s restShop) {
 		file := "{domain: edge, descriptors: [{key: user, rate_limit: {unit: day, requests_per_unit: 0}}]}"
-		need(limitspb.NewPoliciesClient(s.sdk.Conn()).ImportEnvoy(ctx, &limitspb.ImportEnvoyRequest{Yaml: file}))(s.t)
+		mustValue(limitspb.NewPoliciesClient(s.sdk.Conn()).ImportEnvoy(ctx, &limitspb.ImportEnvoyRequest{Yaml: file}))(s.t)
 		time.Sleep(time.Second) // until each node has the file
 
 		for _, node := range s.list() {
@@ -98,19 +98,19 @@ func TestTopAddsUpAllNodesAndNamesMissingOnes(t *testing.T) {
 
 		expect := func(denied uint64, missing ...string) {
 			s.t.Helper()
-			got := need(s.sdk.Limits().Top(ctx, limits.TopQuery{Domain: "edge"}))(s.t)
+			got := mustValue(s.sdk.Limits().Top(ctx, limits.TopQuery{Domain: "edge"}))(s.t)
 			s.expect("clients", got.Clients, []limits.LimitedClient{{Client: "user=eve", Policy: "envoy:edge", Denied: denied}})
 			s.expect("all denials", got.TotalDenied, denied)
 			s.expect("missing nodes", got.MissingNodes, missing)
 		}
 
 		expect(3)
-		need(0, s.list()[2].stop())(s.t)
+		mustValue(0, s.list()[2].stop())(s.t)
 		expect(2, "n3")
 	})
 }
 
-func TestARestartedNodeStreamsItsFlagsWithoutALeader(t *testing.T) {
+func TestRestartedNodeStreamsItsFlagsWithoutLeader(t *testing.T) {
 	withREST(t, func(ctx context.Context, s restShop) {
 		nodes := s.list()
 		large := strings.Repeat("x", 600_000) // needs several frames
@@ -119,17 +119,17 @@ func TestARestartedNodeStreamsItsFlagsWithoutALeader(t *testing.T) {
 		s.request(http.StatusOK, nodes[2], "POST", "/api/v1/flags/shop/f/kill", "")
 
 		for _, node := range slices.Backward(nodes) {
-			need(0, node.stop())(s.t)
+			mustValue(0, node.stop())(s.t)
 		}
 
 		nodes[2].start()
 		time.Sleep(2 * time.Second) // until it has opened its disk
-		conn := need(grpc.NewClient(fmt.Sprint("passthrough:///", nodes[2].ip, ":", grpcPort),
+		conn := mustValue(grpc.NewClient(fmt.Sprint("passthrough:///", nodes[2].ip, ":", grpcPort),
 			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(s.net.Host(clientIPs[1]).Dial)))(s.t)
 		defer conn.Close()
 
-		stream := need(flagspb.NewFlagsClient(conn).Watch(ctx, &flagspb.WatchRequest{Project: "shop"}))(s.t)
-		u := need(stream.Recv())(s.t)
+		stream := mustValue(flagspb.NewFlagsClient(conn).Watch(ctx, &flagspb.WatchRequest{Project: "shop"}))(s.t)
+		u := mustValue(stream.Recv())(s.t)
 		if u.Revision != 2 || !u.Isolated || len(u.Items) != 1 || u.Items[0].KilledVariant != "off" || !strings.Contains(u.Items[0].Definition, large) {
 			s.t.Errorf("got %.300v, want the killed flag at revision 2 from an isolated node", u)
 		}

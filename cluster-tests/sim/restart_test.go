@@ -12,13 +12,13 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// Each node is stopped as soon as the previous one is ready again, although that one may still lack entries. When the
-// leader is stopped last, these replicas must form a majority.
+// Each node is stopped as soon as the previous node is ready again, even though the previous node may still lack entries. The
+// leader is stopped last, and the restarted replicas must then form a majority.
 func TestRollingRestartsInterruptWritesOnlyBriefly(t *testing.T) {
 	testenv.Slow(t)
 	for name, tc := range map[string]struct {
-		end func(*server) error
-		gap time.Duration // the longest time without a response that a caller may see
+		end    func(*server) error
+		maxGap time.Duration // the longest time without a response that a caller may see
 	}{
 		"stopped": {(*server).stop, 1500 * time.Millisecond},
 		"killed":  {func(s *server) error { s.kill(); return nil }, 5 * time.Second}, // with an election
@@ -26,7 +26,7 @@ func TestRollingRestartsInterruptWritesOnlyBriefly(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			underLoad(t, func(ctx context.Context, c *Cluster) {
 				time.Sleep(10 * time.Second) // until leadership is balanced
-				end := steadyLoad(ctx, t, c, tc.gap)
+				end := steadyLoad(ctx, t, c, tc.maxGap)
 
 				last := c.leader(1)
 				servers := slices.DeleteFunc(slices.Clone(c.list()), func(s *server) bool { return s == last })
@@ -50,7 +50,7 @@ func TestRollingRestartsInterruptWritesOnlyBriefly(t *testing.T) {
 }
 
 // SDKs keep their streams open. A node that stops closes them, so it does not need its whole grace period of two seconds.
-func TestOpenStreamsDoNotDelayAStop(t *testing.T) {
+func TestOpenStreamsDoNotDelayStop(t *testing.T) {
 	underLoad(t, func(ctx context.Context, c *Cluster) {
 		s := c.leader(1)
 		begin := time.Now()
@@ -69,25 +69,25 @@ func TestOpenStreamsDoNotDelayAStop(t *testing.T) {
 	})
 }
 
-// steadyLoad starts callers that write until end is called. Each must get a response within the gap, and no call may
-// fail.
-func steadyLoad(ctx context.Context, t *testing.T, c *Cluster, gap time.Duration) (end func()) {
+// steadyLoad starts clients that write until stopLoad is called. The test fails if a call fails, or if a client gets no
+// response for longer than maxGap.
+func steadyLoad(ctx context.Context, t *testing.T, c *Cluster, maxGap time.Duration) (stopLoad func()) {
 	cl, err := c.Dial(ctx, "10.0.2.1")
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	loaded, stop := context.WithCancel(ctx)
+	loadCtx, stop := context.WithCancel(ctx)
 	var working sync.WaitGroup
 	for i := range 4 {
 		working.Go(func() {
-			for last := time.Now(); loaded.Err() == nil; time.Sleep(20 * time.Millisecond) {
-				call, cancel := context.WithTimeout(ctx, 10*time.Second)
-				_, err := cl.Limits().Check(call, limits.Request{Client: fmt.Sprintf("steady-%d", i)})
+			for last := time.Now(); loadCtx.Err() == nil; time.Sleep(20 * time.Millisecond) {
+				callCtx, cancel := context.WithTimeout(ctx, 10*time.Second)
+				_, err := cl.Limits().Check(callCtx, limits.Request{Client: fmt.Sprintf("steady-%d", i)})
 				cancel()
 
 				now := time.Now()
-				if took := now.Sub(last); err != nil || took > gap {
+				if took := now.Sub(last); err != nil || took > maxGap {
 					t.Errorf("caller %d: %v without a response, %v", i, took, err)
 				}
 				last = now

@@ -31,8 +31,8 @@ import (
 	stored "github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// need returns a function that returns v, or ends the test if err is not nil.
-func need[T any](v T, err error) func(*testing.T) T {
+// mustValue unwraps the results of a call: mustValue(f())(t) returns the value of f, or fails the test if f returned an error.
+func mustValue[T any](v T, err error) func(*testing.T) T {
 	return func(t *testing.T) T {
 		t.Helper()
 		if err != nil {
@@ -42,93 +42,94 @@ func need[T any](v T, err error) func(*testing.T) T {
 	}
 }
 
-// shop is a cluster with an application whose data the test knows.
+// shop is a fixture with a cluster and an SDK. Its methods act as a sample application with known data.
 type shop struct {
 	*Cluster
 	sdk *client.Client
 	t   *testing.T
 }
 
-func withShop(ctx context.Context, t *testing.T, nodes int, shards uint32, scene func(shop)) {
+func withShop(ctx context.Context, t *testing.T, nodes int, shards uint32, test func(shop)) {
 	t.Logf("%d nodes, %d shards", nodes, shards)
 	c := New(Options{
 		Seed: 1, Nodes: nodes, Shards: shards, Types: all.Types(), Think: 200 * time.Millisecond, TrailingEntries: 4096,
 		Logger: slog.New(slog.DiscardHandler),
 	})
 	defer func() {
-		if err, damage := c.Stop(), c.recordedViolations(); err != nil || len(damage) > 0 {
-			t.Error(err, damage)
+		if err, violations := c.Stop(), c.recordedViolations(); err != nil || len(violations) > 0 {
+			t.Error(err, violations)
 		}
 	}()
 
-	need(0, c.Start(ctx))(t)
+	mustValue(0, c.Start(ctx))(t)
 	time.Sleep(10 * time.Second) // until leadership is balanced
-	sdk := need(c.Dial(ctx, "10.0.1.9"))(t)
+	sdk := mustValue(c.Dial(ctx, "10.0.1.9"))(t)
 	defer sdk.Close()
-	scene(shop{c, sdk, t})
+	test(shop{c, sdk, t})
 }
 
-// customer has what a user of the shop got before the backup.
+// customer holds the IDs and tokens that a user of the shop received before the backup.
 type customer struct {
 	name, reservation string
-	login, ended      sessions.Tokens
+	login, loggedOut  sessions.Tokens
 	request           limits.Request
 }
 
 const (
-	customers = 6
-	steps     = 3 // of a workflow, each in a queue of its own
+	customers     = 6
+	workflowSteps = 3 // each step has its own queue
 )
 
-func (s shop) open(ctx context.Context) (list []customer) {
+// populate creates the shop's settings and customers, and returns the customers.
+func (s shop) populate(ctx context.Context) (list []customer) {
 	t, f, q := s.t, s.sdk.Flags("restored"), s.sdk.Queues()
 	for _, scope := range []string{"client", "ip"} {
-		need(limitspb.NewPoliciesClient(s.sdk.Conn()).CreatePolicy(ctx, &limitspb.CreatePolicyRequest{
+		mustValue(limitspb.NewPoliciesClient(s.sdk.Conn()).CreatePolicy(ctx, &limitspb.CreatePolicyRequest{
 			Name: "shop-" + scope, Scope: scope, Algorithm: "sliding_log", RateLimit: 10, TimeWindow: 3600,
 		}))(t)
 	}
 
-	need(f.Put(ctx, &flags.PutRequest{Key: "sale", Definition: `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`}))(t)
-	need(f.StartExperiment(ctx, &flags.StartExperimentRequest{Key: "sale", Control: "off", Metrics: []string{"paid"}}))(t)
-	need(q.PutSchedule(ctx, queues.NewSchedule{Name: "report", Cron: "0 12 * * *"}))(t)
-	need(q.Configure(ctx, "held", queues.Settings{MaxAttempts: new(3)}))(t)
-	need(0, q.Pause(ctx, "held", ""))(t)
-	need(q.Configure(ctx, "step0", queues.Settings{MaxAttempts: new(3)}))(t)
+	mustValue(f.Put(ctx, &flags.PutRequest{Key: "sale", Definition: `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`}))(t)
+	mustValue(f.StartExperiment(ctx, &flags.StartExperimentRequest{Key: "sale", Control: "off", Metrics: []string{"paid"}}))(t)
+	mustValue(q.PutSchedule(ctx, queues.NewSchedule{Name: "report", Cron: "0 12 * * *"}))(t)
+	mustValue(q.Configure(ctx, "held", queues.Settings{MaxAttempts: new(3)}))(t)
+	mustValue(0, q.Pause(ctx, "held", ""))(t)
+	mustValue(q.Configure(ctx, "step0", queues.Settings{MaxAttempts: new(3)}))(t)
 
 	for i := range customers {
 		c := customer{name: fmt.Sprint("customer", i)}
 		c.request = limits.Request{Client: c.name, IP: fmt.Sprint("192.0.2.", i), Weight: 5, Policies: []string{"shop-client", "shop-ip"}}
-		c.reservation = need(s.sdk.Limits().Reserve(ctx, c.request, time.Hour))(t).ID
+		c.reservation = mustValue(s.sdk.Limits().Reserve(ctx, c.request, time.Hour))(t).ID
 		login := sessions.Login{UserID: c.name, Attributes: map[string]any{"cart": i}}
-		c.login, c.ended = need(s.sdk.Sessions().Create(ctx, login))(t), need(s.sdk.Sessions().Create(ctx, login))(t)
-		need(s.sdk.Sessions().Logout(ctx, c.ended.Token))(t)
-		need(0, s.sdk.Sessions().Saved().Save(ctx, sessions.KeyOf(c.name), []byte(c.name), time.Now().Add(time.Hour)))(t)
-		need(f.Expose(ctx, "sale", c.name, []string{"on", "off"}[i%2]))(t)
-		need(s.sdk.Links().Create(ctx, &links.CreateRequest{Alias: c.name, UserId: c.name, LongUrl: oldTarget}))(t)
+		c.login, c.loggedOut = mustValue(s.sdk.Sessions().Create(ctx, login))(t), mustValue(s.sdk.Sessions().Create(ctx, login))(t)
+		mustValue(s.sdk.Sessions().Logout(ctx, c.loggedOut.Token))(t)
+		mustValue(0, s.sdk.Sessions().Saved().Save(ctx, sessions.KeyOf(c.name), []byte(c.name), time.Now().Add(time.Hour)))(t)
+		mustValue(f.Expose(ctx, "sale", c.name, []string{"on", "off"}[i%2]))(t)
+		mustValue(s.sdk.Links().Create(ctx, &links.CreateRequest{Alias: c.name, UserId: c.name, LongUrl: oldTarget}))(t)
 		list = append(list, c)
 	}
 
 	s.click(ctx, list)
 	note := &notifications.Template{TemplateId: "note", Channels: []string{notifications.InApp}, Content: []*notifications.Content{{Body: "Hello"}}}
-	need(s.sdk.Notifications().PutTemplate(ctx, note))(t)
-	need(s.sdk.Notifications().Send(ctx, notifications.Message{Template: "note", At: time.Now().Add(noteDelay)}, list[0].name))(t)
+	mustValue(s.sdk.Notifications().PutTemplate(ctx, note))(t)
+	mustValue(s.sdk.Notifications().Send(ctx, notifications.Message{Template: "note", At: time.Now().Add(noteDelay)}, list[0].name))(t)
 	return list
 }
 
 // noteDelay makes a notification due after the backup.
 const noteDelay = 20 * time.Second
 
-// deliverNote checks that a notification that is overdue waits for the resume.
+// deliverNote checks that an overdue notification is delivered only after deliveries are resumed.
 func (s shop) deliverNote(ctx context.Context, c customer) {
-	items := func() int { return len(need(s.sdk.Notifications().Inbox(ctx, c.name, ""))(s.t).Items) }
+	items := func() int { return len(mustValue(s.sdk.Notifications().Inbox(ctx, c.name, ""))(s.t).Items) }
 	time.Sleep(noteDelay)
 	s.expect("items before the resume", items(), 0)
-	need(0, restore.ResumeDeliveries(ctx, s.sdk.Conn(), nil))(s.t)
+	mustValue(0, restore.ResumeDeliveries(ctx, s.sdk.Conn(), nil))(s.t)
 	time.Sleep(3 * time.Second)
 	s.expect("items after the resume", items(), 1)
 }
 
-const clicks = 12
+const clicksPerLink = 12
 
 // click visits the customers' links from long referrers, so that the visits are folded into rows of their own.
 func (s shop) click(ctx context.Context, list []customer) {
@@ -136,19 +137,19 @@ func (s shop) click(ctx context.Context, list []customer) {
 	browser := &http.Transport{DialContext: func(ctx context.Context, _, addr string) (net.Conn, error) { return host.Dial(ctx, addr) }}
 	defer browser.CloseIdleConnections()
 
-	for i := range clicks * len(list) {
-		url := fmt.Sprint("http://", s.list()[0].ip, ":", httpPort, "/", list[i/clicks].name)
-		q := need(http.NewRequestWithContext(ctx, http.MethodGet, url, nil))(s.t)
-		q.Header.Set("User-Agent", "Mozilla/5.0 (X11; Linux x86_64; rv:128.0) Gecko/20100101 Firefox/128.0")
-		q.Header.Set("Referer", fmt.Sprintf("https://r%040d.example/", i))
-		r, err := browser.RoundTrip(q)
-		need(0, err)(s.t)
-		_ = r.Body.Close()
+	for i := range clicksPerLink * len(list) {
+		url := fmt.Sprint("http://", s.list()[0].ip, ":", httpPort, "/", list[i/clicksPerLink].name)
+		req := mustValue(http.NewRequestWithContext(ctx, http.MethodGet, url, nil))(s.t)
+		req.Header.Set("User-Agent", "Mozilla/5.0 (X11; Linux x86_64; rv:128.0) Gecko/20100101 Firefox/128.0")
+		req.Header.Set("Referer", fmt.Sprintf("https://r%040d.example/", i))
+		resp, err := browser.RoundTrip(req)
+		mustValue(0, err)(s.t)
+		_ = resp.Body.Close()
 	}
 }
 
-// trade renames a link and submits workflows until ctx ends. Both span shards.
-func (s shop) trade(ctx context.Context, working *sync.WaitGroup, c customer) {
+// startCrossShardWrites renames a link and submits workflows until ctx ends. Both span shards.
+func (s shop) startCrossShardWrites(ctx context.Context, working *sync.WaitGroup, c customer) {
 	working.Go(func() {
 		for i, code := 0, c.name; sleep.For(ctx, time.Millisecond) == nil; i++ {
 			if l, err := s.sdk.Links().Update(ctx, &links.UpdateRequest{ShortCode: code, Alias: new(fmt.Sprint(c.name, "-", i))}); err == nil {
@@ -162,7 +163,7 @@ func (s shop) trade(ctx context.Context, working *sync.WaitGroup, c customer) {
 			id := fmt.Sprint(c.name, "-", i)
 			var chain []queues.NewTask
 			var earlier []string
-			for step := range steps {
+			for step := range workflowSteps {
 				name := fmt.Sprint("step", step)
 				chain, earlier = append(chain, queues.NewTask{Name: name, Queue: name, Payload: []byte(id), DependsOn: earlier}), append(earlier, name)
 			}
@@ -171,29 +172,29 @@ func (s shop) trade(ctx context.Context, working *sync.WaitGroup, c customer) {
 	})
 }
 
-// backUpUnderLoad returns the contents at the indexes that the backup names. It repeats the backup until messages between
-// shards were under way at that moment.
+// backUpUnderLoad takes a backup under load and returns the expected contents, computed from the logs at the backup's indexes.
+// It retries until the backup has rows in all required tables, including cross-shard messages in flight.
 func (s shop) backUpUnderLoad(ctx context.Context, dir string, list []customer) (want contents) {
 	l, err := startLoad(ctx, s.Cluster)
 	defer func() { _ = l.close() }()
 
-	need(0, err)(s.t)
+	mustValue(0, err)(s.t)
 	var working sync.WaitGroup
 	defer working.Wait()
 
-	loaded, end := context.WithCancel(ctx)
-	defer end()
+	loadCtx, stopLoad := context.WithCancel(ctx)
+	defer stopLoad()
 
-	working.Go(func() { l.run(loaded) })
+	working.Go(func() { l.run(loadCtx) })
 	time.Sleep(5 * time.Second)
 
 	for _, c := range list {
-		s.trade(loaded, &working, c)
+		s.startCrossShardWrites(loadCtx, &working, c)
 	}
 
 	for range 10 {
 		time.Sleep(200 * time.Millisecond)
-		shards := need(backup.Create(ctx, s.sdk.Conn(), dir, backup.Options{}))(s.t).Shards
+		shards := mustValue(backup.Create(ctx, s.sdk.Conn(), dir, backup.Options{}))(s.t).Shards
 		want = s.contentsAt(s.t, func(group uint32) uint64 {
 			return shards[slices.IndexFunc(shards, func(s stored.Shard) bool { return s.ID == group })].Index
 		})
@@ -206,6 +207,7 @@ func (s shop) backUpUnderLoad(ctx context.Context, dir string, list []customer) 
 	return nil
 }
 
+// expect fails the test unless got and want print the same.
 func (s shop) expect(what string, got, want any) {
 	s.t.Helper()
 	if fmt.Sprint(got) != fmt.Sprint(want) {
@@ -213,11 +215,11 @@ func (s shop) expect(what string, got, want any) {
 	}
 }
 
-// serve uses what a customer got from the old cluster.
-func (s shop) serve(ctx context.Context, c customer) {
+// verifyCustomer checks that a customer's reservation, sessions, flag exposure and link still work in the restored cluster.
+func (s shop) verifyCustomer(ctx context.Context, c customer) {
 	t, logins, f := s.t, s.sdk.Sessions(), s.sdk.Flags("restored")
 	status := func(policy string) []limits.State {
-		return need(s.sdk.Limits().Status(ctx, limits.Request{Client: c.name, IP: c.request.IP, Policies: []string{policy}}))(t)
+		return mustValue(s.sdk.Limits().Status(ctx, limits.Request{Client: c.name, IP: c.request.IP, Policies: []string{policy}}))(t)
 	}
 	used := func() (n []uint32) {
 		for _, state := range slices.Concat(status("shop-client"), status("shop-ip")) {
@@ -228,65 +230,66 @@ func (s shop) serve(ctx context.Context, c customer) {
 		return n
 	}
 	s.expect("reserved tokens", used(), "[5 5]")
-	need(limitspb.NewLimitsClient(s.sdk.Conn()).Commit(ctx, &limitspb.CommitRequest{ReservationId: c.reservation, Actual: new(uint32(2))}))(t)
+	mustValue(limitspb.NewLimitsClient(s.sdk.Conn()).Commit(ctx, &limitspb.CommitRequest{ReservationId: c.reservation, Actual: new(uint32(2))}))(t)
 	s.expect("committed tokens", used(), "[2 2]")
 
-	s.expect("a session is valid", need(logins.Validate(ctx, c.login.Token))(t).Valid, true)
-	s.expect("an ended session is valid", need(logins.Validate(ctx, c.ended.Token))(t).Valid, false)
-	need(logins.Create(ctx, sessions.Login{UserID: c.name}))(t)
-	s.expect("sessions", len(need(logins.List(ctx, c.name))(t)), 2)
+	s.expect("a session is valid", mustValue(logins.Validate(ctx, c.login.Token))(t).Valid, true)
+	s.expect("an ended session is valid", mustValue(logins.Validate(ctx, c.loggedOut.Token))(t).Valid, false)
+	mustValue(logins.Create(ctx, sessions.Login{UserID: c.name}))(t)
+	s.expect("sessions", len(mustValue(logins.List(ctx, c.name))(t)), 2)
 	saved, _, err := logins.Saved().Find(ctx, c.name)
-	s.expect("saved session", string(need(saved, err)(t)), c.name)
+	s.expect("saved session", string(mustValue(saved, err)(t)), c.name)
 
 	s.expect("flag", f.Bool(ctx, "sale", false, flags.Context{}), true)
-	s.expect("a second exposure counts", need(f.Expose(ctx, "sale", c.name, "on"))(t), false)
-	s.expect("a conversion counts", need(f.Convert(ctx, "sale", c.name, "paid"))(t), true)
+	s.expect("a second exposure counts", mustValue(f.Expose(ctx, "sale", c.name, "on"))(t), false)
+	s.expect("a conversion counts", mustValue(f.Convert(ctx, "sale", c.name, "paid"))(t), true)
 
-	page := need(s.sdk.Links().SearchPage(ctx, &links.SearchRequest{UserId: c.name}))(t)
+	page := mustValue(s.sdk.Links().SearchPage(ctx, &links.SearchRequest{UserId: c.name}))(t)
 	s.expect("links and their total", fmt.Sprint(len(page.Links), page.GetTotal()), "1 1")
 	for _, l := range page.Links {
-		need(s.sdk.Links().Update(ctx, &links.UpdateRequest{ShortCode: l.ShortCode, Alias: new(c.name + "-new")}))(t)
-		s.expect("clicks", need(s.sdk.Links().Stats(ctx, &links.StatsRequest{ShortCode: c.name + "-new"}))(t).Clicks, clicks)
+		mustValue(s.sdk.Links().Update(ctx, &links.UpdateRequest{ShortCode: l.ShortCode, Alias: new(c.name + "-new")}))(t)
+		s.expect("clicks", mustValue(s.sdk.Links().Stats(ctx, &links.StatsRequest{ShortCode: c.name + "-new"}))(t).Clicks, clicksPerLink)
 	}
 }
 
 // finishWorkflows checks that queues are paused, and that afterwards each step of each workflow in the backup runs once.
 func (s shop) finishWorkflows(ctx context.Context, want contents) {
 	t, q := s.t, s.sdk.Queues()
-	s.expect("tasks before the resume", len(need(q.Lease(ctx, queues.LeaseRequest{Queue: "step0"}))(t)), 0)
+	s.expect("tasks before the resume", len(mustValue(q.Lease(ctx, queues.LeaseRequest{Queue: "step0"}))(t)), 0)
 	_, schedules, err := q.ResumeRestored(ctx)
-	s.expect("resumed schedules", need(schedules, err)(t), 1)
-	s.expect("an older pause stays", need(q.Queue(ctx, "held"))(t).Paused, true)
+	s.expect("resumed schedules", mustValue(schedules, err)(t), 1)
+	s.expect("an older pause stays", mustValue(q.Queue(ctx, "held"))(t).Paused, true)
 
-	once := make(map[string]int)
+	wantRuns := make(map[string]int)
 	for key := range want[table{false, queuerows.TypeID, workflowRows}] {
-		once[key[3:]] = 1
+		wantRuns[key[3:]] = 1
 	}
 
-	for step := range steps {
+	for step := range workflowSteps {
 		runs := make(map[string]int)
-		for attempt := 0; len(runs) < len(once) && attempt < 60; attempt++ {
+		for attempt := 0; len(runs) < len(wantRuns) && attempt < 60; attempt++ {
 			time.Sleep(time.Second)
-			for _, task := range need(q.Lease(ctx, queues.LeaseRequest{Queue: fmt.Sprint("step", step), Max: 100}))(t) {
+			for _, task := range mustValue(q.Lease(ctx, queues.LeaseRequest{Queue: fmt.Sprint("step", step), Max: 100}))(t) {
 				runs[string(task.Payload)]++
-				need(q.Complete(ctx, task))(t)
+				mustValue(q.Complete(ctx, task))(t)
 			}
 		}
-		s.expect(fmt.Sprint("runs of step ", step), runs, once)
+		s.expect(fmt.Sprint("runs of step ", step), runs, wantRuns)
 	}
 }
 
+// resolveLinks checks that every link in want resolves to its target.
 func (s shop) resolveLinks(ctx context.Context, want contents) {
 	for _, value := range want[table{false, linkrows.TypeID, 'l'}] {
 		var l links.Link
-		need(0, l.UnmarshalVT([]byte(value)))(s.t)
+		mustValue(0, l.UnmarshalVT([]byte(value)))(s.t)
 		if l.ShortCode != "" { // otherwise a pointer
-			s.expect("target of "+l.ShortCode, need(s.sdk.Links().Resolve(ctx, &links.ResolveRequest{ShortCode: l.ShortCode}))(s.t).LongUrl, l.LongUrl)
+			s.expect("target of "+l.ShortCode, mustValue(s.sdk.Links().Resolve(ctx, &links.ResolveRequest{ShortCode: l.ShortCode}))(s.t).LongUrl, l.LongUrl)
 		}
 	}
 }
 
-func TestABackupUnderLoadRestoresIntoLargerAndSmallerClusters(t *testing.T) {
+func TestBackupUnderLoadRestoresIntoLargerAndSmallerClusters(t *testing.T) {
 	testenv.Slow(t)
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Minute)
@@ -296,25 +299,25 @@ func TestABackupUnderLoadRestoresIntoLargerAndSmallerClusters(t *testing.T) {
 		var list []customer
 		var want contents
 		withShop(ctx, t, 3, 3, func(s shop) {
-			list = s.open(ctx)
+			list = s.populate(ctx)
 			want = s.backUpUnderLoad(ctx, dir, list)
 		})
 
 		want.pause(t)
-		b := need(stored.Open(ctx, dir, "", nil))(t)
+		b := mustValue(stored.Open(ctx, dir, "", nil))(t)
 		defer b.Close()
 
 		restored := func(s shop) {
-			need(restore.Run(ctx, s.sdk.Conn(), b, restore.Options{}))(t)
+			mustValue(restore.Run(ctx, s.sdk.Conn(), b, restore.Options{}))(t)
 			s.contentsAt(t, s.restoredAt).mustEqual(t, want)
 			s.resolveLinks(ctx, want)
 
 			for _, c := range list {
-				s.serve(ctx, c)
+				s.verifyCustomer(ctx, c)
 			}
 
 			var results []uint32
-			for _, r := range need(s.sdk.Flags("restored").Results(ctx, &flags.ResultsRequest{Key: "sale"}))(t).Results {
+			for _, r := range mustValue(s.sdk.Flags("restored").Results(ctx, &flags.ResultsRequest{Key: "sale"}))(t).Results {
 				results = append(results, r.Exposures, r.Conversions)
 			}
 

@@ -27,34 +27,34 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// table names the rows of a data type with the same first byte.
+// table identifies the rows of a data type whose keys have the same first byte.
 type table struct {
 	inCatalog      bool
 	typeID, prefix byte
 }
 
-// expiries is the prefix of the table that has the keys of a type in the expiry index.
-const expiries = 0xFF
+// expiryPrefix is the prefix of a pseudo-table that holds a data type's keys in the expiry index.
+const expiryPrefix = 0xFF
 
-// contents has the rows of a whole cluster that a restore must not change.
+// contents holds the rows of a whole cluster that a restore must preserve, by table and key.
 type contents map[table]map[string]string
 
-// stateAt executes the recorded log of a group up to an index.
+// stateAt replays the recorded log of a group up to index, and returns the resulting rows.
 func (c *Cluster) stateAt(t *testing.T, group uint32, index uint64, types []fsm.Type) map[string][]byte {
 	t.Helper()
 	store := fsmtest.NewMemory()
 
-	m := need(fsm.Open(need(fsm.New(types...))(t), store))(t)
+	m := mustValue(fsm.Open(mustValue(fsm.New(types...))(t), store))(t)
 	for _, e := range c.record.entries(group)[:index] {
 		if e.Type == raft.LogCommand {
-			need(m.Apply([]fsm.LogEntry{{Index: e.Index, Term: e.Term, Data: e.Data}}))(t)
+			mustValue(m.Apply([]fsm.LogEntry{{Index: e.Index, Term: e.Term, Data: e.Data}}))(t)
 		}
 	}
 
-	need(0, m.Flush())(t)
+	mustValue(0, m.Flush())(t)
 	for _, typ := range types {
 		if typ.Check != nil {
-			need(0, typ.Check(store.View(), m.Applied().Time))(t)
+			mustValue(0, typ.Check(store.View(), m.Applied().Time))(t)
 		}
 	}
 	return store.Keys
@@ -73,33 +73,33 @@ func (c *Cluster) restoredAt(group uint32) uint64 {
 	return 0
 }
 
-// contentsAt computes the contents from the logs, so it does not depend on the code of backups. It checks that each row
-// is in the shard of its slot.
+// contentsAt computes the cluster's contents by replaying each group's log up to index(group), so the result does not depend
+// on the backup code. It also checks that each row is in the shard that owns its slot.
 func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) contents {
 	t.Helper()
 	found := make(contents)
-	add := func(in table, key string, value []byte) {
-		if found[in] == nil {
-			found[in] = make(map[string]string)
+	add := func(tbl table, key string, value []byte) {
+		if found[tbl] == nil {
+			found[tbl] = make(map[string]string)
 		}
-		found[in][key] = string(value)
+		found[tbl][key] = string(value)
 	}
 
 	types, inCatalog := serve.States(all.Types)
 
 	// Policies with their names, clients and history; flags with their versions.
-	copied := map[byte]string{catalog.TypeID: "pmabh", usage.TypeID: "iv"}
+	catalogPrefixes := map[byte]string{catalog.TypeID: "pmabh", usage.TypeID: "iv"}
 	for key, value := range c.stateAt(t, 0, index(0), append(inCatalog, catalog.Type(all.Types.SettingOwners()...))) {
-		if strings.IndexByte(copied[key[0]], key[1]) >= 0 {
+		if strings.IndexByte(catalogPrefixes[key[0]], key[1]) >= 0 {
 			add(table{true, key[0], key[1]}, key[1:], value)
 		}
 	}
 
-	shardWide := map[byte]string{sessions.TypeID: "codn", links.TypeID: "hcn", usage.TypeID: "r", notificationspb.TypeID: "ysx", filespb.TypeID: "udD"}
+	shardWidePrefixes := map[byte]string{sessions.TypeID: "codn", links.TypeID: "hcn", usage.TypeID: "r", notificationspb.TypeID: "ysx", filespb.TypeID: "udD"}
 	for _, shard := range c.list()[0].running().Node.Topology().Shards {
 		for stored, value := range c.stateAt(t, shard.ID, index(shard.ID), types) {
 			id, key, expiry := fsm.OwnerOf([]byte(stored))
-			if id == 0 || strings.IndexByte(shardWide[id], key[0]) >= 0 {
+			if id == 0 || strings.IndexByte(shardWidePrefixes[id], key[0]) >= 0 {
 				continue
 			}
 
@@ -110,11 +110,11 @@ func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) cont
 
 			switch {
 			case expiry:
-				add(table{false, id, expiries}, string(key), nil)
+				add(table{false, id, expiryPrefix}, string(key), nil)
 			case id == limits.TypeID:
 				add(table{false, id, 0}, string(key), value)
 			default:
-				add(table{false, id, key[0]}, string(key), need(roundtrip.WithoutGeneration(id, key[0], value))(t))
+				add(table{false, id, key[0]}, string(key), mustValue(roundtrip.WithoutGeneration(id, key[0], value))(t))
 			}
 		}
 	}
@@ -131,44 +131,44 @@ const (
 	workflowRows   = 0xE8
 )
 
-// pause makes the changes that a restore must make.
+// pause marks all queues and schedules as paused, as a restore does.
 func (c contents) pause(t *testing.T) {
 	t.Helper()
 	rows := c[table{false, queues.TypeID, 'q'}]
 	for key, value := range rows {
 		var q queuestate.Queue
-		need(0, q.UnmarshalVT([]byte(value)))(t)
+		mustValue(0, q.UnmarshalVT([]byte(value)))(t)
 		q.Paused, q.Restored = true, !q.Paused
-		rows[key] = string(need(q.MarshalVT())(t))
+		rows[key] = string(mustValue(q.MarshalVT())(t))
 	}
 
 	rows = c[table{false, queues.TypeID, scheduleRows}]
 	for key, value := range rows {
 		var s queuestate.Schedule
-		need(0, s.UnmarshalVT([]byte(value)))(t)
+		mustValue(0, s.UnmarshalVT([]byte(value)))(t)
 		s.Paused, s.Restored, s.Next = true, !s.Paused, 0
-		rows[key] = string(need(s.MarshalVT())(t))
+		rows[key] = string(mustValue(s.MarshalVT())(t))
 	}
 }
 
-// missing returns the tables without which a comparison would prove too little.
+// missing returns the required tables that are empty. A comparison without them would cover too little.
 func (c contents) missing() (empty []table) {
-	for in, prefixes := range map[table][]byte{
-		{typeID: limits.TypeID}:          {0, expiries},
-		{typeID: sessions.TypeID}:        {'s', 'u', 'a', 'e', 'x', expiries},
-		{typeID: links.TypeID}:           {'l', 'i', 's', expiries},
+	for tbl, prefixes := range map[table][]byte{
+		{typeID: limits.TypeID}:          {0, expiryPrefix},
+		{typeID: sessions.TypeID}:        {'s', 'u', 'a', 'e', 'x', expiryPrefix},
+		{typeID: links.TypeID}:           {'l', 'i', 's', expiryPrefix},
 		{typeID: usage.TypeID}:           {'u'},
 		{typeID: queues.TypeID}:          {'q', 't', 'b', 'o', outboxMessages, scheduleRows, workflowRows},
-		{typeID: notificationspb.TypeID}: {'u', 'n', 'd', 'j', 't', expiries},
+		{typeID: notificationspb.TypeID}: {'u', 'n', 'd', 'j', 't', expiryPrefix},
 		{typeID: activitypb.TypeID}:      {pageHeads, 'P'},
 		{typeID: metricspb.TypeID}:       {pageHeads, 'P', metricRows, 's'},
-		{typeID: suggestpb.TypeID}:       {pageHeads, 'P', 'i', 'p', 's', expiries},
+		{typeID: suggestpb.TypeID}:       {pageHeads, 'P', 'i', 'p', 's', expiryPrefix},
 		{true, catalog.TypeID, 0}:        {'p', 'a'},
 		{true, usage.TypeID, 0}:          {'i', 'v'},
 	} {
-		for _, in.prefix = range prefixes {
-			if len(c[in]) == 0 {
-				empty = append(empty, in)
+		for _, tbl.prefix = range prefixes {
+			if len(c[tbl]) == 0 {
+				empty = append(empty, tbl)
 			}
 		}
 	}
@@ -181,14 +181,14 @@ func (c contents) mustEqual(t *testing.T, want contents) {
 	tables := maps.Clone(want)
 	maps.Copy(tables, c)
 
-	for in := range tables {
-		if len(c[in]) != len(want[in]) {
-			t.Errorf("table %+v: got %d rows, want %d", in, len(c[in]), len(want[in]))
+	for tbl := range tables {
+		if len(c[tbl]) != len(want[tbl]) {
+			t.Errorf("table %+v: got %d rows, want %d", tbl, len(c[tbl]), len(want[tbl]))
 		}
 
-		for key, value := range want[in] {
-			if got, ok := c[in][key]; !ok || got != value {
-				t.Errorf("table %+v, key %q: got %q, %v, want %q", in, key, got, ok, value)
+		for key, value := range want[tbl] {
+			if got, ok := c[tbl][key]; !ok || got != value {
+				t.Errorf("table %+v, key %q: got %q, %v, want %q", tbl, key, got, ok, value)
 				break
 			}
 		}

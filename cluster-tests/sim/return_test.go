@@ -11,7 +11,7 @@ import (
 // After failed appends, Raft's replication backs off exponentially, up to ten seconds (hashicorp/raft, replication.go). A
 // returning follower must not have to wait out this backoff. Otherwise, if the other follower dies in the meantime, the
 // shard accepts no writes although a majority of its replicas is alive.
-func TestAFollowerThatComesBackGetsEntriesAtOnce(t *testing.T) {
+func TestRestartedFollowerSkipsReplicationBackoff(t *testing.T) {
 	testenv.Slow(t)
 	underLoad(t, func(ctx context.Context, c *Cluster) {
 		time.Sleep(10 * time.Second) // until leadership is balanced

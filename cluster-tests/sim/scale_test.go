@@ -35,10 +35,10 @@ const (
 	quantities
 )
 
-// cost has a sum over all nodes for each quantity.
+// cost holds the amount of each quantity, summed over all nodes.
 type cost [quantities]float64
 
-// scaleRun measures a cluster of one size.
+// scaleRun holds the measurements of a cluster of one size.
 type scaleRun struct {
 	nodes, shards                                  int
 	form, idle, change, status, join, loss         cost
@@ -59,7 +59,7 @@ func (m meter) total() cost {
 	peer := m.net.Sent(peerPort)
 	gossip := m.net.Sent(gossipPort)
 	sum := cost{
-		virtualSeconds: time.Since(m.began).Seconds(), cpuSeconds: cpu().Seconds(), allocations: float64(mem.Mallocs),
+		virtualSeconds: time.Since(m.began).Seconds(), cpuSeconds: processCPUTime().Seconds(), allocations: float64(mem.Mallocs),
 		peerMessages: float64(peer.Messages), peerBytes: float64(peer.Bytes),
 		gossipMessages: float64(gossip.Messages), gossipBytes: float64(gossip.Bytes),
 	}
@@ -95,8 +95,8 @@ func (m meter) measure(name string, f func()) cost {
 	return used
 }
 
-// leads returns the most shards that a node leads, and the sum of the leaders' terms.
-func (m meter) leads() (most int, terms uint64) {
+// leads returns the largest number of shards that one node leads, and the sum of the leaders' terms.
+func (m meter) leads() (maxLed int, terms uint64) {
 	for _, s := range m.list() {
 		p := s.running()
 		count := 0
@@ -111,10 +111,10 @@ func (m meter) leads() (most int, terms uint64) {
 				terms += term
 			}
 		}
-		most = max(most, count)
+		maxLed = max(maxLed, count)
 	}
 
-	return most, terms
+	return maxLed, terms
 }
 
 // loads returns the number of replicas by node id.
@@ -152,11 +152,12 @@ func (m meter) unbalanced() error {
 	return nil
 }
 
-// quietTime is longer than a new leader waits before it hands over.
+// quietTime is how long terms must stay unchanged for leadership to count as stable. It is longer than a new leader waits
+// before it transfers leadership.
 const quietTime = 7 * time.Second
 
-// converge measures an event until replicas are balanced and leaders have stayed for quietTime. The virtual time of the
-// result ends when the replicas are balanced.
+// converge triggers an event and measures the cost until replicas are balanced and leaders have been stable for quietTime. The
+// virtual time in the result covers only the period until the replicas are balanced.
 func (m meter) converge(name string, event func()) cost {
 	var took time.Duration
 	used := m.measure(name, func() {
@@ -253,7 +254,8 @@ func measureScale(t *testing.T, nodes, shards int) *scaleRun {
 	return r
 }
 
-// requests measures requests about the cluster. It leaves the cluster with a repair delay of ten seconds.
+// requests measures a catalog change, a status request and the size of the cluster map. As a side effect, it sets the repair
+// delay to about ten seconds.
 func (r *scaleRun) requests(m meter) {
 	ctx := m.t.Context()
 	first := m.list()[0]
@@ -287,17 +289,17 @@ func (r *scaleRun) requests(m meter) {
 }
 
 // The budgets have headroom, because goroutine scheduling differs from run to run.
-func TestASmallClusterStaysWithinItsBudget(t *testing.T) {
+func TestSmallClusterStaysWithinItsBudget(t *testing.T) {
 	testenv.Slow(t)
 	r := measureScale(t, 4, 10)
-	for name, tt := range map[string]struct{ got, most float64 }{
+	for name, tt := range map[string]struct{ got, limit float64 }{
 		"idle bytes per shard and second":    {r.idle[peerBytes] / r.idle[virtualSeconds] / float64(r.shards), 4000},
 		"bytes of a catalog change per node": {r.change[peerBytes] / float64(r.nodes), 3000},
 		"copies per replica of a new node":   {r.join[replicasCopied] / 6, 2},
 		"copies per lost replica":            {r.loss[replicasCopied] / float64(r.lostReplicas), 3},
 	} {
-		if tt.got <= 0 || tt.got > tt.most {
-			t.Errorf("%s: %.1f, want more than 0 and at most %v", name, tt.got, tt.most)
+		if tt.got <= 0 || tt.got > tt.limit {
+			t.Errorf("%s: %.1f, want more than 0 and at most %v", name, tt.got, tt.limit)
 		}
 		t.Logf("%s: %.1f", name, tt.got)
 	}

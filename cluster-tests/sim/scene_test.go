@@ -13,12 +13,13 @@ import (
 )
 
 // underLoad runs a test in virtual time, on a healthy cluster of three nodes and one shard, under load.
-func underLoad(t *testing.T, scene func(ctx context.Context, c *Cluster)) {
-	preparedUnderLoad(t, func(*Cluster) {}, scene)
+func underLoad(t *testing.T, test func(ctx context.Context, c *Cluster)) {
+	preparedUnderLoad(t, func(*Cluster) {}, test)
 }
 
-// preparedUnderLoad is like underLoad. It calls prepare before it starts the servers.
-func preparedUnderLoad(t *testing.T, prepare func(c *Cluster), scene func(ctx context.Context, c *Cluster)) {
+// preparedUnderLoad creates a cluster of three nodes and one shard, calls prepare, starts the servers, and runs test under
+// load in virtual time.
+func preparedUnderLoad(t *testing.T, prepare func(c *Cluster), test func(ctx context.Context, c *Cluster)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := New(Options{Seed: 1, Nodes: 3, Shards: 1, Think: 100 * time.Millisecond, TrailingEntries: 4096, Logger: slog.New(slog.DiscardHandler)})
 		ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
@@ -34,11 +35,11 @@ func preparedUnderLoad(t *testing.T, prepare func(c *Cluster), scene func(ctx co
 			t.Fatal(err)
 		}
 
-		loaded, end := context.WithCancel(ctx)
+		loadCtx, stopLoad := context.WithCancel(ctx)
 		var working sync.WaitGroup
-		working.Go(func() { l.run(loaded) })
-		scene(ctx, c)
-		end()
+		working.Go(func() { l.run(loadCtx) })
+		test(ctx, c)
+		stopLoad()
 		working.Wait()
 
 		if err := l.close(); err != nil {
@@ -74,13 +75,13 @@ func (c *Cluster) neverLeads(t *testing.T, s *server) {
 	}
 }
 
-// serves sends the server a command that it must forward to the leader of the shard. The command must succeed.
-func serves(ctx context.Context, t *testing.T, s *server) {
+// expectForwardsCommand sends the server a command that it must forward to the leader of the shard. The command must succeed.
+func expectForwardsCommand(ctx context.Context, t *testing.T, s *server) {
 	t.Helper()
-	q := limits.TakeRequest{Weight: 1, Limits: []limits.Limit{{
+	req := limits.TakeRequest{Weight: 1, Limits: []limits.Limit{{
 		Key: limits.Key{'k'}, Policy: 1, Params: limits.Params{Algorithm: limits.FixedWindow, Rate: 10, Window: limits.MaxWindow},
 	}}}
-	if _, err := s.running().Node.Do(ctx, 1, []fsm.Call{{Type: limits.TypeID, Op: limits.OpTake, Body: q.Append(nil)}}); err != nil {
+	if _, err := s.running().Node.Do(ctx, 1, []fsm.Call{{Type: limits.TypeID, Op: limits.OpTake, Body: req.Append(nil)}}); err != nil {
 		t.Errorf("a command through %s: %v", s.name, err)
 	}
 }

@@ -18,34 +18,34 @@ func TestSessionCachesScansAndWatchesFollowSplits(t *testing.T) {
 		defer cancel()
 
 		withShop(ctx, t, 3, 2, func(s shop) {
-			const users, bound = 32, time.Second
-			other := need(s.Dial(ctx, "10.0.1.8"))(t)
+			const users, maxStale = 32, time.Second
+			other := mustValue(s.Dial(ctx, "10.0.1.8"))(t)
 			defer other.Close()
 			writer := other.Sessions()
 			reader := s.sdk.Sessions()
 			var watching sync.WaitGroup
-			var ended int
+			var endedEvents int
 			streams := make(map[uint32][]sessions.EventKind)
 			watching.Go(func() {
 				for e := range reader.Watch(ctx) {
 					if e.SessionID == "" {
 						streams[e.Shard] = append(streams[e.Shard], e.Kind)
 					} else if e.Kind == sessions.EventEnded {
-						ended++
+						endedEvents++
 					}
 				}
 			})
 			var tokens []string
 			for i := range users {
 				name := fmt.Sprint("user-", i)
-				tokens = append(tokens, need(writer.Create(ctx, sessions.Login{UserID: name}))(t).Token)
-				need(0, writer.Saved().Save(ctx, sessions.KeyOf(name), []byte(name), time.Now().Add(time.Hour)))(t)
+				tokens = append(tokens, mustValue(writer.Create(ctx, sessions.Login{UserID: name}))(t).Token)
+				mustValue(0, writer.Saved().Save(ctx, sessions.KeyOf(name), []byte(name), time.Now().Add(time.Hour)))(t)
 			}
 			validate := func(want bool) {
 				for range 4 {
-					time.Sleep(bound)
+					time.Sleep(maxStale)
 					for _, token := range tokens {
-						s.expect("a token is valid", need(reader.Validate(ctx, token, sessions.MaxStale(bound)))(t).Valid, want)
+						s.expect("a token is valid", mustValue(reader.Validate(ctx, token, sessions.MaxStale(maxStale)))(t).Valid, want)
 					}
 				}
 			}
@@ -54,10 +54,10 @@ func TestSessionCachesScansAndWatchesFollowSplits(t *testing.T) {
 			var keys []string
 			var child uint32
 			for saved, err := range reader.Saved().Scan(ctx) {
-				if keys = append(keys, need(saved, err)(t).Key.String()); len(keys) == 1 {
+				if keys = append(keys, mustValue(saved, err)(t).Key.String()); len(keys) == 1 {
 					node := s.list()[0].running().Node
-					child = need(node.Split(ctx, 2, "test"))(t)
-					need(node.Split(ctx, child, "test"))(t)
+					child = mustValue(node.Split(ctx, 2, "test"))(t)
+					mustValue(node.Split(ctx, child, "test"))(t)
 				}
 			}
 			s.expect("the scan is in order", slices.IsSorted(keys), true)
@@ -66,12 +66,12 @@ func TestSessionCachesScansAndWatchesFollowSplits(t *testing.T) {
 			time.Sleep(20 * time.Second) // until leadership is balanced
 			validate(true)
 			for _, token := range tokens {
-				need(writer.Logout(ctx, token))(t)
+				mustValue(writer.Logout(ctx, token))(t)
 			}
 			validate(false)
 			cancel()
 			watching.Wait()
-			s.expect("watched logouts", ended, users)
+			s.expect("watched logouts", endedEvents, users)
 			if kinds := streams[child]; len(streams) != 4 || kinds[0] != sessions.EventLost {
 				t.Errorf("got %v, want 4 shards, and a gap at the start of shard %d", streams, child)
 			}

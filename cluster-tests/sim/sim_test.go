@@ -20,8 +20,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// keeper returns the directory for the files of a seed, and whether SIM_DIR asked to keep them.
-func keeper(seed uint64) (dir string, chosen bool, err error) {
+// artifactDir creates the directory for the artifacts of a seed. keep is true if SIM_DIR is set.
+func artifactDir(seed uint64) (dir string, keep bool, err error) {
 	if all := os.Getenv("SIM_DIR"); all != "" {
 		dir = filepath.Join(all, fmt.Sprintf("seed-%d", seed))
 		return dir, true, os.MkdirAll(dir, 0o755)
@@ -30,22 +30,22 @@ func keeper(seed uint64) (dir string, chosen bool, err error) {
 	return dir, false, err
 }
 
-// simulate runs a seed. If a check had nothing to examine, the seed runs once more, for twice as long, and fails if that
-// happens again. A violation fails either run. again is the command that repeats them.
-func simulate(t *testing.T, opts Options, again string, sum *totals) {
-	r := simulateOnce(t, opts, again, sum, (*Report).OnlyIdle)
+// simulate runs a seed and adds its report to sum. If a check had nothing to examine, the seed runs once more, for twice as
+// long, and fails if that happens again. A violation fails either run. reproCommand is printed with failures.
+func simulate(t *testing.T, opts Options, reproCommand string, sum *totals) {
+	r := simulateOnce(t, opts, reproCommand, sum, (*Report).OnlyIdle)
 	if r.OnlyIdle() {
-		t.Logf("a longer run follows: %v", r.checkCoverage())
+		t.Logf("inconclusive, retrying with a longer run: %v", r.checkCoverage())
 		opts.Duration *= 2
-		simulateOnce(t, opts, again, sum, func(*Report) bool { return false })
+		simulateOnce(t, opts, reproCommand, sum, func(*Report) bool { return false })
 	}
 }
 
-// simulateOnce runs a seed in a bubble of its own. An error fails the test unless the run is excused. If the test fails or
-// SIM_DIR is set, it keeps the nodes' log, the history and porcupine's drawings.
-func simulateOnce(t *testing.T, opts Options, again string, sum *totals, excused func(*Report) bool) *Report {
+// simulateOnce runs a seed in its own synctest bubble. An error fails the test unless tolerateError returns true. If the test
+// fails or SIM_DIR is set, the nodes' log, the history and porcupine's visualizations are kept.
+func simulateOnce(t *testing.T, opts Options, reproCommand string, sum *totals, tolerateError func(*Report) bool) *Report {
 	seed := opts.Seed
-	dir, chosen, err := keeper(seed)
+	dir, keep, err := artifactDir(seed)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -57,30 +57,30 @@ func simulateOnce(t *testing.T, opts Options, again string, sum *totals, excused
 	defer log.Close()
 
 	level := slog.LevelInfo
-	if chosen {
+	if keep {
 		level = slog.LevelDebug
 	}
 
 	opts.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: level}))
-	wall := time.Now()
+	wallStart := time.Now()
 	var r *Report
 	synctest.Test(t, func(*testing.T) { r, err = Run(opts) })
 	t.Log(r)
 
 	// A failure inside the bubble would end the test before the figures are added.
-	if err != nil && !excused(r) {
-		t.Errorf("%s (repeats the faults, and mostly the failure): %v", again, err)
+	if err != nil && !tolerateError(r) {
+		t.Errorf("%s (repeats the faults, and mostly the failure): %v", reproCommand, err)
 	}
 
-	sampled := r.Sample(dir, chosen)
+	sampled := r.Sample(dir, keep)
 	for _, v := range sampled.Violations {
-		t.Errorf("%s: %s", again, v)
+		t.Errorf("%s: %s", reproCommand, v)
 	}
 
 	sum.add(r, &sampled)
 	t.Logf("checked by porcupine: %d operations on %d keys; %d operations and %d keys were left out", sampled.Operations, sampled.Keys, sampled.Left, sampled.Skipped)
-	t.Logf("%v of real time", time.Since(wall).Round(time.Millisecond))
-	if !chosen && !t.Failed() {
+	t.Logf("%v of real time", time.Since(wallStart).Round(time.Millisecond))
+	if !keep && !t.Failed() {
 		_ = os.RemoveAll(dir)
 		return r
 	}
@@ -92,7 +92,8 @@ func simulateOnce(t *testing.T, opts Options, again string, sum *totals, excused
 	return r
 }
 
-func number(t *testing.T, name string) (n float64, ok bool) {
+// envNumber parses the environment variable name as a non-negative number. ok is false if the variable is not set.
+func envNumber(t *testing.T, name string) (n float64, ok bool) {
 	text := os.Getenv(name)
 	if text == "" {
 		return 0, false
@@ -105,8 +106,8 @@ func number(t *testing.T, name string) (n float64, ok bool) {
 	return n, true
 }
 
-// cpu returns the CPU time that this process has used.
-func cpu() time.Duration {
+// processCPUTime returns the CPU time that this process has used.
+func processCPUTime() time.Duration {
 	var u syscall.Rusage
 	if syscall.Getrusage(syscall.RUSAGE_SELF, &u) != nil {
 		return 0
@@ -137,7 +138,7 @@ func TestAllDataTypesKeepTheirPromisesInAShortSimulation(t *testing.T) {
 }
 
 // With this seed, the first fault is a long absence of the only node.
-func TestALongAbsenceOfTheOnlyNodeDoesNotFillAShortRun(t *testing.T) {
+func TestLongOutageOfSingleNodeDoesNotConsumeShortRun(t *testing.T) {
 	testenv.Slow(t)
 	opts := FromSeed(1798691026)
 	sum := newTotals()
@@ -159,24 +160,24 @@ func TestSimulation(t *testing.T) {
 	first := uint64(1)
 	seeds := 3
 
-	seed, chosen := number(t, "SIM_SEED")
-	hours, long := number(t, "SIM_HOURS")
+	seed, hasSeed := envNumber(t, "SIM_SEED")
+	hours, hasHours := envNumber(t, "SIM_HOURS")
 	switch {
-	case long:
+	case hasHours:
 		rounds := max(1, int(math.Ceil(hours*float64(time.Hour)/float64(models.Round*runDuration))))
 		first = uint64(time.Now().Unix()) / models.Round * models.Round
 		seeds = rounds * models.Round
-		if chosen {
+		if hasSeed {
 			first = uint64(seed)
 		}
-	case chosen:
+	case hasSeed:
 		first = uint64(seed)
 		seeds = 1
 	}
 
 	// Most garbage is short-lived and the heap is small, so less frequent collections save CPU time.
 	defer debug.SetGCPercent(debug.SetGCPercent(400))
-	before := cpu()
+	before := processCPUTime()
 
 	sum := newTotals()
 	t.Run("runs", func(t *testing.T) {
@@ -189,7 +190,7 @@ func TestSimulation(t *testing.T) {
 		}
 	})
 
-	sum.used = cpu() - before
+	sum.cpuTime = processCPUTime() - before
 	t.Log("\n" + sum.page())
 	if out := os.Getenv("SIM_OUT"); out != "" {
 		if err := results.Write(out, "sim", sum.page()); err != nil {
@@ -197,7 +198,7 @@ func TestSimulation(t *testing.T) {
 		}
 	}
 
-	if !chosen && !long && (sum.sum.Faulted < 30*time.Minute || sum.faultCount() < 40) {
+	if !hasSeed && !hasHours && (sum.sum.Faulted < 30*time.Minute || sum.faultCount() < 40) {
 		t.Error("less than 30 minutes and 40 faults were simulated")
 	}
 
@@ -207,7 +208,7 @@ func TestSimulation(t *testing.T) {
 	}
 
 	// In most counters, what follows an operation of unknown outcome cannot be checked.
-	if s := &sum.sampled; !chosen && (s.Operations < 500*seeds || s.Left*10 > s.Operations+s.Left) {
+	if s := &sum.sampled; !hasSeed && (s.Operations < 500*seeds || s.Left*10 > s.Operations+s.Left) {
 		t.Errorf("porcupine checked %d operations of %d runs and left out %d", s.Operations, seeds, s.Left)
 	}
 }

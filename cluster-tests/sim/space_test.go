@@ -20,15 +20,16 @@ import (
 func TestFullDisksRejectNewDataAndAcceptDeletes(t *testing.T) {
 	for _, full := range []int{2, 3} {
 		t.Run(fmt.Sprint(full), func(t *testing.T) {
-			withWorker(t, 3, func(s *workerScene) { fullDisks(s, s.list()[:full]) })
+			withWorker(t, 3, func(s *workerFixture) { fullDisks(s, s.list()[:full]) })
 		})
 	}
 }
 
-func fullDisks(s *workerScene, nodes []*server) {
+// fullDisks fills the disks of the nodes and checks which operations the cluster still accepts.
+func fullDisks(s *workerFixture, nodes []*server) {
 	t, ctx, c := s.t, s.t.Context(), s.consumer
 	must := func(_ any, err error) { t.Helper(); s.must(err) }
-	rejected := func(_ any, err error) {
+	expectDiskFull := func(_ any, err error) {
 		t.Helper()
 		if r, ok := errors.AsType[*conn.RejectedError](err); !ok || r.Reason != "DISK_FULL" || !errors.Is(err, client.ErrExhausted) {
 			t.Errorf("got %v, want ErrExhausted with the reason DISK_FULL", err)
@@ -40,7 +41,7 @@ func fullDisks(s *workerScene, nodes []*server) {
 		}
 		time.Sleep(10 * time.Second)
 	}
-	records := func() (n int) {
+	countAuditRecords := func() (n int) {
 		for record, err := range c.Audit().Records(ctx, &audit.Filter{}) {
 			must(record, err)
 			n++
@@ -58,8 +59,8 @@ func fullDisks(s *workerScene, nodes []*server) {
 	purged := s.fill("purged", 20)
 
 	fill(true)
-	rejected(c.Sessions().Create(ctx, user))
-	rejected(c.Links().Create(ctx, newLink))
+	expectDiskFull(c.Sessions().Create(ctx, user))
+	expectDiskFull(c.Links().Create(ctx, newLink))
 	if v, err := c.Sessions().Validate(ctx, login.Token); err != nil || !v.Valid {
 		t.Errorf("got %+v and %v, want a valid session", v, err)
 	}
@@ -69,10 +70,10 @@ func fullDisks(s *workerScene, nodes []*server) {
 	must(c.Links().Delete(ctx, &links.DeleteRequest{ShortCode: link.ShortCode}))
 	must(c.Links().EraseUser(ctx, user.UserID))
 	s.must(c.Queues().DeleteTask(ctx, purged))
-	before := records()
+	before := countAuditRecords()
 	must(c.Flags("shop").Kill(ctx, &flags.KillRequest{Key: "f", Variant: "off"}))
-	if records() <= before {
-		t.Error("the kill has no audit record")
+	if countAuditRecords() <= before {
+		t.Error("Kill of a flag left no audit record")
 	}
 	tasks, err := c.Queues().Lease(ctx, queues.LeaseRequest{Queue: "q", Max: 20})
 	if len(tasks) != 20 {
@@ -80,7 +81,7 @@ func fullDisks(s *workerScene, nodes []*server) {
 	}
 	var calls sync.WaitGroup // concurrent calls share frames
 	for _, task := range tasks {
-		calls.Go(func() { rejected(c.Queues().Enqueue(ctx, queues.NewTask{Queue: "q"})) })
+		calls.Go(func() { expectDiskFull(c.Queues().Enqueue(ctx, queues.NewTask{Queue: "q"})) })
 		calls.Go(func() {
 			if _, err := c.Queues().Complete(ctx, task); err != nil {
 				t.Error(err)

@@ -24,7 +24,7 @@ func (c *Cluster) splitInOrder(t *testing.T, shards ...uint32) {
 	}
 }
 
-func TestABackupDuringASplitHasBothHalves(t *testing.T) {
+func TestBackupDuringSplitContainsParentAndChildRows(t *testing.T) {
 	withChain(t, false, func(t *testing.T, c *chain) {
 		time.Sleep(10 * time.Second) // until leadership is balanced
 		for range 60 {
@@ -43,7 +43,7 @@ func TestABackupDuringASplitHasBothHalves(t *testing.T) {
 	})
 }
 
-func TestABackupOfSplitShardsRestoresIntoOtherSplitShards(t *testing.T) {
+func TestBackupOfSplitShardsRestoresIntoOtherSplitShards(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Minute)
 		defer cancel()
@@ -51,28 +51,28 @@ func TestABackupOfSplitShardsRestoresIntoOtherSplitShards(t *testing.T) {
 		dir := t.TempDir()
 		var list []customer
 		withShop(ctx, t, 1, 2, func(s shop) {
-			list = s.open(ctx)
+			list = s.populate(ctx)
 			time.Sleep(5 * time.Second) // until the clicks are stored
 			s.splitInOrder(t, 2, 1, 4)
-			need(backup.Create(ctx, s.sdk.Conn(), dir, backup.Options{}))(t)
+			mustValue(backup.Create(ctx, s.sdk.Conn(), dir, backup.Options{}))(t)
 		})
 
-		b := need(stored.Open(ctx, dir, "", nil))(t)
+		b := mustValue(stored.Open(ctx, dir, "", nil))(t)
 		defer b.Close()
 
 		withShop(ctx, t, 3, 1, func(s shop) {
 			s.splitInOrder(t, 1, 1, 1)
-			need(restore.Run(ctx, s.sdk.Conn(), b, restore.Options{}))(t)
+			mustValue(restore.Run(ctx, s.sdk.Conn(), b, restore.Options{}))(t)
 			s.splitInOrder(t, 2)
-			s.sdk = need(s.Dial(ctx, "10.0.1.7"))(t)
+			s.sdk = mustValue(s.Dial(ctx, "10.0.1.7"))(t)
 			defer s.sdk.Close()
 
 			for _, c := range list {
-				s.serve(ctx, c)
+				s.verifyCustomer(ctx, c)
 			}
 
 			var exposures uint32
-			for _, r := range need(s.sdk.Flags("restored").Results(ctx, &flags.ResultsRequest{Key: "sale"}))(t).Results {
+			for _, r := range mustValue(s.sdk.Flags("restored").Results(ctx, &flags.ResultsRequest{Key: "sale"}))(t).Results {
 				exposures += r.Exposures
 			}
 

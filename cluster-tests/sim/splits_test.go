@@ -13,8 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// withSplits returns the options of a seed in which one or two shards become twelve. With a burst of 0, all data types
-// get about the same number of operations. Otherwise most are checks of limits, that many at a time.
+// withSplits returns the options for a run in which one or two shards are split into twelve. If burst is 0, all data types get
+// about the same number of operations. Otherwise most operations are rate-limit checks, sent in bursts of that size.
 func withSplits(seed uint64, burst int) Options {
 	o := FromSeed(seed)
 	o.Shards = 1 + uint32(seed/4%2)
@@ -44,17 +44,18 @@ func TestShardsSplitUnderFaults(t *testing.T) {
 	}
 }
 
-// This runs seeds from SIM_SEED on, one on each CPU, until OPS operations are checked. BURST is for withSplits.
+// This test runs seeds in parallel, starting at SIM_SEED, until OPS operations have been checked. BURST is passed to
+// withSplits.
 func TestManySplits(t *testing.T) {
-	want, ok := number(t, "OPS")
+	want, ok := envNumber(t, "OPS")
 	if !ok {
 		t.Skip("takes minutes: run make sim-splits")
 	}
 	defer debug.SetGCPercent(debug.SetGCPercent(400))
 	defer debug.SetMemoryLimit(debug.SetMemoryLimit(5 << 30))
 
-	first, _ := number(t, "SIM_SEED")
-	burst, _ := number(t, "BURST")
+	first, _ := envNumber(t, "SIM_SEED")
+	burst, _ := envNumber(t, "BURST")
 	var next atomic.Uint64
 	next.Store(cmp.Or(uint64(first), uint64(time.Now().Unix())))
 
@@ -77,8 +78,8 @@ func TestManySplits(t *testing.T) {
 		}
 	})
 
-	sum.used = cpu()
-	t.Logf("%d splits, %d operations that a shard refused as moved\n%s", sum.sum.Splits, sum.sum.Moved, sum.page())
+	sum.cpuTime = processCPUTime()
+	t.Logf("%d splits, %d operations that a shard rejected as moved\n%s", sum.sum.Splits, sum.sum.Moved, sum.page())
 	if burst == 0 {
 		sum.wantEveryType(t)
 	}

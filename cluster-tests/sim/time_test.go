@@ -27,7 +27,7 @@ import (
 
 const day = 24 * time.Hour
 
-// reboot cuts the power of all servers, and starts some with a clock that is ahead.
+// reboot cuts the power of all servers, and restarts the given servers with their clocks ahead by the given duration.
 func (o *operator) reboot(ahead time.Duration, servers ...*server) {
 	for _, s := range o.list() {
 		s.powerCut(100)
@@ -40,8 +40,8 @@ func (o *operator) reboot(ahead time.Duration, servers ...*server) {
 	}
 }
 
-// limitRefills fails the test unless a limit of 2 in 2 s denies a third check, and allows one 3 s later.
-func (o *operator) limitRefills() {
+// checkLimitRefills checks that the policy "api" (2 requests in 2 s) denies a third request, and allows a request again 3 s later.
+func (o *operator) checkLimitRefills() {
 	o.t.Helper()
 	for i := range 6 {
 		name := fmt.Sprint("client", i)
@@ -59,7 +59,7 @@ func (o *operator) limitRefills() {
 }
 
 // With two nodes, no comparison shows which clock is wrong.
-func TestOneWrongClockAtBootDoesNoLastingHarm(t *testing.T) {
+func TestClusterRecoversFromOneSkewedClockAtBoot(t *testing.T) {
 	testenv.Slow(t)
 	for _, ahead := range []time.Duration{day, -day} {
 		operate(t, Options{Nodes: 3, Shards: 4}, func(o *operator) {
@@ -80,7 +80,7 @@ func TestOneWrongClockAtBootDoesNoLastingHarm(t *testing.T) {
 			all[2].skew.Store(0)
 			o.awaitHealthy()
 
-			o.limitRefills()
+			o.checkLimitRefills()
 			if v, err := o.sdk.Sessions().Validate(o.t.Context(), login.Token); err != nil || !v.Valid {
 				t.Errorf("a session of an hour: got %+v, %v", v, err)
 			}
@@ -94,8 +94,8 @@ func TestShardTimeCanBeSetBackAfterAllClocksWereAhead(t *testing.T) {
 		ctx := o.t.Context()
 		q := o.sdk.Queues()
 		users := o.sdk.Sessions()
-		login := func(life time.Duration) sessions.Tokens {
-			tokens, err := users.Create(ctx, sessions.Login{UserID: "alice", AbsoluteTimeout: life, IdleTimeout: life})
+		login := func(ttl time.Duration) sessions.Tokens {
+			tokens, err := users.Create(ctx, sessions.Login{UserID: "alice", AbsoluteTimeout: ttl, IdleTimeout: ttl})
 			o.must(err)
 			return tokens
 		}
@@ -104,7 +104,7 @@ func TestShardTimeCanBeSetBackAfterAllClocksWereAhead(t *testing.T) {
 			o.must(err)
 			return v.Valid
 		}
-		leased := func(queue string) []*queues.Task {
+		leaseAll := func(queue string) []*queues.Task {
 			tasks, err := q.Lease(ctx, queues.LeaseRequest{Queue: queue, Max: 1000, Duration: 12 * time.Hour})
 			o.must(err)
 			return tasks
@@ -132,12 +132,12 @@ func TestShardTimeCanBeSetBackAfterAllClocksWereAhead(t *testing.T) {
 		for range 6 { // for several steps of a rewind
 			o.ok(q.EnqueueBatch(ctx, "many", make([]queues.NewTask, 500)))
 		}
-		once := func() int64 {
+		addIdempotent := func() int64 {
 			change, err := counterspb.NewCountersClient(o.sdk.Conn()).Add(metadata.AppendToOutgoingContext(ctx, serve.HeaderIdempotency, "once"), &counterspb.AddRequest{Key: "once"})
 			o.must(err)
 			return change.Value
 		}
-		once()
+		addIdempotent()
 
 		o.reboot(0, o.list()...)
 		if h := o.awaitIssue("shard_time"); h.Healthy {
@@ -157,7 +157,7 @@ func TestShardTimeCanBeSetBackAfterAllClocksWereAhead(t *testing.T) {
 			t.Errorf("%d additions were acknowledged during the reset, but the counter is %d", added, got)
 		}
 
-		o.limitRefills()
+		o.checkLimitRefills()
 		if valid(expired) || valid(revoked) || !valid(alive) {
 			t.Errorf("valid sessions: expired %v, revoked %v, alive %v", valid(expired), valid(revoked), valid(alive))
 		}
@@ -172,15 +172,15 @@ func TestShardTimeCanBeSetBackAfterAllClocksWereAhead(t *testing.T) {
 		if task, err := q.Task(ctx, later); err != nil || !task.RunAt.Equal(nextWeek) {
 			t.Errorf("a task from before the jump: got %+v, %v; want it to run at %v", task, err, nextWeek)
 		}
-		if got := once(); got != 1 || len(leased("delayed")) != 0 || len(leased("many")) != 1000 {
+		if got := addIdempotent(); got != 1 || len(leaseAll("delayed")) != 0 || len(leaseAll("many")) != 1000 {
 			t.Errorf("a retry got %d, want 1; or the wrong tasks are ready", got)
 		}
-		fired := leased("cron")
+		fired := leaseAll("cron")
 		time.Sleep(11 * time.Minute)
-		if valid(alive) || len(leased("delayed")) != 1 {
+		if valid(alive) || len(leaseAll("delayed")) != 1 {
 			t.Error("a session of 10 minutes is valid, or a task with a delay of 5 is not ready")
 		}
-		soon := leased("cron")
+		soon := leaseAll("cron")
 		if len(soon) < 10 {
 			t.Errorf("a schedule for every minute fired %d times in 11 minutes", len(soon))
 		}

@@ -12,7 +12,7 @@ import (
 
 // The other nodes must not return leadership to the node with the full disk, not even for groups that it would normally
 // lead.
-func TestANodeWithAFullDiskLeadsNothing(t *testing.T) {
+func TestNodeWithFullDiskNeverLeads(t *testing.T) {
 	testenv.Slow(t)
 	underLoad(t, func(ctx context.Context, c *Cluster) {
 		time.Sleep(10 * time.Second) // until leadership is where the placement wants it
@@ -24,7 +24,7 @@ func TestANodeWithAFullDiskLeadsNothing(t *testing.T) {
 		full.currentDisk().Fill(true)
 		time.Sleep(5 * time.Second)
 		c.neverLeads(t, full)
-		serves(ctx, t, full)
+		expectForwardsCommand(ctx, t, full)
 
 		leader := c.leader(1)
 		if leader == nil {
@@ -44,17 +44,17 @@ func TestANodeWithAFullDiskLeadsNothing(t *testing.T) {
 }
 
 // One node starts with its clock an hour off. It must not lead or change shard time, but it must serve its callers.
-func TestANodeWithAWrongClockLeadsNothingAndServes(t *testing.T) {
+func TestNodeWithSkewedClockServesButNeverLeads(t *testing.T) {
 	testenv.Slow(t)
 	for _, skew := range []time.Duration{time.Hour, -time.Hour} {
 		t.Run(fmt.Sprint(skew), func(t *testing.T) {
-			var wrong *server
+			var skewed *server
 			preparedUnderLoad(t, func(c *Cluster) {
-				wrong = c.list()[2]
-				wrong.skew.Store(int64(skew))
+				skewed = c.list()[2]
+				skewed.skew.Store(int64(skew))
 			}, func(ctx context.Context, c *Cluster) {
-				c.neverLeads(t, wrong)
-				serves(ctx, t, wrong)
+				c.neverLeads(t, skewed)
+				expectForwardsCommand(ctx, t, skewed)
 
 				for group := range c.opts.Shards + 1 {
 					g, _ := c.list()[0].running().Node.Group(group)
@@ -70,9 +70,9 @@ func TestANodeWithAWrongClockLeadsNothingAndServes(t *testing.T) {
 					}
 				}
 
-				wrong.start()
+				skewed.start()
 				c.list()[0].start()
-				c.neverLeads(t, wrong)
+				c.neverLeads(t, skewed)
 				if c.leader(1) != c.list()[0] {
 					t.Error("the node with the right clock does not lead")
 				}

@@ -34,7 +34,7 @@ func newReceiver(s restShop) *receiver {
 	host := s.net.Host(sinkIP)
 	r := &receiver{url: "http://" + host.Addr(httpPort)}
 	server := &http.Server{Handler: r, ReadHeaderTimeout: time.Minute}
-	listener := need(host.Listen(httpPort))(s.t)
+	listener := mustValue(host.Listen(httpPort))(s.t)
 
 	var serving sync.WaitGroup
 	serving.Go(func() { _ = server.Serve(listener) })
@@ -45,8 +45,8 @@ func newReceiver(s restShop) *receiver {
 	return r
 }
 
-func (r *receiver) ServeHTTP(w http.ResponseWriter, q *http.Request) {
-	body, err := io.ReadAll(q.Body)
+func (r *receiver) ServeHTTP(w http.ResponseWriter, req *http.Request) {
+	body, err := io.ReadAll(req.Body)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
@@ -71,64 +71,64 @@ func (r *receiver) accepted() []string {
 	return slices.Clone(r.bodies)
 }
 
-func TestFlagWebhooksSurviveTheLeaderOfTheCatalog(t *testing.T) {
+func TestFlagWebhooksSurviveCatalogLeaderChange(t *testing.T) {
 	withREST(t, func(ctx context.Context, s restShop) {
 		audit := newReceiver(s)
 		defer audit.close()
 
 		f := s.sdk.Flags("shop")
-		need(f.PutWebhook(ctx, &flags.PutWebhookRequest{Name: "audit", Url: audit.url}))(s.t)
+		mustValue(f.PutWebhook(ctx, &flags.PutWebhookRequest{Name: "audit", Url: audit.url}))(s.t)
 		for _, key := range []string{"a", "b"} {
-			need(f.Put(ctx, &flags.PutRequest{Key: key, Definition: `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`}))(s.t)
+			mustValue(f.Put(ctx, &flags.PutRequest{Key: key, Definition: `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`}))(s.t)
 		}
 		time.Sleep(5 * time.Second)
-		if list := need(f.Webhooks(ctx))(s.t); len(list) != 1 || list[0].Backlog != 2 || list[0].Error == "" {
+		if list := mustValue(f.Webhooks(ctx))(s.t); len(list) != 1 || list[0].Backlog != 2 || list[0].Error == "" {
 			s.t.Fatalf("got %v, want a backlog of 2 and an error", list)
 		}
 
-		need(0, s.leader(serve.CatalogGroup).stop())(s.t)
+		mustValue(0, s.leader(serve.CatalogGroup).stop())(s.t)
 		audit.open()
 		time.Sleep(30 * time.Second)
 		var revisions []uint32
 		for _, body := range audit.accepted() {
 			var event struct{ Data struct{ Revision uint32 } }
-			need(0, json.Unmarshal([]byte(body), &event))(s.t)
+			mustValue(0, json.Unmarshal([]byte(body), &event))(s.t)
 			revisions = append(revisions, event.Data.Revision)
 		}
 		s.expect("revisions", revisions, []uint32{1, 2})
 	})
 }
 
-func TestLogoutNoticesSurviveTheirLeader(t *testing.T) {
+func TestBackChannelLogoutsSurviveLeaderChange(t *testing.T) {
 	const issuer, users = "https://id.example.com", 20
 	withREST(t, func(ctx context.Context, s restShop) {
 		wiki := newReceiver(s)
 		defer wiki.close()
 
 		logins := s.sdk.Sessions()
-		need(logins.PutReceiver(ctx, &sessions.PutReceiverRequest{Name: "wiki", Url: wiki.url, Protocol: "oidc", Issuer: issuer, Audience: "wiki"}))(s.t)
+		mustValue(logins.PutReceiver(ctx, &sessions.PutReceiverRequest{Name: "wiki", Url: wiki.url, Protocol: "oidc", Issuer: issuer, Audience: "wiki"}))(s.t)
 		ended := make(map[string]string) // users by session
 		for i := range users {
 			user := fmt.Sprint("user-", i)
-			login := need(logins.Create(ctx, sessions.Login{UserID: user}))(s.t)
-			need(logins.Logout(ctx, login.Token))(s.t)
+			login := mustValue(logins.Create(ctx, sessions.Login{UserID: user}))(s.t)
+			mustValue(logins.Logout(ctx, login.Token))(s.t)
 			ended[login.SessionID] = user
 		}
 		time.Sleep(5 * time.Second)
-		if list := need(logins.Receivers(ctx))(s.t); len(list) != 1 || list[0].Backlog != users || list[0].LastError == "" {
+		if list := mustValue(logins.Receivers(ctx))(s.t); len(list) != 1 || list[0].Backlog != users || list[0].LastError == "" {
 			s.t.Fatalf("got %v, want a backlog of %d and an error", list, users)
 		}
 
 		shard, _ := s.list()[0].running().Node.ShardOf("user-0")
-		need(0, s.leader(shard).stop())(s.t)
+		mustValue(0, s.leader(shard).stop())(s.t)
 		wiki.open()
 		time.Sleep(30 * time.Second)
 		keys := oidc.NewRemoteKeySet(oidc.ClientContext(ctx, s.http), s.leader(shard).url("/.well-known/jwks.json"))
 		verifier := oidc.NewVerifier(issuer, keys, &oidc.Config{ClientID: "wiki", SupportedSigningAlgs: []string{oidc.RS256, oidc.ES256}})
 		notified := make(map[string]string)
 		for _, body := range wiki.accepted() {
-			form := need(url.ParseQuery(body))(s.t)
-			token := need(verifier.VerifyLogout(ctx, form.Get("logout_token")))(s.t)
+			form := mustValue(url.ParseQuery(body))(s.t)
+			token := mustValue(verifier.VerifyLogout(ctx, form.Get("logout_token")))(s.t)
 			notified[token.SessionID] = token.Subject
 		}
 		s.expect("users by session", notified, ended)

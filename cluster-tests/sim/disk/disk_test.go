@@ -47,13 +47,13 @@ func content(t *testing.T, d *Disk, name string) string {
 	return string(b)
 }
 
-func TestAFailingDiskRejectsTablesAndEndsTheProcessAtItsLog(t *testing.T) {
+func TestFailingDiskReturnsErrorForTablesAndIsFatalForWAL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		ended := make(chan error, 1)
-		d := New().Reopen(func(err error) { ended <- err })
+		fatalErr := make(chan error, 1)
+		d := New().Reopen(func(err error) { fatalErr <- err })
 		d.Fail(ENOSPC)
 		if err := write(d, "1.sst", "x", false); !errors.Is(err, ENOSPC) {
-			t.Errorf("a table: %v", err)
+			t.Errorf("write of a table on a full disk = %v, want ENOSPC", err)
 		}
 
 		d.Fail(nil)
@@ -70,17 +70,17 @@ func TestAFailingDiskRejectsTablesAndEndsTheProcessAtItsLog(t *testing.T) {
 			written <- err
 		}()
 
-		if err := <-ended; !errors.Is(err, EIO) {
-			t.Errorf("the process ends with %v", err)
+		if err := <-fatalErr; !errors.Is(err, EIO) {
+			t.Errorf("fatal error = %v, want EIO", err)
 		}
 		synctest.Wait()
 
 		next := d.Crash(100, rand.New(rand.NewPCG(1, 1)))
 		if got := content(t, next, "1.log"); got != "ha" {
-			t.Errorf("the next process finds %q", got)
+			t.Errorf("log content after the crash = %q, want the first half of the write", got)
 		}
 		if d.Failures() != 2 {
-			t.Errorf("%d failures", d.Failures())
+			t.Errorf("Failures() = %d, want 2", d.Failures())
 		}
 
 		d.Release()
@@ -105,43 +105,43 @@ func TestSlowAndStalledDisksDelayWrites(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		store1 := func(index uint64) time.Duration {
+		timeStore := func(index uint64) time.Duration {
 			begin := time.Now()
 			if err := log.StoreLog(&raft.Log{Index: index, Term: 1}); err != nil {
 				t.Error(err)
 			}
 			return time.Since(begin)
 		}
-		if took := store1(1); took != 0 {
-			t.Errorf("a good disk takes %v", took)
+		if took := timeStore(1); took != 0 {
+			t.Errorf("StoreLog on a healthy disk took %v, want 0s", took)
 		}
 
 		if n := d.Delayed(); n != 0 {
-			t.Errorf("a good disk has delayed %d writes", n)
+			t.Errorf("Delayed() on a healthy disk = %d, want 0", n)
 		}
 
 		d.Slow(time.Second)
-		if took := store1(2); took != time.Second {
-			t.Errorf("a slow disk takes %v", took)
+		if took := timeStore(2); took != time.Second {
+			t.Errorf("StoreLog on a slow disk took %v, want 1s", took)
 		}
 
 		d.Slow(0)
-		end := d.Stall()
+		unstall := d.Stall()
 		time.AfterFunc(5*time.Second, func() {
 			if pending := p.SyncPending(); pending != 5*time.Second {
-				t.Errorf("a write is pending for %v", pending)
+				t.Errorf("SyncPending() = %v, want 5s", pending)
 			}
-			end()
+			unstall()
 		})
 
-		if took := store1(3); took != 5*time.Second {
-			t.Errorf("a stalled disk takes %v", took)
+		if took := timeStore(3); took != 5*time.Second {
+			t.Errorf("StoreLog on a stalled disk took %v, want 5s", took)
 		}
 		if p.SyncPending() != 0 {
 			t.Errorf("a write is still pending")
 		}
 
-		// If two stalls overlap, each ends for the writes that wait for it.
+		// If two stalls overlap, a write waits only for the stall during which it began.
 		first := d.Stall()
 		time.AfterFunc(time.Second, func() { time.AfterFunc(time.Minute, d.Stall()) })
 
@@ -150,11 +150,11 @@ func TestSlowAndStalledDisksDelayWrites(t *testing.T) {
 			first()
 		})
 
-		if took := store1(4); took != 3*time.Second {
-			t.Errorf("a disk that is stalled twice takes %v", took)
+		if took := timeStore(4); took != 3*time.Second {
+			t.Errorf("StoreLog during overlapping stalls took %v, want 3s", took)
 		}
 		if n := d.Delayed(); n != 3 {
-			t.Errorf("%d writes were delayed", n)
+			t.Errorf("Delayed() = %d, want 3", n)
 		}
 	})
 }

@@ -13,7 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
-// openLog opens the log of group 1 on a file system. The promises are those of d.
+// openLog opens the Raft log of group 1 on fs, and returns it with a function that closes it. d tracks what the log reports as
+// durable.
 func openLog(t *testing.T, d *Disk, fs vfs.FS) (raftlog.Log, func()) {
 	t.Helper()
 	p, err := raftlog.Open(raftlog.Options{FS: fs, Dir: "raft", OnFatal: func(err error) { t.Error(err) }})
@@ -33,6 +34,7 @@ func openLog(t *testing.T, d *Disk, fs vfs.FS) (raftlog.Log, func()) {
 	}
 }
 
+// fill stores entries 1 to 5, term 3 and a vote, and then deletes entry 5.
 func fill(t *testing.T, l raftlog.Log) {
 	t.Helper()
 	for index := uint64(1); index <= 5; index++ {
@@ -49,66 +51,67 @@ func fill(t *testing.T, l raftlog.Log) {
 
 // After a restart, the disk detects data that a log reported as stored but that is missing. It does not expect deleted
 // entries or a half-written vote.
-func TestABrokenPromiseIsFound(t *testing.T) {
+func TestLostReportsMissingDurableData(t *testing.T) {
 	d := New()
-	l, end := openLog(t, d, d)
+	l, closeLog := openLog(t, d, d)
 	fill(t, l)
 	if err := l.SetUint64([]byte(raftlog.KeyVoteTerm), 4); err != nil {
 		t.Fatal(err)
 	}
 
-	end()
+	closeLog()
 	d = d.Crash(0, nil)
-	_, end = openLog(t, d, d)
+	_, closeLog = openLog(t, d, d)
 
-	end()
+	closeLog()
 	if lost := d.Lost(); len(lost) > 0 {
-		t.Fatalf("nothing is lost, but got: %v", lost)
+		t.Fatalf("Lost() = %v, want none", lost)
 	}
 
-	_, end = openLog(t, d, vfs.NewMem()) // on an empty disk, everything is lost
-	end()
+	_, closeLog = openLog(t, d, vfs.NewMem()) // on an empty disk, everything is lost
+	closeLog()
 
 	text := errors.Join(d.Lost()...).Error()
 	for _, what := range []string{"term 3 was stored", "the vote {3 n1/1} was stored", "entries up to 4 were stored"} {
 		if !strings.Contains(text, what) {
-			t.Errorf("%q is not found: %s", what, text)
+			t.Errorf("Lost() does not mention %q: %s", what, text)
 		}
 	}
 }
 
-func TestThePowerIsCutAtTheRequestedWrite(t *testing.T) {
+func TestCutAtFiresAtRequestedWrite(t *testing.T) {
 	d := New()
-	l, end := openLog(t, d, d)
-	defer end()
+	l, closeLog := openLog(t, d, d)
+	defer closeLog()
 
-	var at []string
+	var cuts []string
 	d.CutAt(Entries, 3, func() {
 		last, err := l.LastIndex()
 		if err != nil || last != 3 {
 			t.Errorf("the power is cut at entry %d, %v", last, err)
 		}
-		at = append(at, "entry")
+		cuts = append(cuts, "entry")
 	})
 
 	fill(t, l)
-	d.CutAt(Votes, 2, func() { at = append(at, "vote") }) // a vote has two writes
+	d.CutAt(Votes, 2, func() { cuts = append(cuts, "vote") }) // a vote has two writes
 	if err := errors.Join(l.SetUint64([]byte(raftlog.KeyVoteTerm), 4), l.Set([]byte(raftlog.KeyVoteCandidate), []byte("n2/1"))); err != nil {
 		t.Fatal(err)
 	}
 
 	d.CutAt(Entries, 1, nil)
 	fill(t, l)
-	if strings.Join(at, ", ") != "entry, vote" {
-		t.Errorf("the power was cut at %v", at)
+	if strings.Join(cuts, ", ") != "entry, vote" {
+		t.Errorf("the power was cut at %v", cuts)
 	}
 }
 
-// Several goroutines may ask at the same time what is durable. None may continue before the promise is recorded.
-func TestDurableEntriesArePromisedBeforeTheyAreUsed(t *testing.T) {
+// Several goroutines may call Durable concurrently. No call may return an index before the disk has recorded that index as
+// durable.
+func TestDurableRecordsIndexBeforeReturning(t *testing.T) {
 	d := New()
-	l, end := openLog(t, d, d)
-	defer end()
+	l, closeLog := openLog(t, d, d)
+	defer closeLog()
 
 	durability := l.Defer()
 	for index := uint64(1); index <= 1000; index++ {
@@ -116,19 +119,19 @@ func TestDurableEntriesArePromisedBeforeTheyAreUsed(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		var asking sync.WaitGroup
+		var readers sync.WaitGroup
 		for range 8 {
-			asking.Go(func() {
+			readers.Go(func() {
 				for durability.Durable() < index {
 					runtime.Gosched()
 				}
 				d.Applied(1, index)
 			})
 		}
-		asking.Wait()
+		readers.Wait()
 	}
 
 	if lost := d.Lost(); len(lost) > 0 {
-		t.Errorf("%d times, first: %v", len(lost), lost[0])
+		t.Errorf("Lost() returned %d errors, want none; first: %v", len(lost), lost[0])
 	}
 }

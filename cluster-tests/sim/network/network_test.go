@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// inBubble runs f with two hosts and a connection from the first to the second.
+// inBubble runs f in virtual time, with two hosts and a connection from the first host to the second.
 func inBubble(t *testing.T, f func(t *testing.T, n *Network, a, b *Host, dialed, accepted net.Conn)) {
 	synctest.Test(t, func(t *testing.T) {
 		n := New(1)
@@ -54,7 +54,7 @@ func send(t *testing.T, c net.Conn, text string) {
 	}
 }
 
-func TestBytesNeedTimeAndArriveInOrder(t *testing.T) {
+func TestConnDeliversBytesInOrderAfterLatency(t *testing.T) {
 	inBubble(t, func(t *testing.T, n *Network, a, b *Host, dialed, accepted net.Conn) {
 		n.SetQuality(Link{a.IP(), b.IP()}, Quality{Latency: 100 * time.Millisecond, Jitter: 100 * time.Millisecond})
 		begin := time.Now()
@@ -76,28 +76,28 @@ func TestBytesNeedTimeAndArriveInOrder(t *testing.T) {
 			t.Error(err)
 		}
 		if _, err := read(t, accepted); !errors.Is(err, io.EOF) {
-			t.Errorf("after the other end was closed: %v", err)
+			t.Errorf("Read after the peer closed = %v, want EOF", err)
 		}
 	})
 }
 
-func TestACutHoldsOneDirectionUpUntilItIsHealed(t *testing.T) {
+func TestCutBlocksOneDirectionUntilHealed(t *testing.T) {
 	inBubble(t, func(t *testing.T, n *Network, a, b *Host, dialed, accepted net.Conn) {
 		n.Cut(Link{a.IP(), b.IP()})
 		send(t, dialed, "held")
 		send(t, accepted, "through")
 		if got, err := read(t, dialed); got != "through" || err != nil {
-			t.Errorf("the other direction: %q, %v", got, err)
+			t.Errorf("Read in the open direction = %q, %v, want the data", got, err)
 		}
 
 		var timeout net.Error
 		if got, err := read(t, accepted); !errors.As(err, &timeout) || !timeout.Timeout() {
-			t.Errorf("through the cut: %q, %v", got, err)
+			t.Errorf("Read in the cut direction = %q, %v, want a timeout", got, err)
 		}
 
 		n.Heal(Link{a.IP(), b.IP()})
 		if got, err := read(t, accepted); got != "held" || err != nil {
-			t.Errorf("after it was healed: %q, %v", got, err)
+			t.Errorf("Read after Heal = %q, %v, want the held data", got, err)
 		}
 
 		n.Cut(Link{b.IP(), a.IP()})
@@ -105,49 +105,49 @@ func TestACutHoldsOneDirectionUpUntilItIsHealed(t *testing.T) {
 		defer cancel()
 
 		if _, err := a.Dial(ctx, b.Addr(80)); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("connecting without a way back: %v", err)
+			t.Errorf("Dial with the return path cut = %v, want DeadlineExceeded", err)
 		}
 	})
 }
 
 // Overlapping faults do not undo each other's cuts. A cut link counts what it has stopped.
-func TestALinkThatIsCutTwiceIsHealedTwice(t *testing.T) {
+func TestCutsAreReferenceCounted(t *testing.T) {
 	inBubble(t, func(t *testing.T, n *Network, a, b *Host, dialed, accepted net.Conn) {
-		there := Link{a.IP(), b.IP()}
-		n.Cut(there)
-		n.Cut(there)
-		if stopped := n.Stopped(there); stopped != 0 {
+		link := Link{a.IP(), b.IP()}
+		n.Cut(link)
+		n.Cut(link)
+		if stopped := n.Stopped(link); stopped != 0 {
 			t.Errorf("got %d stopped before anything was sent", stopped)
 		}
 
 		send(t, dialed, "held")
-		n.Heal(there)
+		n.Heal(link)
 
 		var timeout net.Error
 		if got, err := read(t, accepted); !errors.As(err, &timeout) || !timeout.Timeout() {
-			t.Errorf("healed once: %q, %v", got, err)
+			t.Errorf("Read after one Heal = %q, %v, want a timeout", got, err)
 		}
-		if n.Stopped(there) == 0 {
+		if n.Stopped(link) == 0 {
 			t.Error("nothing was stopped")
 		}
 
-		n.Heal(there)
+		n.Heal(link)
 		if got, err := read(t, accepted); got != "held" || err != nil {
-			t.Errorf("healed twice: %q, %v", got, err)
+			t.Errorf("Read after the second Heal = %q, %v, want the held data", got, err)
 		}
 
-		n.Cut(there)
-		n.Cut(there)
+		n.Cut(link)
+		n.Cut(link)
 		n.HealAll()
 
 		send(t, dialed, "through")
 		if got, err := read(t, accepted); got != "through" || err != nil {
-			t.Errorf("all healed: %q, %v", got, err)
+			t.Errorf("Read after HealAll = %q, %v, want the data", got, err)
 		}
 	})
 }
 
-func TestAKilledProcessResetsItsConnectionsAndPowerCutsAreSilent(t *testing.T) {
+func TestHostDownResetsConnectionsUnlessSilent(t *testing.T) {
 	for _, silent := range []bool{false, true} {
 		inBubble(t, func(t *testing.T, n *Network, a, b *Host, dialed, accepted net.Conn) {
 			b.Down(silent)
@@ -175,7 +175,7 @@ func TestAKilledProcessResetsItsConnectionsAndPowerCutsAreSilent(t *testing.T) {
 	}
 }
 
-func TestWritersWaitForReaders(t *testing.T) {
+func TestWriteBlocksWhileWindowIsFull(t *testing.T) {
 	inBubble(t, func(t *testing.T, n *Network, a, b *Host, dialed, accepted net.Conn) {
 		send(t, dialed, string(make([]byte, windowBytes)))
 		if err := dialed.SetWriteDeadline(time.Now().Add(time.Second)); err != nil {
@@ -184,7 +184,7 @@ func TestWritersWaitForReaders(t *testing.T) {
 
 		var timeout net.Error
 		if _, err := dialed.Write([]byte("more")); !errors.As(err, &timeout) || !timeout.Timeout() {
-			t.Errorf("with a full window: %v", err)
+			t.Errorf("Write with a full window = %v, want a timeout", err)
 		}
 
 		if _, err := io.ReadFull(accepted, make([]byte, windowBytes)); err != nil {
@@ -201,10 +201,10 @@ func TestWritersWaitForReaders(t *testing.T) {
 	})
 }
 
-func TestPacketsGetLostAndRepeated(t *testing.T) {
+func TestPacketLossAndDuplication(t *testing.T) {
 	for name, tt := range map[string]struct {
-		q           Quality
-		least, most int
+		quality                Quality
+		minPackets, maxPackets int
 	}{
 		"good":      {Quality{}, 100, 100},
 		"lossy":     {Quality{Loss: 50}, 20, 80},
@@ -222,7 +222,7 @@ func TestPacketsGetLostAndRepeated(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			n.SetQuality(Link{"10.0.0.1", "10.0.0.2"}, tt.q)
+			n.SetQuality(Link{"10.0.0.1", "10.0.0.2"}, tt.quality)
 			for range 100 {
 				if _, err := from.WriteTo([]byte("x"), "10.0.0.2:1"); err != nil {
 					t.Fatal(err)
@@ -230,7 +230,7 @@ func TestPacketsGetLostAndRepeated(t *testing.T) {
 			}
 
 			time.Sleep(time.Second)
-			if got := len(to.packets); got < tt.least || got > tt.most {
+			if got := len(to.packets); got < tt.minPackets || got > tt.maxPackets {
 				t.Errorf("%s: %d packets arrived", name, got)
 			}
 

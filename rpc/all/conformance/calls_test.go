@@ -35,9 +35,9 @@ const callTimeout = 15 * time.Second
 // call is one attempt at a sample.
 type call struct {
 	*sample
-	as      *access.Principal
-	key     string        // idempotency key, or ""
-	message proto.Message // replaces the sample's request if it is set
+	principal *access.Principal
+	key       string        // idempotency key, or ""
+	message   proto.Message // replaces the sample's request if it is set
 }
 
 func (c call) allHeaders() []string {
@@ -71,17 +71,17 @@ func replyOf(m proto.Message, err error) reply {
 // operation returns the operation of a sample.
 func (r *run) operation(s *sample) serve.Info {
 	for _, op := range r.ops {
-		if op.Name == s.op || (op.HTTP && serves(op.Name, s.op)) {
+		if op.Name == s.op || (op.HTTP && patternMatches(op.Name, s.op)) {
 			return op
 		}
 	}
 
-	r.t.Fatalf("%s: %s has no operation %s", s.place, r.typ.Area, s.op)
+	r.t.Fatalf("%s: %s has no operation %s", s.location, r.typ.Area, s.op)
 	return serve.Info{}
 }
 
-// serves reports whether a pattern of net/http matches a line such as "GET /a".
-func serves(pattern, line string) bool {
+// patternMatches reports whether an http.ServeMux pattern matches a request line such as "GET /a".
+func patternMatches(pattern, line string) bool {
 	method, path, isHTTP := strings.Cut(line, " ")
 	if !isHTTP {
 		return false
@@ -109,28 +109,28 @@ func methodOf(op serve.Info) protoreflect.MethodDescriptor {
 	return method
 }
 
-// request returns the request of a sample that is not for HTTP.
-func (r *run) request(s *sample) (q proto.Message) {
+// request builds the protobuf request of a sample. It must not be called for plain HTTP operations.
+func (r *run) request(s *sample) (req proto.Message) {
 	switch op := r.operation(s); {
 	case op.Method != "":
-		q = r.newMessage(methodOf(op).Input().FullName())
+		req = r.newMessage(methodOf(op).Input().FullName())
 	case op.FramedRequest != nil && op.Number != 0:
-		q = op.FramedRequest()
+		req = op.FramedRequest()
 	default:
-		r.t.Fatalf("%s: clients cannot reach %s: add its service to Type.Services", s.place, s.op)
+		r.t.Fatalf("%s: clients cannot reach %s: add its service to Type.Services", s.location, s.op)
 	}
 
-	if err := protojson.Unmarshal([]byte(r.vars.expand(s.request)), q); err != nil {
-		r.t.Fatalf("%s: %v", s.place, err)
+	if err := protojson.Unmarshal([]byte(r.vars.expand(s.request)), req); err != nil {
+		r.t.Fatalf("%s: %v", s.location, err)
 	}
-	return q
+	return req
 }
 
 // send makes a call over the transport that its operation uses. A panic is returned as an internal error.
-func (r *run) send(c call) (a reply) {
+func (r *run) send(c call) (resp reply) {
 	defer func() {
 		if p := recover(); p != nil {
-			a = reply{reason: serve.Internal.Reason, detail: fmt.Sprintf("panic: %v\n%s", p, debug.Stack())}
+			resp = reply{reason: serve.Internal.Reason, detail: fmt.Sprintf("panic: %v\n%s", p, debug.Stack())}
 		}
 	}()
 
@@ -139,23 +139,23 @@ func (r *run) send(c call) (a reply) {
 		return r.overHTTP(c)
 	}
 
-	q := proto.Clone(c.message) // services may change their requests
-	if q == nil {
-		q = r.request(c.sample)
+	req := proto.Clone(c.message) // services may change their requests
+	if req == nil {
+		req = r.request(c.sample)
 	}
 	if op.Method == "" {
-		return r.inFrame(c, q)
+		return r.inFrame(c, req)
 	}
 
-	ctx, cancel := context.WithTimeout(access.With(r.t.Context(), c.as), callTimeout)
+	ctx, cancel := context.WithTimeout(access.With(r.t.Context(), c.principal), callTimeout)
 	defer cancel()
 
 	ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(c.allHeaders()...))
 	if !op.Stream {
-		return replyOf(r.Conn.Table.Call(ctx, op.Method, q))
+		return replyOf(r.Conn.Table.Call(ctx, op.Method, req))
 	}
 
-	st := &firstMessage{ctx: ctx, end: cancel, request: q}
+	st := &singleResponseStream{ctx: ctx, cancel: cancel, request: req}
 	if err := r.Conn.Table.Stream(op.Method, st); st.reply == nil {
 		return replyOf(nil, cmp.Or(err, ctx.Err(), context.Canceled))
 	}
@@ -164,13 +164,13 @@ func (r *run) send(c call) (a reply) {
 
 func (r *run) overHTTP(c call) reply {
 	method, path, _ := strings.Cut(r.vars.expand(c.op), " ")
-	q := httptest.NewRequestWithContext(access.With(r.t.Context(), c.as), method, path, strings.NewReader(r.vars.expand(c.request)))
+	req := httptest.NewRequestWithContext(access.With(r.t.Context(), c.principal), method, path, strings.NewReader(r.vars.expand(c.request)))
 	for pair := range slices.Chunk(c.allHeaders(), 2) {
-		q.Header.Set(pair[0], pair[1])
+		req.Header.Set(pair[0], pair[1])
 	}
 
 	w := httptest.NewRecorder()
-	r.Server.HTTP.ServeHTTP(w, q)
+	r.Server.HTTP.ServeHTTP(w, req)
 
 	var problem struct{ Reason, Detail string }
 	switch {
@@ -185,19 +185,20 @@ func (r *run) overHTTP(c call) reply {
 	return reply{json: w.Body.String()}
 }
 
-// inFrame tries each shard in turn, because only the SDK knows how to route the operation.
-func (r *run) inFrame(c call, q proto.Message) (a reply) {
-	for got := range r.inEachShard(c, q) {
-		if a = got; got.reason != "" || r.meets(c.sample, got) {
+// inFrame sends the request in a frame and returns the first reply that is an error or matches the sample, or else the last
+// reply. It tries each shard in turn, because only the SDK knows how to route the operation.
+func (r *run) inFrame(c call, req proto.Message) (resp reply) {
+	for got := range r.inEachShard(c, req) {
+		if resp = got; got.reason != "" || r.matchesSample(c.sample, got) {
 			break
 		}
 	}
-	return a
+	return resp
 }
 
-// inFirstShard is like inFrame, but accepts any response.
-func (r *run) inFirstShard(c call, q proto.Message) reply {
-	for got := range r.inEachShard(c, q) {
+// inFirstShard sends the request in a frame and returns the reply of the first shard that owns the operation.
+func (r *run) inFirstShard(c call, req proto.Message) reply {
+	for got := range r.inEachShard(c, req) {
 		return got
 	}
 	return reply{}
@@ -205,11 +206,11 @@ func (r *run) inFirstShard(c call, q proto.Message) reply {
 
 // inEachShard sends a frame to each shard in turn, and yields the replies of the shards that own the operation. If none does,
 // it yields the last rejection. The call's idempotency key identifies the client.
-func (r *run) inEachShard(c call, q proto.Message) iter.Seq[reply] {
+func (r *run) inEachShard(c call, req proto.Message) iter.Seq[reply] {
 	op := r.operation(c.sample)
 	client := sha256.Sum256([]byte(cmp.Or(c.key, fmt.Sprint(r.frames.Add(1)))))
 	return func(yield func(reply) bool) {
-		request, err := proto.Marshal(q)
+		request, err := proto.Marshal(req)
 		if err != nil {
 			yield(reply{reason: serve.Invalid.Reason, detail: err.Error()}) // as the SDK does
 			return
@@ -241,7 +242,7 @@ func (r *run) inEachShard(c call, q proto.Message) iter.Seq[reply] {
 
 // sendFrame sends a frame with one operation.
 func (r *run) sendFrame(c call, f *corepb.PackedFrame) reply {
-	response := r.As(c.as).Frames(f)[0]
+	response := r.As(c.principal).Frames(f)[0]
 	if len(response.Results) != 1 {
 		return reply{reason: serve.Unavailable.Reason, detail: response.String()}
 	}
@@ -263,19 +264,19 @@ func (r *run) decodeFrameReply(s *sample, encoded []byte) reply {
 	return replyOf(m, proto.Unmarshal(encoded, m))
 }
 
-// firstMessage is a fake client stream that sends one request and disconnects after the first response.
-type firstMessage struct {
+// singleResponseStream is a fake server stream whose client sends one request and disconnects after the first response.
+type singleResponseStream struct {
 	grpc.ServerStream
 	ctx            context.Context
-	end            context.CancelFunc
+	cancel         context.CancelFunc
 	request, reply proto.Message
 }
 
-func (s *firstMessage) Context() context.Context { return s.ctx }
+func (s *singleResponseStream) Context() context.Context { return s.ctx }
 
-func (*firstMessage) SendHeader(metadata.MD) error { return nil }
+func (*singleResponseStream) SendHeader(metadata.MD) error { return nil }
 
-func (s *firstMessage) RecvMsg(m any) error {
+func (s *singleResponseStream) RecvMsg(m any) error {
 	if s.request == nil {
 		<-s.ctx.Done()
 		return s.ctx.Err()
@@ -286,10 +287,10 @@ func (s *firstMessage) RecvMsg(m any) error {
 	return nil
 }
 
-func (s *firstMessage) SendMsg(m any) error {
+func (s *singleResponseStream) SendMsg(m any) error {
 	if s.reply == nil {
 		s.reply = proto.Clone(m.(proto.Message))
 	}
-	s.end()
+	s.cancel()
 	return nil
 }

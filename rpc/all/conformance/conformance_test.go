@@ -22,35 +22,36 @@ func TestConformance(t *testing.T) {
 		t.Run(string(typ.Area), func(t *testing.T) {
 			t.Parallel()
 			sub := subject{typ, readSamples(t, typ.Area)}
-			t.Run("declaration", func(t *testing.T) { sub.in(t, checkDeclaration) })
-			if !t.Run("samples", func(t *testing.T) { sub.in(t, checkSamples) }) {
+			t.Run("declaration", func(t *testing.T) { sub.withCluster(t, checkDeclaration) })
+			if !t.Run("samples", func(t *testing.T) { sub.withCluster(t, checkSamples) }) {
 				return // all other checks would repeat the failure
 			}
 
-			t.Run("retry", func(t *testing.T) { sub.in(t, checkRetry) })
+			t.Run("retry", func(t *testing.T) { sub.withCluster(t, checkRetry) })
 			t.Run("late attempt", sub.checkLateAttempts)
 
 			for step := 1; step <= splitSteps; step++ {
-				t.Run(fmt.Sprint("split before step ", step), func(t *testing.T) { sub.in(t, func(r *run) { checkSplit(r, step) }) })
+				t.Run(fmt.Sprint("split before step ", step), func(t *testing.T) { sub.withCluster(t, func(r *run) { checkSplit(r, step) }) })
 			}
 
-			t.Run("snapshot", func(t *testing.T) { sub.in(t, checkSnapshot) })
-			t.Run("restore", func(t *testing.T) { sub.in(t, checkRestore) })
-			t.Run("tenants", func(t *testing.T) { sub.in(t, checkTenants) })
-			t.Run("full disk", func(t *testing.T) { sub.in(t, checkFullDisk) })
-			t.Run("older member", func(t *testing.T) { sub.in(t, checkOlderMember) })
-			t.Run("shares", func(t *testing.T) { sub.in(t, checkShares) })
+			t.Run("snapshot", func(t *testing.T) { sub.withCluster(t, checkSnapshot) })
+			t.Run("restore", func(t *testing.T) { sub.withCluster(t, checkRestore) })
+			t.Run("tenants", func(t *testing.T) { sub.withCluster(t, checkTenants) })
+			t.Run("full disk", func(t *testing.T) { sub.withCluster(t, checkFullDisk) })
+			t.Run("older member", func(t *testing.T) { sub.withCluster(t, checkOlderMember) })
+			t.Run("shares", func(t *testing.T) { sub.withCluster(t, checkShares) })
 			t.Run("hostile fields", sub.checkMaliciousFields)
 		})
 	}
 }
 
-// checkSamples sends each sample once. Every operation needs one that succeeds.
+// checkSamples sends each sample once, and checks that every operation has a successful sample.
 func checkSamples(r *run) {
 	for _, op := range r.ops {
-		// Links exist only in messages, and streams have no JSON. Tests of the type must cover their success.
+		// The URLs of routes appear only in sent messages, and streams have no JSON response, so a route needs a failing sample
+		// instead. The type's own tests must cover the successful case.
 		isRoute := op.HTTP && slices.ContainsFunc(r.typ.Routes, func(route serve.Route) bool { return route.Pattern == op.Name })
-		switch has := slices.ContainsFunc(r.samples, func(s *sample) bool { return r.operation(s).Name == op.Name && s.fails() == isRoute }); {
+		switch has := slices.ContainsFunc(r.samples, func(s *sample) bool { return r.operation(s).Name == op.Name && s.expectsError() == isRoute }); {
 		case !has && isRoute:
 			r.t.Errorf("%s has no sample with a wrong ticket, which is rejected: add one to %s", op.Name, samplesFile(r.typ.Area))
 		case !has:
@@ -59,8 +60,8 @@ func checkSamples(r *run) {
 	}
 
 	r.each(r.samples, func(s *sample) {
-		if r.changes(func() { r.plain(s) }) && s.fails() {
-			r.t.Errorf("%s: %s was rejected, but has changed rows: a command must check everything before it writes", s.place, s.op)
+		if r.changes(func() { r.sendAndExpect(s) }) && s.expectsError() {
+			r.t.Errorf("%s: %s was rejected, but has changed rows: a command must check everything before it writes", s.location, s.op)
 		}
 	})
 
@@ -72,15 +73,15 @@ func checkRetry(r *run) {
 	const advice = "A retried request must get the original response. A handled operation must send its commands through serve.CallerOf."
 	r.each(r.samples, func(s *sample) {
 		if op := r.operation(s); s.has(ignoresKey) && op.Number != 0 {
-			r.t.Fatalf("%s: SDKs retry %s, so it must take effect once: remove the note %s", s.place, s.op, ignoresKey)
+			r.t.Fatalf("%s: SDKs retry %s, so it must take effect once: remove the note %s", s.location, s.op, ignoresKey)
 		}
 
 		if !r.writes(s) || s.has(ignoresKey) {
-			r.plain(s)
+			r.sendAndExpect(s)
 			return
 		}
 
-		c := call{sample: s, as: r.root, key: s.place}
+		c := call{sample: s, principal: r.root, key: s.location}
 		if !r.operation(s).HTTP {
 			c.message = r.request(s) // a response may change the variables that the request uses
 		}
@@ -96,7 +97,7 @@ func checkRetry(r *run) {
 
 		r.expect(s, r.send(c), advice)
 		if r.changes(func() { r.expect(s, r.send(c), advice) }) && !s.has(reissues) {
-			r.t.Fatalf("%s: a retry of %s has changed rows. %s", s.place, s.op, advice)
+			r.t.Fatalf("%s: a retry of %s has changed rows. %s", s.location, s.op, advice)
 		}
 	})
 }
@@ -116,20 +117,20 @@ func checkSplit(r *run, step int) {
 			}
 		})
 
-		got := r.send(call{sample: s, as: r.root})
+		got := r.send(call{sample: s, principal: r.root})
 		r.BeforeStep(0, nil)
 		r.expect(s, got, advice)
 		r.Publish()
 	})
 }
 
-// checkSnapshot leaves the shards with only their rows before each request.
+// checkSnapshot makes every shard install a snapshot before each request, which discards any state that is not stored in rows.
 func checkSnapshot(r *run) {
 	r.each(r.samples, func(s *sample) {
 		for _, shard := range r.shards() {
 			shard.InstallSnapshot()
 		}
-		r.expect(s, r.send(call{sample: s, as: r.root}), "The shards have just installed a snapshot. A state machine must pass each row that it changes to Put or Keep.")
+		r.expect(s, r.send(call{sample: s, principal: r.root}), "The shards have just installed a snapshot. A state machine must pass each row that it changes to Put or Keep.")
 	})
 }
 
@@ -148,13 +149,13 @@ func checkOlderMember(r *run) {
 	r.each(r.samples, func(s *sample) {
 		var got reply
 		r.SetTopology(&mixed)
-		changed := r.changes(func() { got = r.send(call{sample: s, as: r.root}) })
+		changed := r.changes(func() { got = r.send(call{sample: s, principal: r.root}) })
 		r.SetTopology(current)
 
-		if changed || (!s.fails() && got.reason != serve.Unavailable.Reason) {
-			r.t.Fatalf("%s: with a member of level %d, %s got %v and changed rows: %v; want UNAVAILABLE and no change", s.place, level-1, s.op, got, changed)
+		if changed || (!s.expectsError() && got.reason != serve.Unavailable.Reason) {
+			r.t.Fatalf("%s: with a member of level %d, %s got %v and changed rows: %v; want UNAVAILABLE and no change", s.location, level-1, s.op, got, changed)
 		}
-		r.plain(s)
+		r.sendAndExpect(s)
 	})
 }
 
@@ -167,36 +168,37 @@ func checkTenants(r *run) {
 	other := servetest.Principal(r.t, intruder, "admin:*:"+intruder+"/*")
 	r.each(r.samples, func(s *sample) {
 		if !s.has(public) {
-			r.intrude(call{sample: s, as: other})
+			r.intrude(call{sample: s, principal: other})
 		}
 
-		got := r.send(call{sample: s, as: own})
+		got := r.send(call{sample: s, principal: own})
 		if !s.has(wholeArea) {
 			r.expect(s, got, "A tenant must be able to use its own names: declare the operation with serve.On, a list with Filtered, or note "+wholeArea+".")
 			return
 		}
 
-		if r.meets(s, got) {
-			r.t.Fatalf("%s: %s is noted as %s, but a tenant got %v", s.place, s.op, wholeArea, got)
+		if r.matchesSample(s, got) {
+			r.t.Fatalf("%s: %s is noted as %s, but a tenant got %v", s.location, s.op, wholeArea, got)
 		}
 
-		r.plain(s)
+		r.sendAndExpect(s)
 	})
 }
 
+// intrude sends a call with another tenant's key, and fails the test if the call changes rows or reveals the owner's data.
 func (r *run) intrude(c call) {
 	const advice = "Check names with serve.On, or filter a list with tenant.Names.Patterns."
 	var got reply
 	if r.changes(func() { got = r.send(c) }) {
-		r.t.Fatalf("%s: %s of another tenant has changed rows, and got %v. %s", c.place, c.op, got, advice)
+		r.t.Fatalf("%s: %s of another tenant has changed rows, and got %v. %s", c.location, c.op, got, advice)
 	}
 
 	leaks := strings.Contains(got.String(), owner) && !strings.Contains(r.vars.expand(fmt.Sprint(c.op, c.request, c.headers)), owner)
 
 	// An expected error, or an expected empty list, tells the other tenant nothing.
-	isEmpty := c.fails() || strings.Contains(c.want, "[]")
-	if leaks || (!isEmpty && r.meets(c.sample, got)) {
-		r.t.Fatalf("%s: %s of another tenant got %v. %s", c.place, c.op, got, advice)
+	isEmpty := c.expectsError() || strings.Contains(c.want, "[]")
+	if leaks || (!isEmpty && r.matchesSample(c.sample, got)) {
+		r.t.Fatalf("%s: %s of another tenant got %v. %s", c.location, c.op, got, advice)
 	}
 }
 
@@ -211,7 +213,7 @@ func checkFullDisk(r *run) {
 		var got reply
 		r.Full.Store(true)
 
-		changed := r.changes(func() { got = r.send(call{sample: s, as: r.root}) })
+		changed := r.changes(func() { got = r.send(call{sample: s, principal: r.root}) })
 		r.Full.Store(false)
 		mustWork := s.has(essential) || slices.ContainsFunc(freesSpace, func(verb string) bool { return strings.HasPrefix(s.op, verb) })
 
@@ -219,13 +221,13 @@ func checkFullDisk(r *run) {
 		rejected := got.reason == serve.DiskFull.Reason || strings.Contains(got.json, serve.DiskFull.Reason)
 		switch {
 		case rejected && (mustWork || !r.writes(s)):
-			r.t.Fatalf("%s: %s is rejected on a full disk, so users could not free space: mark its command with Essential", s.place, s.op)
+			r.t.Fatalf("%s: %s is rejected on a full disk, so users could not free space: mark its command with Essential", s.location, s.op)
 		case rejected && changed:
-			r.t.Fatalf("%s: %s is rejected on a full disk, but has changed rows", s.place, s.op)
+			r.t.Fatalf("%s: %s is rejected on a full disk, but has changed rows", s.location, s.op)
 		case rejected:
-			r.plain(s)
+			r.sendAndExpect(s)
 		case !mustWork && r.shardBytes() > before:
-			r.t.Fatalf("%s: %s stores more data on a full disk: remove Essential from its command, or note %s", s.place, s.op, essential)
+			r.t.Fatalf("%s: %s stores more data on a full disk: remove Essential from its command, or note %s", s.location, s.op, essential)
 		default:
 			r.expect(s, got, "The disks are nearly full.")
 		}

@@ -26,8 +26,8 @@ func checkDeclaration(r *run) {
 		if op.Number != 0 && op.Role != serve.Admin && op.Audit == serve.ConfigChange {
 			r.t.Errorf("%s would make the frames of applications wait for the catalog: use the audit class DataChange", op.Name)
 		}
-		isForNames := op.Scope == serve.Named && op.Method != "" && !op.Stream && !op.PlainNames
-		if isForNames && len(targets(methodOf(op).Input())) == 0 && op.Audit != serve.Traffic {
+		hasNamedTarget := op.Scope == serve.Named && op.Method != "" && !op.Stream && !op.PlainNames
+		if hasNamedTarget && len(targets(methodOf(op).Input())) == 0 && op.Audit != serve.Traffic {
 			r.t.Errorf("the audit records of %s would not say what it was for: mark a field of its request with (holdfast.v1.audit) = TARGET or PSEUDONYM_TARGET", op.Name)
 		}
 	}
@@ -68,6 +68,7 @@ func lacksREST(service protoreflect.FullName) bool {
 
 var metricName = regexp.MustCompile(`fqName: "(\w+)"`)
 
+// checkMetrics checks that the name of each of the type's Prometheus metrics is attributed to this type.
 func (r *run) checkMetrics() {
 	opened := slices.DeleteFunc(slices.Clone(all.Types), func(t serve.Type) bool { return t.Open == nil })
 	service := r.Conn.Services()[slices.IndexFunc(opened, func(t serve.Type) bool { return t.Area == r.typ.Area })]
@@ -92,7 +93,7 @@ var release = flag.Int("release", 0, "record that the operations up to this feat
 const releasedFile = "testdata/released.txt"
 
 // A node running the previous release halts when it reads an unknown operation.
-func TestOperationsThatAreNotReleasedHaveANewLevel(t *testing.T) {
+func TestOperationsAddedSinceLastReleaseRequireNewLevel(t *testing.T) {
 	levels := make(map[string]int)
 	var lines []string
 	inShards, inCatalog := serve.States(all.Types)

@@ -14,7 +14,7 @@ import (
 func (sub subject) checkLateAttempts(t *testing.T) {
 	for i := range sub.samples {
 		for step, reached := 1, true; reached && !t.Failed(); step++ {
-			sub.in(t, func(r *run) { reached = checkLateAttempt(r, i, step) })
+			sub.withCluster(t, func(r *run) { reached = checkLateAttempt(r, i, step) })
 		}
 	}
 }
@@ -24,22 +24,22 @@ func (sub subject) checkLateAttempts(t *testing.T) {
 // reports whether the request has that many steps.
 func checkLateAttempt(r *run, i, step int) (reached bool) {
 	s := r.samples[i]
-	if op := r.operation(s); op.Number == 0 || op.Number >= serve.FirstQuery || s.fails() {
+	if op := r.operation(s); op.Number == 0 || op.Number >= serve.FirstQuery || s.expectsError() {
 		return false
 	}
 
-	r.each(r.samples[:i], r.plain)
-	q := r.request(s)
+	r.each(r.samples[:i], r.sendAndExpect)
+	req := r.request(s)
 	send := func(key string) reply {
-		return r.inFirstShard(call{sample: s, as: r.root, key: key}, proto.Clone(q))
+		return r.inFirstShard(call{sample: s, principal: r.root, key: key}, proto.Clone(req))
 	}
 
 	resume := make(chan struct{})
-	ended := make(chan struct{})
+	done := make(chan struct{})
 	fired := r.BeforeStep(step, func(uint32) { <-resume })
 
 	go func() {
-		defer close(ended)
+		defer close(done)
 		send("late")
 	}()
 	synctest.Wait()
@@ -51,23 +51,23 @@ func checkLateAttempt(r *run, i, step int) (reached bool) {
 	if reached {
 		send("rival")
 		retry = send("late")
-		r.meets(s, retry) // sets the variables
+		r.matchesSample(s, retry) // sets the variables
 		for _, later := range r.samples[i+1:] {
-			r.meets(later, r.send(call{sample: later, as: r.root}))
+			r.matchesSample(later, r.send(call{sample: later, principal: r.root}))
 		}
 	}
 
 	for _, shard := range r.shards() {
-		shard.SweepUntil(servetest.Now()) // or the entry of the first attempt would delete expired rows
+		shard.SweepUntil(servetest.Now()) // otherwise the entry of the delayed attempt would delete expired rows
 	}
 
 	changed := r.changes(func() {
 		close(resume)
-		<-ended
+		<-done
 	})
 	if changed && retry.reason == "" {
 		r.t.Errorf("%s: a first attempt at %s that was delayed before step %d has changed rows after its retry completed. "+
-			"If the caller is Named, the response must come from a command, not from a query.", s.place, s.op, step)
+			"If the caller is Named, the response must come from a command, not from a query.", s.location, s.op, step)
 	}
 	return reached
 }

@@ -19,8 +19,8 @@ import (
 type badValue struct {
 	name  string
 	value any
-	// never is true if the value is invalid for every field, so that a write must reject it.
-	never bool
+	// alwaysInvalid is true if the value is invalid for every field, so that a write must reject it.
+	alwaysInvalid bool
 }
 
 const hugeSize = 300_000 // more than a frame
@@ -50,8 +50,8 @@ var (
 		{"in the year 9999", &timestamppb.Timestamp{Seconds: serve.MaxTimestampMillis / 1000}, false},
 		{"no time", &timestamppb.Timestamp{Seconds: math.MaxInt64, Nanos: -1}, true},
 	}
-	// sameValues maps the other encodings of integers to the kind with their values.
-	sameValues = map[protoreflect.Kind]protoreflect.Kind{
+	// equivalentKinds maps the zigzag and fixed-width integer kinds to the kind with the same range of values.
+	equivalentKinds = map[protoreflect.Kind]protoreflect.Kind{
 		protoreflect.Sint32Kind: protoreflect.Int32Kind, protoreflect.Sfixed32Kind: protoreflect.Int32Kind, protoreflect.Fixed32Kind: protoreflect.Uint32Kind,
 		protoreflect.Sint64Kind: protoreflect.Int64Kind, protoreflect.Sfixed64Kind: protoreflect.Int64Kind, protoreflect.Fixed64Kind: protoreflect.Uint64Kind,
 	}
@@ -61,24 +61,24 @@ func valuesFor(f protoreflect.FieldDescriptor) []badValue {
 	if f.Message() != nil && f.Message().FullName() == "google.protobuf.Timestamp" {
 		return badTimes
 	}
-	if kind, ok := sameValues[f.Kind()]; ok {
+	if kind, ok := equivalentKinds[f.Kind()]; ok {
 		return badValues[kind]
 	}
 	return badValues[f.Kind()]
 }
 
-func (h badValue) reflected() protoreflect.Value {
-	if m, ok := h.value.(proto.Message); ok {
+func (bad badValue) reflected() protoreflect.Value {
+	if m, ok := bad.value.(proto.Message); ok {
 		return protoreflect.ValueOfMessage(proto.Clone(m).ProtoReflect())
 	}
-	return protoreflect.ValueOf(h.value)
+	return protoreflect.ValueOf(bad.value)
 }
 
 // mutation corrupts one field of a message.
 type mutation struct {
-	field, value string // for messages; nested fields have dots
-	never        bool
-	apply        func(protoreflect.Message)
+	field, value  string // descriptions for failure messages; field is a dotted path
+	alwaysInvalid bool
+	apply         func(protoreflect.Message)
 }
 
 const (
@@ -94,8 +94,8 @@ func mutations(d protoreflect.MessageDescriptor, depth int) []mutation {
 
 	for i := range d.Fields().Len() {
 		f := d.Fields().Get(i)
-		add := func(value string, never bool, apply func(protoreflect.Message)) {
-			list = append(list, mutation{string(f.Name()), value, never, apply})
+		add := func(value string, alwaysInvalid bool, apply func(protoreflect.Message)) {
+			list = append(list, mutation{string(f.Name()), value, alwaysInvalid, apply})
 		}
 
 		add("absent", false, func(m protoreflect.Message) { m.Clear(f) })
@@ -104,8 +104,8 @@ func mutations(d protoreflect.MessageDescriptor, depth int) []mutation {
 			continue
 		}
 
-		for _, h := range valuesFor(f) {
-			add(h.name, h.never, func(m protoreflect.Message) { set(m, f, h.reflected()) })
+		for _, bad := range valuesFor(f) {
+			add(bad.name, bad.alwaysInvalid, func(m protoreflect.Message) { set(m, f, bad.reflected()) })
 		}
 
 		if f.IsList() {
@@ -114,7 +114,7 @@ func mutations(d protoreflect.MessageDescriptor, depth int) []mutation {
 
 		if f.Message() != nil && valuesFor(f) == nil && depth < maxDepth {
 			for _, inner := range mutations(f.Message(), depth+1) {
-				list = append(list, mutation{string(f.Name()) + "." + inner.field, inner.value, inner.never, func(m protoreflect.Message) {
+				list = append(list, mutation{string(f.Name()) + "." + inner.field, inner.value, inner.alwaysInvalid, func(m protoreflect.Message) {
 					inner.apply(firstMessageIn(m, f))
 				}})
 			}
@@ -125,20 +125,20 @@ func mutations(d protoreflect.MessageDescriptor, depth int) []mutation {
 }
 
 func mapMutations(f protoreflect.FieldDescriptor) (list []mutation) {
-	for _, h := range valuesFor(f.MapKey()) {
-		list = append(list, mutation{string(f.Name()), "a key that is " + h.name, h.never, func(m protoreflect.Message) {
+	for _, bad := range valuesFor(f.MapKey()) {
+		list = append(list, mutation{string(f.Name()), "a key that is " + bad.name, bad.alwaysInvalid, func(m protoreflect.Message) {
 			entries := m.Mutable(f).Map()
-			entries.Set(h.reflected().MapKey(), entries.NewValue())
+			entries.Set(bad.reflected().MapKey(), entries.NewValue())
 		}})
 	}
 
-	for _, h := range valuesFor(f.MapValue()) {
-		list = append(list, mutation{string(f.Name()), "a value that is " + h.name, h.never, func(m protoreflect.Message) {
+	for _, bad := range valuesFor(f.MapValue()) {
+		list = append(list, mutation{string(f.Name()), "a value that is " + bad.name, bad.alwaysInvalid, func(m protoreflect.Message) {
 			key := f.MapKey().Default()
 			if f.MapKey().Kind() == protoreflect.StringKind {
 				key = protoreflect.ValueOfString("key")
 			}
-			m.Mutable(f).Map().Set(key.MapKey(), h.reflected())
+			m.Mutable(f).Map().Set(key.MapKey(), bad.reflected())
 		}})
 	}
 
@@ -180,35 +180,36 @@ func firstMessageIn(m protoreflect.Message, f protoreflect.FieldDescriptor) prot
 	return list.Get(0).Message()
 }
 
-// afterAttack is the number of samples that are sent after an attack, to exercise the rows that it left behind.
-const afterAttack = 12
+// samplesAfterAttack is the number of samples that are sent after an attack, to exercise the rows that it left behind.
+const samplesAfterAttack = 12
 
 // checkMaliciousFields attacks the first successful sample of each operation, each in a fresh cluster.
 func (sub subject) checkMaliciousFields(t *testing.T) {
 	var attacked []string
 	for i, s := range sub.samples {
-		if s.fails() || slices.Contains(attacked, s.op) {
+		if s.expectsError() || slices.Contains(attacked, s.op) {
 			continue
 		}
 
 		attacked = append(attacked, s.op)
 		t.Run(s.op, func(t *testing.T) {
-			sub.in(t, func(r *run) {
-				r.each(r.samples[:i], r.plain)
+			sub.withCluster(t, func(r *run) {
+				r.each(r.samples[:i], r.sendAndExpect)
 				r.each(r.samples[i:i+1], r.attack)
 
 				// Accepted mutations are now stored. They may change responses, but must not break anything.
-				for _, later := range r.samples[i:min(i+afterAttack, len(r.samples))] {
-					r.survives(later.place+", after the attack", r.send(call{sample: later, as: r.root}))
+				for _, later := range r.samples[i:min(i+samplesAfterAttack, len(r.samples))] {
+					r.expectNoInternalError(later.location+", after the attack", r.send(call{sample: later, principal: r.root}))
 				}
 
-				r.expireAll(s.place)
+				r.expireAll(s.location)
 			})
 		})
 	}
 }
 
-func (r *run) survives(what string, got reply) {
+// expectNoInternalError fails the test if got is an internal error, which includes a panic.
+func (r *run) expectNoInternalError(what string, got reply) {
 	if got.reason == serve.Internal.Reason {
 		r.t.Errorf("%s: got %s, want a response or a clear error", what, got)
 	}
@@ -227,13 +228,13 @@ func (r *run) attack(s *sample) {
 
 	// Send the mutations that must be rejected first, because an accepted request may consume the sample's target.
 	mustReject := func(m mutation) bool {
-		return m.never && !s.isTolerated(m.field)
+		return m.alwaysInvalid && !s.isTolerated(m.field)
 	}
 
-	for _, first := range []bool{true, false} {
+	for _, rejectPass := range []bool{true, false} {
 		for _, m := range list {
-			if mustReject(m) == first {
-				r.try(s, m, first)
+			if mustReject(m) == rejectPass {
+				r.sendMutated(s, m, rejectPass)
 			}
 		}
 	}
@@ -241,7 +242,7 @@ func (r *run) attack(s *sample) {
 
 // checkRoutingKeyRequired checks that a request for a single routing key is rejected if that key is missing.
 func (r *run) checkRoutingKeyRequired(s *sample) {
-	q, isRouted := r.request(s).(interface {
+	req, isRouted := r.request(s).(interface {
 		proto.Message
 		RoutingKey() string
 	})
@@ -249,15 +250,15 @@ func (r *run) checkRoutingKeyRequired(s *sample) {
 		return
 	}
 
-	m := q.ProtoReflect()
+	m := req.ProtoReflect()
 	for _, f := range targets(m.Descriptor()) {
-		if m.Get(f).String() != q.RoutingKey() || s.isTolerated(string(f.Name())) {
+		if m.Get(f).String() != req.RoutingKey() || s.isTolerated(string(f.Name())) {
 			continue
 		}
 
 		m.Clear(f)
-		if got := r.send(call{sample: s, as: r.root, message: q}); got.reason != serve.Invalid.Reason {
-			r.t.Errorf("%s: %s without %s got %v, want INVALID: check the field with check.Name", s.place, s.op, f.Name(), got)
+		if got := r.send(call{sample: s, principal: r.root, message: req}); got.reason != serve.Invalid.Reason {
+			r.t.Errorf("%s: %s without %s got %v, want INVALID: check the field with check.Name", s.location, s.op, f.Name(), got)
 		}
 		return
 	}
@@ -265,16 +266,16 @@ func (r *run) checkRoutingKeyRequired(s *sample) {
 
 // checkPageSizeLimit checks that a list operation accepts the maximum page size and rejects a larger one.
 func (r *run) checkPageSizeLimit(s *sample) {
-	q := r.request(s)
-	f := q.ProtoReflect().Descriptor().Fields().ByName("page_size")
+	req := r.request(s)
+	f := req.ProtoReflect().Descriptor().Fields().ByName("page_size")
 	if f == nil || s.isTolerated("page_size") {
 		return
 	}
 
 	for size, want := range map[uint32]string{1000: "", 1001: serve.Invalid.Reason} {
-		q.ProtoReflect().Set(f, protoreflect.ValueOfUint32(size))
-		if got := r.send(call{sample: s, as: r.root, message: q}); got.reason != want {
-			r.t.Errorf("%s: %s with page_size %d got %v, want the reason %q: use serve.PageSize", s.place, s.op, size, got, want)
+		req.ProtoReflect().Set(f, protoreflect.ValueOfUint32(size))
+		if got := r.send(call{sample: s, principal: r.root, message: req}); got.reason != want {
+			r.t.Errorf("%s: %s with page_size %d got %v, want the reason %q: use serve.PageSize", s.location, s.op, size, got, want)
 		}
 	}
 }
@@ -284,20 +285,21 @@ func (s *sample) isTolerated(field string) bool {
 	return slices.Contains(strings.Split(s.value(tolerates), ","), field)
 }
 
-func (r *run) try(s *sample, m mutation, mustReject bool) {
-	what := fmt.Sprintf("%s: %s with %s %s", s.place, s.op, m.field, m.value)
-	q := r.request(s)
-	m.apply(q.ProtoReflect())
+// sendMutated sends a sample with one mutation. If mustReject is true, the test fails if the write takes effect.
+func (r *run) sendMutated(s *sample, m mutation, mustReject bool) {
+	what := fmt.Sprintf("%s: %s with %s %s", s.location, s.op, m.field, m.value)
+	req := r.request(s)
+	m.apply(req.ProtoReflect())
 
-	send := func() { r.survives(what, r.send(call{sample: s, as: r.root, message: q})) }
+	send := func() { r.expectNoInternalError(what, r.send(call{sample: s, principal: r.root, message: req})) }
 	if !mustReject || !r.writes(s) {
 		send()
 		return
 	}
 
 	var got reply
-	changed := r.changes(func() { got = r.send(call{sample: s, as: r.root, message: q}) })
-	r.survives(what, got)
+	changed := r.changes(func() { got = r.send(call{sample: s, principal: r.root, message: req}) })
+	r.expectNoInternalError(what, got)
 
 	// A batch rejects the item and executes the others.
 	if changed && got.reason == "" && !strings.Contains(got.json, serve.Invalid.Reason) {
@@ -308,8 +310,8 @@ func (r *run) try(s *sample, m mutation, mustReject bool) {
 // attackBody replaces the body of an HTTP request.
 func (r *run) attackBody(s *sample) {
 	for _, body := range []string{"", "null", "[]", "{", `{"a":1e999}`, strings.Repeat("[", hugeSize), `"` + huge + `"`} {
-		spoiled := *s
-		spoiled.request = body
-		r.survives(fmt.Sprintf("%s: %s with the body %.20s", s.place, s.op, body), r.send(call{sample: &spoiled, as: r.root}))
+		mutated := *s
+		mutated.request = body
+		r.expectNoInternalError(fmt.Sprintf("%s: %s with the body %.20s", s.location, s.op, body), r.send(call{sample: &mutated, principal: r.root}))
 	}
 }

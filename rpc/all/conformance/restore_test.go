@@ -40,13 +40,13 @@ func checkRestore(r *run) {
 			if restored == nil {
 				restores++
 				restored = r.start(r.t, []uint32{2, 5}[restores%2])
-				restored.restore(r.backUp(), s.place)
+				restored.restore(r.backUp(), s.location)
 			}
 			restored.vars = maps.Clone(r.vars)
-			restored.expect(s, restored.send(call{sample: s, as: r.root}), advice)
+			restored.expect(s, restored.send(call{sample: s, principal: r.root}), advice)
 		}
 
-		r.plain(s)
+		r.sendAndExpect(s)
 	})
 
 	if restores == 0 {
@@ -54,7 +54,8 @@ func checkRestore(r *run) {
 	}
 }
 
-// backUp writes the rows of all groups to a directory. The cluster is idle, so the rows are consistent without a cut.
+// backUp writes the rows of all groups to a directory. The cluster is idle, so the rows are consistent without coordinating
+// the shards.
 func (r *run) backUp() (dir string) {
 	header := &pb.BackupHeader{ClusterId: r.Topology().Cluster.ID, Level: fsm.Level, Created: timestamppb.Now()}
 	var parts []*pb.BackupPart

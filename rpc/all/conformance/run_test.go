@@ -66,8 +66,8 @@ func (sub subject) start(t *testing.T, shards uint32) *run {
 	return r
 }
 
-// in calls test with a new cluster, in virtual time.
-func (sub subject) in(t *testing.T, test func(*run)) {
+// withCluster calls test with a new cluster, in virtual time.
+func (sub subject) withCluster(t *testing.T, test func(*run)) {
 	synctest.Test(t, func(t *testing.T) {
 		r := sub.start(t, servetest.Shards)
 		defer r.Close()
@@ -81,18 +81,19 @@ func (r *run) each(samples []*sample, step func(s *sample)) {
 		time.Sleep(s.wait + settleTime)
 		synctest.Wait()
 		step(s)
-		r.checkRows(s.place)
+		r.checkRows(s.location)
 	}
 }
 
-// plain sends a sample once, with full permissions.
-func (r *run) plain(s *sample) {
+// sendAndExpect sends a sample once, with full permissions.
+func (r *run) sendAndExpect(s *sample) {
 	const advice = "If a row is missed, check that all requests for it have the same RoutingKey. If an expired row is seen, its table lacks Until."
-	r.expect(s, r.send(call{sample: s, as: r.root}), advice)
+	r.expect(s, r.send(call{sample: s, principal: r.root}), advice)
 }
 
-func (r *run) meets(s *sample, got reply) bool {
-	if s.fails() {
+// matchesSample reports whether got is the sample's expected response. It also captures the variables that the sample defines.
+func (r *run) matchesSample(s *sample, got reply) bool {
+	if s.expectsError() {
 		return got.reason == s.want
 	}
 	return got.reason == "" && r.vars.match(decodeJSON(r.vars.expand(s.want)), decodeJSON(got.json))
@@ -101,11 +102,12 @@ func (r *run) meets(s *sample, got reply) bool {
 // expect fails the test unless a sample got its expected response. advice explains what a failure means.
 func (r *run) expect(s *sample, got reply, advice string) {
 	r.t.Helper()
-	if !r.meets(s, got) {
-		r.t.Fatalf("%s: %s\ngot  %v\nwant %s\n%s", s.place, s.op, got, r.vars.expand(s.want), advice)
+	if !r.matchesSample(s, got) {
+		r.t.Fatalf("%s: %s\ngot  %v\nwant %s\n%s", s.location, s.op, got, r.vars.expand(s.want), advice)
 	}
 }
 
+// writes reports whether the sample's operation may change state.
 func (r *run) writes(s *sample) bool {
 	op := r.operation(s)
 	return op.Role != serve.Read || (op.Number != 0 && op.Number < serve.FirstQuery)
@@ -194,7 +196,7 @@ func (r *run) checkRows(place string) {
 	}
 }
 
-// expireAll lets two years pass in the shards.
+// expireAll advances shard time by two years, sweeps the expired rows, and checks the remaining rows.
 func (r *run) expireAll(place string) {
 	for _, shard := range r.shards() {
 		shard.SweepUntil(servetest.Now() + fsm.Time((2 * 365 * 24 * time.Hour).Milliseconds()))

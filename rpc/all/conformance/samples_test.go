@@ -28,13 +28,13 @@ const (
 
 // sample is a request and its expected response, given that all earlier samples in its file have run.
 type sample struct {
-	place   string        // file and line
-	wait    time.Duration // before the request
-	op      string        // serve.Op.Method, or a method of HTTP with a path
-	request string        // JSON, or any body for HTTP
-	want    string        // a part of the response as JSON, or the reason of an error
-	notes   []string
-	headers []string // names and values in turn
+	location string        // file and line
+	wait     time.Duration // before the request
+	op       string        // serve.Op.Method, or a method of HTTP with a path
+	request  string        // JSON, or any body for HTTP
+	want     string        // a part of the response as JSON, or the reason of an error
+	notes    []string
+	headers  []string // names and values in turn
 }
 
 func (s *sample) has(note string) bool { return slices.Contains(s.notes, note) }
@@ -49,7 +49,8 @@ func (s *sample) value(note string) string {
 	return ""
 }
 
-func (s *sample) fails() bool { return !strings.HasPrefix(s.want, "{") }
+// expectsError reports whether the sample expects an error.
+func (s *sample) expectsError() bool { return !strings.HasPrefix(s.want, "{") }
 
 var (
 	requestLine = regexp.MustCompile(`^(\w+(?: /\S*)?) (\{.*\}|".*")$`)
@@ -92,7 +93,7 @@ func parseSamples(file, text string) (samples []*sample, err error) {
 			if body, err := strconv.Unquote(request[2]); err == nil {
 				request[2] = body
 			}
-			samples = append(samples, &sample{place: place, wait: wait, op: request[1], request: request[2], headers: headers})
+			samples = append(samples, &sample{location: place, wait: wait, op: request[1], request: request[2], headers: headers})
 			wait = 0
 		case word == "=>" && len(samples) > 0:
 			samples[len(samples)-1].want = rest
@@ -105,11 +106,11 @@ func parseSamples(file, text string) (samples []*sample, err error) {
 	}
 
 	for _, s := range samples {
-		if s.want == "" || (!s.fails() && !json.Valid([]byte(s.want))) {
-			return nil, fmt.Errorf("%s: the next line must be => with JSON or with the reason of an error", s.place)
+		if s.want == "" || (!s.expectsError() && !json.Valid([]byte(s.want))) {
+			return nil, fmt.Errorf("%s: the next line must be => with JSON or with the reason of an error", s.location)
 		}
 		if i := slices.IndexFunc(s.notes, func(n string) bool { return !knownNote.MatchString(n) }); i >= 0 {
-			return nil, fmt.Errorf("%s: unknown note %q", s.place, s.notes[i])
+			return nil, fmt.Errorf("%s: unknown note %q", s.location, s.notes[i])
 		}
 	}
 	return samples, nil
@@ -160,7 +161,7 @@ func TestMalformedSamplesAreRejected(t *testing.T) {
 	}
 }
 
-func TestAResponseMustHaveAllThatItsSampleExpects(t *testing.T) {
+func TestMatchRequiresAllExpectedFields(t *testing.T) {
 	const reply = `{"id": "7", "empty": "", "list": [{"a": 1, "b": 2}]}`
 	for want, matches := range map[string]bool{
 		`{}`: true, `{"id": "?id", "list": [{"a": 1}]}`: true,

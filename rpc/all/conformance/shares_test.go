@@ -14,9 +14,9 @@ import (
 // fair share.
 func checkShares(r *run) {
 	r.each(r.samples, func(s *sample) {
-		r.send(call{sample: s, as: r.root, key: s.place})
+		r.send(call{sample: s, principal: r.root, key: s.location})
 		if n := r.Unowned.Load(); n > 0 {
-			r.t.Fatalf("%s: %s leaves %d idempotency records that count against no fair share: execute its commands with serve.CallerOf", s.place, s.op, n)
+			r.t.Fatalf("%s: %s leaves %d idempotency records that count against no fair share: execute its commands with serve.CallerOf", s.location, s.op, n)
 		}
 	})
 }
@@ -27,7 +27,7 @@ func TestEveryCapIsDocumented(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	subject{}.in(t, func(r *run) {
+	subject{}.withCluster(t, func(r *run) {
 		caps := r.Conn.Caps()
 		if len(caps) == 0 {
 			r.t.Fatal("no type has a cap")
@@ -36,8 +36,8 @@ func TestEveryCapIsDocumented(t *testing.T) {
 		table, _, _ := bytes.Cut(page, []byte("These limits have metrics of their own"))
 		for _, row := range regexp.MustCompile("(?m)^\\| `(\\w+)` ").FindAllSubmatch(table, -1) {
 			name := string(row[1])
-			ofNode := name == "retry_records" || name == "sdk_clients" // they belong to no type
-			if !ofNode && !slices.ContainsFunc(caps, func(c serve.Cap) bool { return c.Name == name }) {
+			isNodeCap := name == "retry_records" || name == "sdk_clients" // they belong to no type
+			if !isNodeCap && !slices.ContainsFunc(caps, func(c serve.Cap) bool { return c.Name == name }) {
 				r.t.Errorf("no type reports the cap %s of docs/operations/caps.md", name)
 			}
 		}
