@@ -27,8 +27,8 @@ const (
 	eventsPerVisit, devices = 10, 200_000
 )
 
-// tracked is an event of about 400 bytes in JSON.
-type tracked struct {
+// trackEvent is a Segment track event. Its JSON encoding has about 400 bytes.
+type trackEvent struct {
 	id, device, user, name, properties []byte
 	at                                 time.Time
 }
@@ -45,10 +45,10 @@ func appendUUID(dst []byte, rng *rand.Rand) []byte {
 	return dst
 }
 
-// eachEvent calls f for the events of a new batch. It reuses their memory.
-func eachEvent(f func(*tracked)) {
+// eachEvent generates one batch and calls f for each event. The event is reused, so f must not retain it.
+func eachEvent(f func(*trackEvent)) {
 	rng := rand.New(rand.NewPCG(rand.Uint64(), 0))
-	e := &tracked{}
+	e := &trackEvent{}
 	names := [...]string{"Product Viewed", "Product Viewed", "Product Viewed", "Product Viewed", "Products Searched", "Product Added", "Product Added", "Order Completed"}
 	for i := range eventsPerBatch {
 		if i%eventsPerVisit == 0 {
@@ -69,10 +69,11 @@ func eachEvent(f func(*tracked)) {
 	}
 }
 
+// appendBatch appends the JSON body of a Segment batch request with new events.
 func appendBatch(body []byte) []byte {
 	const context = `,"context":{"library":{"name":"analytics-go","version":"3.3.0"},"locale":"en-US","page":{"path":"/shop/products"}}},`
 	body = append(body, `{"batch":[`...)
-	eachEvent(func(e *tracked) {
+	eachEvent(func(e *trackEvent) {
 		body = append(append(body, `{"type":"track","messageId":"`...), e.id...)
 		body = append(append(body, `","anonymousId":"`...), e.device...)
 		body = append(append(body, `","userId":"`...), e.user...)
@@ -90,26 +91,27 @@ type activityBench struct {
 	h      *holdfastPeer
 	key    string
 	client *http.Client
-	bodies [4 * eventCallers][]byte // by caller
-	stored atomic.Int64             // events
+	bodies [4 * eventCallers][]byte // reusable request buffers, indexed by caller
+	stored atomic.Int64             // number of events stored so far
 }
 
+// send posts one batch of events to Holdfast. It is a load.Work.
 func (b *activityBench) send(ctx context.Context, caller, _ int) error {
 	b.bodies[caller] = appendBatch(b.bodies[caller][:0])
-	q, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+b.h.http[caller%len(b.h.http)]+"/v1/batch", bytes.NewReader(b.bodies[caller]))
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+b.h.http[caller%len(b.h.http)]+"/v1/batch", bytes.NewReader(b.bodies[caller]))
 	if err != nil {
 		return err
 	}
 
-	q.SetBasicAuth(b.key, "")
-	r, err := b.client.Do(q)
+	req.SetBasicAuth(b.key, "")
+	resp, err := b.client.Do(req)
 	if err != nil {
 		return err
 	}
-	defer r.Body.Close()
+	defer resp.Body.Close()
 
-	if text, err := io.ReadAll(r.Body); err != nil || r.StatusCode != http.StatusOK {
-		return errors.Join(err, fmt.Errorf("%s: %s", r.Status, text))
+	if text, err := io.ReadAll(resp.Body); err != nil || resp.StatusCode != http.StatusOK {
+		return errors.Join(err, fmt.Errorf("%s: %s", resp.Status, text))
 	}
 
 	b.stored.Add(eventsPerBatch)
@@ -124,7 +126,7 @@ func (s *settings) measureActivity(ctx context.Context) (err error) {
 		return err
 	}
 
-	if b.h, err = startNodes(ctx, setup{binary: binary, dir: filepath.Join(s.dir, "cluster"), nodes: 3}); err != nil {
+	if b.h, err = startNodes(ctx, clusterConfig{binary: binary, dir: filepath.Join(s.dir, "cluster"), nodes: 3}); err != nil {
 		return err
 	}
 
@@ -132,17 +134,17 @@ func (s *settings) measureActivity(ctx context.Context) (err error) {
 	fmt.Println("holdfast  nodes at", b.h.http)
 
 	project, err := b.h.client.Activity("bench").Put(ctx, nil)
-	if err := errors.Join(err, b.h.prepare(ctx)); err != nil {
+	if err := errors.Join(err, b.h.createPolicy(ctx)); err != nil {
 		return err
 	}
 
 	b.key = project.WriteKey
-	peak, err := b.compareCollecting(ctx)
+	peak, err := b.compareIngest(ctx)
 	if err != nil {
 		return err
 	}
 
-	if err := errors.Join(b.atHalf(ctx, peak), b.compareQuestions(ctx)); err != nil {
+	if err := errors.Join(b.measureAtHalfLoad(ctx, peak), b.compareQueries(ctx)); err != nil {
 		return err
 	}
 
@@ -153,8 +155,8 @@ func (s *settings) measureActivity(ctx context.Context) (err error) {
 	return writeSection(s.out, "activity", text)
 }
 
-// compareCollecting returns Holdfast's batches per second.
-func (b *activityBench) compareCollecting(ctx context.Context) (float64, error) {
+// compareIngest compares event ingestion with PostgreSQL, and returns Holdfast's peak rate in batches per second.
+func (b *activityBench) compareIngest(ctx context.Context) (float64, error) {
 	pg, err := startPostgres(ctx)
 	if err != nil {
 		return 0, err
@@ -179,8 +181,8 @@ func (b *activityBench) compareCollecting(ctx context.Context) (float64, error) 
 	return own, nil
 }
 
-// atHalf measures batch latency at half the peak rate, and the latency of concurrent rate-limit checks.
-func (b *activityBench) atHalf(ctx context.Context, peak float64) error {
+// measureAtHalfLoad measures batch latency at half the peak rate, and the latency of concurrent rate-limit checks.
+func (b *activityBench) measureAtHalfLoad(ctx context.Context, peak float64) error {
 	var batches, checks []load.Result
 	for range b.rounds {
 		var sending errgroup.Group
@@ -190,26 +192,26 @@ func (b *activityBench) atHalf(ctx context.Context, peak float64) error {
 			return r.SampleError
 		})
 
-		r := load.Load{Callers: 64, Keys: tlsKeys, Warmup: b.warmup, Duration: b.duration, PerSecond: 1000}.Run(ctx, b.h.check)
+		r := load.Load{Callers: 64, Keys: fewKeys, Warmup: b.warmup, Duration: b.duration, PerSecond: 1000}.Run(ctx, b.h.check)
 		if err := errors.Join(sending.Wait(), r.SampleError); err != nil {
 			return err
 		}
 
 		checks = append(checks, r)
-		fmt.Printf("holdfast  at half: batches p99 %s, checks p99 %s\n", short(batches[len(batches)-1].P99), short(r.P99))
+		fmt.Printf("holdfast  at half: batches p99 %s, checks p99 %s\n", formatLatency(batches[len(batches)-1].P99), formatLatency(r.P99))
 	}
 
-	of := func(rounds []load.Result, value func(load.Result) float64) string {
-		return short(time.Duration(medianOf(rounds, value)))
+	medianLatency := func(rounds []load.Result, value func(load.Result) float64) string {
+		return formatLatency(time.Duration(medianOf(rounds, value)))
 	}
 
 	b.note("At half of that, a batch takes p50 %s and p99 %s. Beside it, 1,000 checks a second take p50 %s and p99 %s.",
-		of(batches, p50), of(batches, p99), of(checks, p50), of(checks, p99))
+		medianLatency(batches, p50), medianLatency(batches, p99), medianLatency(checks, p50), medianLatency(checks, p99))
 	return nil
 }
 
-// The same queries in SQL. The funnel uses each person's first start, which is cheaper than finding their best one. The result is
-// the same here, because the window is longer than the run.
+// personSQL, trendSQL and funnelSQL are the DuckDB equivalents of the benchmark's queries. The funnel starts at each person's first
+// matching event, which is cheaper than trying every start. The result is the same here, because the window is longer than the run.
 const (
 	personSQL = `WITH e AS (SELECT e.event, e.time, coalesce(e.user_id, i.user_id, e.anonymous_id) AS person, coalesce(e.anonymous_id, e.user_id) AS sender
 		FROM 'events-*.parquet' e LEFT JOIN 'identities.parquet' i USING (anonymous_id) WHERE NOT bot)`
@@ -221,7 +223,8 @@ const (
 		SELECT (SELECT count(*) FROM a), (SELECT count(*) FROM b), (SELECT count(*) FROM c)`
 )
 
-func (b *activityBench) compareQuestions(ctx context.Context) error {
+// compareQueries fills the project with -events events, exports it to Parquet, and compares query latency with DuckDB.
+func (b *activityBench) compareQueries(ctx context.Context) error {
 	for b.stored.Load() < int64(b.events) {
 		if r := (load.Load{Callers: eventCallers, Keys: 1, Duration: time.Second}).Run(ctx, b.send); r.SampleError != nil || ctx.Err() != nil {
 			return errors.Join(r.SampleError, ctx.Err())
@@ -244,16 +247,17 @@ func (b *activityBench) compareQuestions(ctx context.Context) error {
 	b.note("%d events are sealed in %d files, with %.1f bytes for each.", events, len(export.Files)-1, float64(size)/float64(events))
 	steps := []*activity.Step{{Event: "Product Viewed"}, {Event: "Product Added"}, {Event: "Order Completed"}}
 	return errors.Join(
-		b.compareQuestion(ctx, dir, &activity.Query{Kind: activity.Trend}, trendSQL),
-		b.compareQuestion(ctx, dir, &activity.Query{Kind: activity.Funnel, Steps: steps}, funnelSQL),
+		b.compareQuery(ctx, dir, &activity.Query{Kind: activity.Trend}, trendSQL),
+		b.compareQuery(ctx, dir, &activity.Query{Kind: activity.Funnel, Steps: steps}, funnelSQL),
 	)
 }
 
-func (b *activityBench) compareQuestion(ctx context.Context, dir string, q *activity.Query, sql string) error {
+// compareQuery times q in Holdfast and sql in DuckDB. It returns an error if their results differ.
+func (b *activityBench) compareQuery(ctx context.Context, dir string, q *activity.Query, sql string) error {
 	var seconds [2][]float64
 	for range b.rounds {
 		began := time.Now()
-		answer, err := b.h.client.Activity("bench").Query(ctx, q)
+		result, err := b.h.client.Activity("bench").Query(ctx, q)
 		if err != nil {
 			return err
 		}
@@ -268,7 +272,7 @@ func (b *activityBench) compareQuestion(ctx context.Context, dir string, q *acti
 		}
 
 		seconds[1] = append(seconds[1], time.Since(began).Seconds())
-		if got := figuresOf(answer); got != string(want) {
+		if got := formatLikeDuckDB(result); got != string(want) {
 			return fmt.Errorf("the %s has %q, but DuckDB has %q", q.Kind, got, want)
 		}
 	}
@@ -279,9 +283,10 @@ func (b *activityBench) compareQuestion(ctx context.Context, dir string, q *acti
 	return nil
 }
 
-func figuresOf(a *activity.Result) string {
-	if len(a.Trend) > 0 {
-		return fmt.Sprintln(a.Trend[0].Events, a.Trend[0].People, a.Trend[0].Sessions)
+// formatLikeDuckDB formats the counts of a trend or funnel as DuckDB prints them.
+func formatLikeDuckDB(result *activity.Result) string {
+	if len(result.Trend) > 0 {
+		return fmt.Sprintln(result.Trend[0].Events, result.Trend[0].People, result.Trend[0].Sessions)
 	}
-	return fmt.Sprintln(a.Funnel[0].People[0], a.Funnel[0].People[1], a.Funnel[0].People[2])
+	return fmt.Sprintln(result.Funnel[0].People[0], result.Funnel[0].People[1], result.Funnel[0].People[2])
 }

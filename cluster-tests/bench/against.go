@@ -11,8 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/load"
 )
 
-// compared lists the arguments of holdfast bench with which two builds are compared.
-var compared = []string{
+// buildWorkloads lists the holdfast bench arguments that are used to compare two builds.
+var buildWorkloads = []string{
 	"limit-check --clients 256",
 	"limit-check --clients 1",
 	"session-validate --clients 256",
@@ -24,7 +24,7 @@ var compared = []string{
 
 // measureAgainst compares this build with another holdfast binary. Each runs its own cluster and generates its own load.
 func (s *settings) measureAgainst(ctx context.Context) error {
-	if s.other == "" {
+	if s.otherBinary == "" {
 		return errors.New("-work against needs -other PROGRAM: use make bench-against REV=…")
 	}
 
@@ -34,9 +34,9 @@ func (s *settings) measureAgainst(ctx context.Context) error {
 	}
 
 	var clusters [2]*holdfastPeer
-	for i, binary := range []string{s.other, own} {
+	for i, binary := range []string{s.otherBinary, own} {
 		dir := filepath.Join(s.dir, fmt.Sprint("cluster-", i))
-		if clusters[i], err = startNodes(ctx, setup{binary: binary, dir: dir, nodes: 3, flags: []string{"--shards", fmt.Sprint(s.shards)}}); err != nil {
+		if clusters[i], err = startNodes(ctx, clusterConfig{binary: binary, dir: dir, nodes: 3, flags: []string{"--shards", fmt.Sprint(s.shards)}}); err != nil {
 			return err
 		}
 		defer clusters[i].close()
@@ -45,7 +45,7 @@ func (s *settings) measureAgainst(ctx context.Context) error {
 	var table strings.Builder
 	fmt.Fprintf(&table, "| holdfast bench | other, ops/s | this, ops/s | this compared | single rounds | other, p99 | this, p99 |\n|%s\n", strings.Repeat(" --- |", 7))
 
-	for _, work := range compared {
+	for _, work := range buildWorkloads {
 		row, err := s.compareBuilds(ctx, clusters, work)
 		if err != nil {
 			return err
@@ -66,8 +66,8 @@ func (s *settings) compareBuilds(ctx context.Context, clusters [2]*holdfastPeer,
 	}
 
 	var results [2][]load.Result
-	for turn := range 2 * s.rounds {
-		i := (turn + turn/2) % 2 // each goes first in every second round
+	for runIndex := range 2 * s.rounds {
+		i := (runIndex + runIndex/2) % 2 // alternate which build runs first
 		var r benchResult
 		if err := clusters[i].command(ctx, &r, args...); err != nil {
 			return "", err
@@ -76,7 +76,7 @@ func (s *settings) compareBuilds(ctx context.Context, clusters [2]*holdfastPeer,
 			return "", fmt.Errorf("%s: calls have failed", work)
 		}
 
-		fmt.Printf("round %d  %-5s  %-40s  %.0f/s\n", turn/2+1, [2]string{"other", "this"}[i], work, r.PerSecond)
+		fmt.Printf("round %d  %-5s  %-40s  %.0f/s\n", runIndex/2+1, [2]string{"other", "this"}[i], work, r.PerSecond)
 		results[i] = append(results[i], load.Result{PerSecond: r.PerSecond, P99: time.Duration(r.P99) * time.Microsecond})
 	}
 
@@ -88,5 +88,5 @@ func (s *settings) compareBuilds(ctx context.Context, clusters [2]*holdfastPeer,
 	other := medianOf(results[0], perSecond)
 	this := medianOf(results[1], perSecond)
 	return fmt.Sprintf("%.0f | %.0f | %.2f× | %s | %s | %s", other, this, this/other, strings.Join(ratios, " "),
-		short(time.Duration(medianOf(results[0], p99))), short(time.Duration(medianOf(results[1], p99)))), nil
+		formatLatency(time.Duration(medianOf(results[0], p99))), formatLatency(time.Duration(medianOf(results[1], p99)))), nil
 }

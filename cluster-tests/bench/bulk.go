@@ -20,10 +20,10 @@ import (
 )
 
 const (
-	bulkPayload = 128 << 10
-	bulkCallers = 8
-	// unlimited is a rate that no cluster on one machine reaches, in MiB/s.
-	unlimited = 10_000
+	bulkPayloadBytes = 128 << 10
+	bulkCallers      = 8
+	// unlimitedRate is a rate in MiB/s that no cluster on one machine reaches.
+	unlimitedRate = 10_000
 )
 
 // measureBulk measures rate-limit checks at 1,000 ops/s, with and without concurrent large tasks.
@@ -37,15 +37,15 @@ func (s *settings) measureBulk(ctx context.Context) error {
 	cases := []struct {
 		name   string
 		rate   float64
-		rounds []load.Result // of the checks, except that PerSecond is the MiB/s of the tasks
-	}{{name: "alone"}, {name: "beside 2 MiB/s", rate: 2}, {name: "beside as much as is accepted", rate: unlimited}}
+		rounds []load.Result // results of the checks, with PerSecond replaced by the task throughput in MiB/s
+	}{{name: "alone"}, {name: "beside 2 MiB/s", rate: 2}, {name: "beside as much as is accepted", rate: unlimitedRate}}
 
 	var table strings.Builder
 	fmt.Fprintf(&table, "| 1,000 checks a second | tasks, MiB/s | p50 | p99 |\n|%s\n", strings.Repeat(" --- |", 4))
 
 	for _, c := range cases {
 		for round := range s.rounds {
-			r, err := s.checksBeside(ctx, h, c.rate)
+			r, err := s.checksDuringBulk(ctx, h, c.rate)
 			if err != nil {
 				return err
 			}
@@ -54,7 +54,7 @@ func (s *settings) measureBulk(ctx context.Context) error {
 		}
 
 		fmt.Fprintf(&table, "| %s | %.1f | %s | %s |\n", c.name, medianOf(c.rounds, perSecond),
-			short(time.Duration(medianOf(c.rounds, p50))), short(time.Duration(medianOf(c.rounds, p99))))
+			formatLatency(time.Duration(medianOf(c.rounds, p50))), formatLatency(time.Duration(medianOf(c.rounds, p99))))
 	}
 
 	written, err := s.writtenPerByte(ctx, h)
@@ -71,7 +71,9 @@ func (s *settings) measureBulk(ctx context.Context) error {
 	return writeSection(s.out, "bulk", text)
 }
 
-func (s *settings) checksBeside(ctx context.Context, h *holdfastPeer, rate float64) (r load.Result, err error) {
+// checksDuringBulk measures rate-limit checks while large tasks are enqueued at rate MiB/s. In the result, PerSecond is the task
+// throughput in MiB/s.
+func (s *settings) checksDuringBulk(ctx context.Context, h *holdfastPeer, rate float64) (r load.Result, err error) {
 	length := s.warmup + s.duration
 	g, ctx := errgroup.WithContext(ctx)
 	var sent int64
@@ -80,7 +82,7 @@ func (s *settings) checksBeside(ctx context.Context, h *holdfastPeer, rate float
 		return err
 	})
 
-	r = load.Load{Callers: 64, Keys: tlsKeys, Warmup: s.warmup, Duration: s.duration, PerSecond: 1000}.Run(ctx, h.check)
+	r = load.Load{Callers: 64, Keys: fewKeys, Warmup: s.warmup, Duration: s.duration, PerSecond: 1000}.Run(ctx, h.check)
 	if err := g.Wait(); err != nil {
 		return r, err
 	}
@@ -91,22 +93,22 @@ func (s *settings) checksBeside(ctx context.Context, h *holdfastPeer, rate float
 
 // writtenPerByte returns the write amplification: the mean number of bytes that a node writes per byte of payload.
 func (s *settings) writtenPerByte(ctx context.Context, h *holdfastPeer) (float64, error) {
-	before, err := h.written()
+	before, err := h.diskBytesWritten()
 	if err != nil {
 		return 0, err
 	}
 
-	sent, err := sendBulk(ctx, h.http[0], 8, 3*s.duration) // several memtables
+	sent, err := sendBulk(ctx, h.http[0], 8, 3*s.duration) // enough data to fill several memtables
 	if err != nil {
 		return 0, err
 	}
 
-	after, err := h.written()
+	after, err := h.diskBytesWritten()
 	return float64(after-before) / float64(len(h.nodes)) / float64(sent), err
 }
 
-// written returns the total bytes that the nodes have written to disk, as reported by Linux.
-func (p *holdfastPeer) written() (sum int64, _ error) {
+// diskBytesWritten returns the total bytes that the nodes have written to disk, as reported by Linux.
+func (p *holdfastPeer) diskBytesWritten() (sum int64, _ error) {
 	for _, n := range p.nodes {
 		counts, err := os.ReadFile(fmt.Sprintf("/proc/%d/io", n.cmd.Process.Pid))
 		if err != nil {
@@ -130,7 +132,7 @@ func sendBulk(ctx context.Context, addr string, rate float64, length time.Durati
 		return 0, nil
 	}
 
-	every := time.Duration(float64(time.Second) * bulkCallers * bulkPayload / (rate * (1 << 20)))
+	interval := time.Duration(float64(time.Second) * bulkCallers * bulkPayloadBytes / (rate * (1 << 20)))
 	client := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: bulkCallers}}
 	defer client.CloseIdleConnections()
 
@@ -140,14 +142,14 @@ func sendBulk(ctx context.Context, addr string, rate float64, length time.Durati
 	for caller := range bulkCallers {
 		g.Go(func() error {
 			url := fmt.Sprintf("http://%s/api/v1/queues/bulk-%d/tasks", addr, caller)
-			for due := begin; due.Sub(begin) < length && time.Since(begin) < length; due = due.Add(every) {
+			for due := begin; due.Sub(begin) < length && time.Since(begin) < length; due = due.Add(interval) {
 				if err := sleep.For(ctx, time.Until(due)); err != nil {
 					return err
 				}
 				if err := enqueueLarge(ctx, client, url); err != nil {
 					return err
 				}
-				sent.Add(bulkPayload)
+				sent.Add(bulkPayloadBytes)
 			}
 			return nil
 		})
@@ -158,27 +160,27 @@ func sendBulk(ctx context.Context, addr string, rate float64, length time.Durati
 }
 
 func enqueueLarge(ctx context.Context, client *http.Client, url string) error {
-	payload := make([]byte, bulkPayload)
+	payload := make([]byte, bulkPayloadBytes)
 	_, _ = rand.Read(payload) // never fails
 	body, err := json.Marshal(map[string]any{"type": "bulk", "payload_base64": payload})
 	if err != nil {
 		return err
 	}
 
-	q, err := http.NewRequestWithContext(ctx, http.MethodPost, url, bytes.NewReader(body))
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, url, bytes.NewReader(body))
 	if err != nil {
 		return err
 	}
 
-	r, err := client.Do(q)
+	resp, err := client.Do(req)
 	if err != nil {
 		return err
 	}
-	defer r.Body.Close()
+	defer resp.Body.Close()
 
-	answer, err := io.ReadAll(r.Body)
-	if err == nil && r.StatusCode != http.StatusOK {
-		return fmt.Errorf("enqueue a large task: %s: %s", r.Status, answer)
+	respBody, err := io.ReadAll(resp.Body)
+	if err == nil && resp.StatusCode != http.StatusOK {
+		return fmt.Errorf("enqueue a large task: %s: %s", resp.Status, respBody)
 	}
 	return err
 }

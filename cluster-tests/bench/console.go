@@ -19,9 +19,9 @@ import (
 )
 
 const (
-	viewers      = 100
-	consoleLinks = 1000
-	pageTarget   = 50 * time.Millisecond
+	viewers           = 100
+	consoleLinks      = 1000
+	targetPageLatency = 50 * time.Millisecond
 	// pageBudget limits the time spent measuring a slow page.
 	pageBudget = 5 * time.Second
 )
@@ -62,21 +62,22 @@ func (s *settings) measureConsole(ctx context.Context) error {
 	return writeSection(s.out, "console", b.String())
 }
 
+// fillConsole creates the flags, tasks, sessions, links and rate-limit counters that the console pages display.
 func (s *settings) fillConsole(ctx context.Context, h *holdfastPeer) error {
 	fmt.Printf("creating %d flags\n", s.flags)
 	const batch = 2000
 	for i := 0; i < s.flags; i += batch {
-		if _, err := h.client.Flags("default").Apply(ctx, &flags.ApplyRequest{Document: document(i, min(i+batch, s.flags))}); err != nil {
+		if _, err := h.client.Flags("default").Apply(ctx, &flags.ApplyRequest{Document: flagDocument(i, min(i+batch, s.flags))}); err != nil {
 			return err
 		}
 	}
 
 	fmt.Printf("creating %d tasks\n", s.backlog)
-	each := s.backlog / 2 / s.queues
+	perQueue := s.backlog / 2 / s.queues
 	for i := range s.queues {
-		n := each
+		n := perQueue
 		if i == 0 {
-			n = s.backlog - each*(s.queues-1)
+			n = s.backlog - perQueue*(s.queues-1)
 		}
 		if err := h.queue(fmt.Sprintf("queue-%04d", i)).fill(ctx, n, time.Time{}); err != nil {
 			return err
@@ -85,7 +86,7 @@ func (s *settings) fillConsole(ctx context.Context, h *holdfastPeer) error {
 
 	fmt.Printf("creating %d sessions\n", s.sessions)
 
-	// It takes many clients to fill the frames of many shards.
+	// Use 8 × 256 goroutines, because batching is only efficient with many concurrent requests per shard.
 	const parts = 8
 	var g errgroup.Group
 	for part := range parts {
@@ -107,7 +108,7 @@ func (s *settings) fillConsole(ctx context.Context, h *holdfastPeer) error {
 	})
 }
 
-// measurePages produces a row for each path, cycling through the path's URLs.
+// measurePages returns a latency table with one row per console path. Requests cycle through the URLs found for that path.
 func (s *settings) measurePages(ctx context.Context, _ *holdfastPeer, v *viewer) (string, error) {
 	pages, err := v.crawl(ctx, "./", "search?q=user-1", "queue?queue=queue-0000")
 	if err != nil {
@@ -118,7 +119,7 @@ func (s *settings) measurePages(ctx context.Context, _ *holdfastPeer, v *viewer)
 	var b strings.Builder
 	fmt.Fprintf(&b, "| page | requests | incomplete | p50 | p99 |\n|%s\n", strings.Repeat(" --- |", 5))
 
-	met := 0
+	pagesOnTarget := 0
 	for _, path := range slices.Sorted(maps.Keys(pages)) {
 		var times []time.Duration
 		incomplete := 0
@@ -127,7 +128,7 @@ func (s *settings) measurePages(ctx context.Context, _ *holdfastPeer, v *viewer)
 			if err != nil {
 				return "", err
 			}
-			if times = append(times, page.took); !page.complete {
+			if times = append(times, page.latency); !page.complete {
 				incomplete++
 			}
 		}
@@ -135,14 +136,14 @@ func (s *settings) measurePages(ctx context.Context, _ *holdfastPeer, v *viewer)
 		slices.Sort(times)
 		n := len(times)
 
-		slow := times[(n*99+99)/100-1]
-		if slow <= pageTarget && incomplete == 0 {
-			met++
+		p99Latency := times[(n*99+99)/100-1]
+		if p99Latency <= targetPageLatency && incomplete == 0 {
+			pagesOnTarget++
 		}
-		fmt.Fprintf(&b, "| `%s` | %d | %d | %s | %s |\n", path, n, incomplete, short(times[n/2]), short(slow))
+		fmt.Fprintf(&b, "| `%s` | %d | %d | %s | %s |\n", path, n, incomplete, formatLatency(times[n/2]), formatLatency(p99Latency))
 	}
 
-	fmt.Fprintf(&b, "\n%d of %d pages are always complete and meet the target of %v at p99.\n", met, len(pages), pageTarget)
+	fmt.Fprintf(&b, "\n%d of %d pages are always complete and meet the target of %v at p99.\n", pagesOnTarget, len(pages), targetPageLatency)
 	return b.String(), nil
 }
 
@@ -157,14 +158,15 @@ func measureSearch(ctx context.Context, _ *holdfastPeer, v *viewer) (string, err
 		if !page.complete {
 			return "", errors.New("the first page of a session search is incomplete")
 		}
-		times[i] = page.took
+		times[i] = page.latency
 	}
 
 	slices.Sort(times)
 	return fmt.Sprintf("The first page of a session search without a match takes %s, and at most %s in %d requests. The target is 200ms.\n",
-		short(times[len(times)/2]), short(times[len(times)-1]), len(times)), nil
+		formatLatency(times[len(times)/2]), formatLatency(times[len(times)-1]), len(times)), nil
 }
 
+// measureFirstView reports the number of requests and bytes needed to load the overview page with an empty cache.
 func measureFirstView(ctx context.Context, _ *holdfastPeer, v *viewer) (string, error) {
 	page, err := v.get(ctx, "./", false)
 	if err != nil {
@@ -185,7 +187,7 @@ func measureFirstView(ctx context.Context, _ *holdfastPeer, v *viewer) (string, 
 		1+len(assets), float64(size)/1000), nil
 }
 
-// measureViewers compares the CPU time with and without viewers.
+// measureViewers compares the nodes' CPU usage with and without browsers that watch live pages.
 func (s *settings) measureViewers(ctx context.Context, h *holdfastPeer, v *viewer) (string, error) {
 	page, err := v.get(ctx, "./", false)
 	sections := urlsIn(sectionNav.Find(page.body), linkTag)

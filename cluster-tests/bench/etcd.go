@@ -18,6 +18,7 @@ import (
 // etcdBasePort is the first port of the etcd nodes. Each node has two: one for clients and one for peers.
 const etcdBasePort = 23790
 
+// etcdURL returns the client URL (kind 0) or the peer URL (kind 1) of a node.
 func etcdURL(node, kind int) string {
 	return fmt.Sprintf("http://127.0.0.1:%d", etcdBasePort+2*node+kind)
 }

@@ -28,7 +28,7 @@ const (
 	uploadsPath          = "/api/v1/spaces/bench/uploads"
 )
 
-// transfer sends one file.
+// transfer uploads one file. caller is the index of the calling goroutine.
 type transfer func(ctx context.Context, caller int, data []byte) error
 
 // filesBench holds the state shared by the file benchmarks.
@@ -36,7 +36,7 @@ type filesBench struct {
 	*settings
 	binary       string
 	data         []byte
-	tusd, copies transfer
+	tusd, copies transfer // the baselines: tusd, and a server that writes three synced files
 	table, notes strings.Builder
 }
 
@@ -47,17 +47,20 @@ func (s *settings) measureFiles(ctx context.Context) (err error) {
 	if b.binary, err = build(ctx, s.dir); err != nil {
 		return err
 	}
+
 	// The bucket is in memory, because a real one does not share the disk of the nodes.
 	objects, err := os.MkdirTemp("/dev/shm", "holdfast-bench-*")
 	if err != nil {
 		return err
 	}
 	defer func() { _ = os.RemoveAll(objects) }()
+
 	weed, endpoint, err := startBucket(ctx, objects)
 	if err != nil {
 		return err
 	}
 	defer weed.stop()
+
 	addrs, err := freeAddrs(2)
 	if err != nil {
 		return err
@@ -69,6 +72,7 @@ func (s *settings) measureFiles(ctx context.Context) (err error) {
 		}
 		defer peer.stop()
 	}
+
 	b.tusd, b.copies = newUploader("/", addrs[0]).upload, newUploader("/", addrs[1]).post
 	err = awaitSuccess(ctx, "start the peers", func() error { return errors.Join(b.tusd(ctx, 0, b.data), b.copies(ctx, 0, nil)) })
 	if err != nil {
@@ -76,18 +80,20 @@ func (s *settings) measureFiles(ctx context.Context) (err error) {
 	}
 
 	fmt.Fprintf(&b.table, "| work, %d callers | Holdfast | peer | its rate | Holdfast compared |\n|%s\n", uploadCallers, strings.Repeat(" --- |", 5))
-	// Each measurement has a new cluster, so that none pays for the compactions of another.
+
+	// Each measurement gets a new cluster, so that compactions left over from one do not slow down the next.
 	for _, m := range []struct {
 		measure func(context.Context, *holdfastPeer, *uploader) error
 		flags   []string
 	}{
-		{b.inBucket, []string{"--bucket", "s3://" + bucketName + "/holdfast?endpoint=" + endpoint}},
-		{measure: b.inCluster}, {measure: b.small}, {measure: b.slow},
+		{b.measureBucketUploads, []string{"--bucket", "s3://" + bucketName + "/holdfast?endpoint=" + endpoint}},
+		{measure: b.measureClusterUploads}, {measure: b.measureSmallFiles}, {measure: b.measureSlowUploads},
 	} {
 		if err := b.withCluster(ctx, m.flags, m.measure); err != nil {
 			return err
 		}
 	}
+
 	text := fmt.Sprintf("%s%s\n%s; medians of %d rounds; small files for %v in each.\n", &b.table, &b.notes, s.origin, s.rounds, s.duration)
 	fmt.Print("\n", text)
 	if s.out == "" {
@@ -96,18 +102,19 @@ func (s *settings) measureFiles(ctx context.Context) (err error) {
 	return writeSection(s.out, "files", text)
 }
 
+// withCluster runs measure on a new three-node cluster, and deletes the cluster afterwards.
 func (b *filesBench) withCluster(ctx context.Context, flags []string, measure func(context.Context, *holdfastPeer, *uploader) error) error {
 	dir := filepath.Join(b.dir, "cluster")
 	defer func() { _ = os.RemoveAll(dir) }() // otherwise the next cluster fails to start
 
-	h, err := startNodes(ctx, setup{binary: b.binary, dir: dir, nodes: 3, flags: flags})
+	h, err := startNodes(ctx, clusterConfig{binary: b.binary, dir: dir, nodes: 3, flags: flags})
 	if err != nil {
 		return err
 	}
 	defer h.close()
 
 	_, err = h.client.Files().PutSpace(ctx, &files.Space{Space: "bench"})
-	if err := errors.Join(err, h.prepare(ctx)); err != nil {
+	if err := errors.Join(err, h.createPolicy(ctx)); err != nil {
 		return err
 	}
 
@@ -153,7 +160,7 @@ func (b *filesBench) largeRate(ctx context.Context, send transfer) (float64, err
 	return uploadCallers * largeFile / (1 << 20) / time.Since(begin).Seconds(), err
 }
 
-// smallRate returns files per second.
+// smallRate uploads small files continuously, and returns the throughput in files per second.
 func (b *filesBench) smallRate(ctx context.Context, send transfer) (float64, error) {
 	l := load.Load{Callers: uploadCallers, Keys: largeFile / smallFile, Warmup: b.warmup, Duration: b.duration}
 	r := l.Run(ctx, func(ctx context.Context, caller, key int) error {
@@ -162,22 +169,22 @@ func (b *filesBench) smallRate(ctx context.Context, send transfer) (float64, err
 	return r.PerSecond, r.SampleError
 }
 
-func (b *filesBench) inBucket(ctx context.Context, h *holdfastPeer, u *uploader) error {
-	if err := b.checksBesideUploads(ctx, h, u, "to a bucket"); err != nil {
+func (b *filesBench) measureBucketUploads(ctx context.Context, h *holdfastPeer, u *uploader) error {
+	if err := b.checksDuringUploads(ctx, h, u, "to a bucket"); err != nil {
 		return err
 	}
 	return b.compareRates(ctx, "64 MiB, in a bucket", "MiB/s", "tusd", u.upload, b.tusd, b.largeRate)
 }
 
-func (b *filesBench) inCluster(ctx context.Context, h *holdfastPeer, u *uploader) error {
-	if err := b.checksBesideUploads(ctx, h, u, "to the cluster"); err != nil {
+func (b *filesBench) measureClusterUploads(ctx context.Context, h *holdfastPeer, u *uploader) error {
+	if err := b.checksDuringUploads(ctx, h, u, "to the cluster"); err != nil {
 		return err
 	}
 	return b.compareRates(ctx, "64 MiB, in the cluster", "MiB/s", "three synced files", u.upload, b.copies, b.largeRate)
 }
 
-// checksBesideUploads measures rate-limit checks while all clients upload as fast as they can.
-func (b *filesBench) checksBesideUploads(ctx context.Context, h *holdfastPeer, u *uploader, store string) error {
+// checksDuringUploads measures rate-limit checks while all clients upload as fast as they can.
+func (b *filesBench) checksDuringUploads(ctx context.Context, h *holdfastPeer, u *uploader, store string) error {
 	uploading, stop := context.WithCancel(ctx)
 	defer stop()
 
@@ -189,18 +196,18 @@ func (b *filesBench) checksBesideUploads(ctx context.Context, h *holdfastPeer, u
 		return err
 	})
 
-	r := load.Load{Callers: 64, Keys: tlsKeys, Warmup: b.warmup, Duration: b.duration, PerSecond: 1000}.Run(ctx, h.check)
+	r := load.Load{Callers: 64, Keys: fewKeys, Warmup: b.warmup, Duration: b.duration, PerSecond: 1000}.Run(ctx, h.check)
 	stop()
 	if err := g.Wait(); !errors.Is(err, context.Canceled) {
 		return err
 	}
 
-	b.note("Beside uploads %s at full speed, for %v, 1,000 checks a second take p50 %s and p99 %s.", store, b.duration, short(r.P50), short(r.P99))
+	b.note("Beside uploads %s at full speed, for %v, 1,000 checks a second take p50 %s and p99 %s.", store, b.duration, formatLatency(r.P50), formatLatency(r.P99))
 	return r.SampleError
 }
 
-// small measures small files, and then how long it takes to resume on another node.
-func (b *filesBench) small(ctx context.Context, _ *holdfastPeer, u *uploader) error {
+// measureSmallFiles measures the throughput of small files, and the latency of resuming an upload on another node.
+func (b *filesBench) measureSmallFiles(ctx context.Context, _ *holdfastPeer, u *uploader) error {
 	if err := b.compareRates(ctx, "4 KiB, in the cluster", "files/s", "tusd", u.upload, b.tusd, b.smallRate); err != nil {
 		return err
 	}
@@ -215,10 +222,11 @@ func (b *filesBench) small(ctx context.Context, _ *holdfastPeer, u *uploader) er
 
 	slices.Sort(times)
 	b.note("Resuming on another node, from HEAD to the answer for the next 4 KiB, takes p50 %s and p99 %s in %d tries.",
-		short(times[len(times)/2]), short(times[len(times)*99/100]), len(times))
+		formatLatency(times[len(times)/2]), formatLatency(times[len(times)*99/100]), len(times))
 	return nil
 }
 
+// resume starts an upload on one node, and returns the time needed to fetch its offset and send the next chunk through another.
 func (b *filesBench) resume(ctx context.Context, u *uploader, host int) (time.Duration, error) {
 	path, err := u.create(ctx, host, largeFile/4)
 	if err != nil {
@@ -239,9 +247,9 @@ func (b *filesBench) resume(ctx context.Context, u *uploader, host int) (time.Du
 	return time.Since(begin), err
 }
 
-// slow measures a node's memory during many concurrent slow uploads. If the open file limit is low, the uploads are spread over
-// all nodes.
-func (b *filesBench) slow(ctx context.Context, h *holdfastPeer, u *uploader) error {
+// measureSlowUploads measures a node's memory during many concurrent slow uploads. If the open file limit is low, the uploads are
+// spread over all nodes.
+func (b *filesBench) measureSlowUploads(ctx context.Context, h *holdfastPeer, u *uploader) error {
 	const uploads, piece, pieces, pause, ramp = 10_000, 1 << 10, 10, 3 * time.Second, 10 * time.Second
 	var limit syscall.Rlimit
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit); err != nil {
@@ -260,7 +268,7 @@ func (b *filesBench) slow(ctx context.Context, h *holdfastPeer, u *uploader) err
 			_ = sleep.For(ctx, ramp/uploads*time.Duration(i)) // the next call returns the same error
 			path, err := u.create(ctx, i%nodes, pieces*piece)
 			if err == nil {
-				err = u.patch(ctx, i%nodes, path, 0, pieces*piece, &trickle{ctx, b.data[:pieces*piece], piece, pause})
+				err = u.patch(ctx, i%nodes, path, 0, pieces*piece, &slowReader{ctx, b.data[:pieces*piece], piece, pause})
 			}
 			errs[i] = err
 		})
@@ -287,8 +295,8 @@ func (b *filesBench) slow(ctx context.Context, h *holdfastPeer, u *uploader) err
 	return ctx.Err()
 }
 
-// trickle is a body that pauses before each piece.
-type trickle struct {
+// slowReader is a request body that pauses for each piece that it returns.
+type slowReader struct {
 	ctx   context.Context
 	rest  []byte
 	piece int
@@ -296,7 +304,7 @@ type trickle struct {
 }
 
 // Read implements io.Reader.
-func (t *trickle) Read(p []byte) (int, error) {
+func (t *slowReader) Read(p []byte) (int, error) {
 	if len(t.rest) == 0 {
 		return 0, io.EOF
 	}

@@ -19,7 +19,7 @@ import (
 )
 
 const (
-	// changePause is the time between the arrival of a change and the next write.
+	// changePause is the delay between a change reaching all SDKs and the next write.
 	changePause = 50 * time.Millisecond
 	// flagTimeout is how long an SDK may take to get a revision.
 	flagTimeout = time.Minute
@@ -27,8 +27,8 @@ const (
 
 var flagKinds = []string{"static", "targeting", "fractional"}
 
-// definition returns a unique flag definition of kind flagKinds[i%3].
-func definition(i int) string {
+// flagDefinition returns a unique flag definition of kind flagKinds[i%3].
+func flagDefinition(i int) string {
 	targeting := []string{
 		`{}`,
 		`{"if": [{"and": [{"ends_with": [{"var": "email"}, "@example.com"]}, {"in": [{"var": "plan"}, ["team", "pro"]]}]}, "on", "off"]}`,
@@ -39,11 +39,11 @@ func definition(i int) string {
 
 func flagKey(i int) string { return fmt.Sprint("feature-", i) }
 
-// document returns the flags numbered first to end-1.
-func document(first, end int) string {
+// flagDocument returns a flagd document with the flags numbered first to end-1.
+func flagDocument(first, end int) string {
 	var members []string
 	for i := first; i < end; i++ {
-		members = append(members, fmt.Sprintf("%q: %s", flagKey(i), definition(i)))
+		members = append(members, fmt.Sprintf("%q: %s", flagKey(i), flagDefinition(i)))
 	}
 	return `{"flags": {` + strings.Join(members, ",") + `}}`
 }
@@ -66,7 +66,7 @@ func (s *settings) measureFlags(ctx context.Context) error {
 	}
 	defer h.close()
 
-	h.names = nil // collecting garbage would take longer, which is unfair to the system that allocates more
+	h.names = nil // a large heap slows down garbage collection, which would penalize the evaluator that allocates more
 	var b strings.Builder
 	for _, measure := range []func(context.Context, *holdfastPeer) (string, error){s.compareEvaluations, s.measureChanges, s.measureFlagMemory} {
 		text, err := measure(ctx, h)
@@ -91,7 +91,7 @@ func (s *settings) evaluationTime() time.Duration { return s.duration / 10 }
 // compareEvaluations compares the SDK with flagd's evaluator, on one core.
 func (s *settings) compareEvaluations(ctx context.Context, h *holdfastPeer) (string, error) {
 	sdk := h.client.Flags("evaluations")
-	text := document(0, len(flagKinds))
+	text := flagDocument(0, len(flagKinds))
 	written, err := sdk.Apply(ctx, &flags.ApplyRequest{Document: text})
 	if err != nil {
 		return "", err
@@ -117,23 +117,23 @@ func (s *settings) compareEvaluations(ctx context.Context, h *holdfastPeer) (str
 	table := "| evaluation, one core | Holdfast | allocations | flagd | allocations | Holdfast compared |\n|" + strings.Repeat(" --- |", 6) + "\n"
 	for i, kind := range flagKinds {
 		key := flagKey(i)
-		own := func(who flags.Context) string { return sdk.BoolDetails(ctx, key, false, who).Variant }
+		own := func(evalCtx flags.Context) string { return sdk.BoolDetails(ctx, key, false, evalCtx).Variant }
 
-		peer := func(who flags.Context) string {
-			_, variant, _, _, _ := flagd.ResolveBooleanValue(ctx, "", key, who) // after an error, there is no variant
+		peer := func(evalCtx flags.Context) string {
+			_, variant, _, _, _ := flagd.ResolveBooleanValue(ctx, "", key, evalCtx) // after an error, there is no variant
 			return variant
 		}
 
-		for _, who := range users {
-			if got, want := own(who), peer(who); got != want || got == "" {
-				return "", fmt.Errorf("the %s flag is %q for %v, but %q in flagd", kind, got, who, want)
+		for _, evalCtx := range users {
+			if got, want := own(evalCtx), peer(evalCtx); got != want || got == "" {
+				return "", fmt.Errorf("the %s flag is %q for %v, but %q in flagd", kind, got, evalCtx, want)
 			}
 		}
 
 		var times, allocations [2][]float64
 		for range s.rounds {
 			for j, evaluate := range []func(flags.Context) string{own, peer} {
-				ns, n := cost(s.evaluationTime(), users, evaluate)
+				ns, n := evaluationCost(s.evaluationTime(), users, evaluate)
 				times[j], allocations[j] = append(times[j], ns), append(allocations[j], n)
 			}
 		}
@@ -145,8 +145,8 @@ func (s *settings) compareEvaluations(ctx context.Context, h *holdfastPeer) (str
 	return table, ctx.Err()
 }
 
-// cost returns the nanoseconds and allocations of one evaluation.
-func cost(d time.Duration, users []flags.Context, evaluate func(flags.Context) string) (ns, allocations float64) {
+// evaluationCost calls evaluate repeatedly for d, and returns the mean nanoseconds and allocations per call.
+func evaluationCost(d time.Duration, users []flags.Context, evaluate func(flags.Context) string) (ns, allocations float64) {
 	var before, after runtime.MemStats
 	runtime.GC()
 	runtime.ReadMemStats(&before)
@@ -154,8 +154,8 @@ func cost(d time.Duration, users []flags.Context, evaluate func(flags.Context) s
 	n := 0
 	begin := time.Now()
 	for ; n == 0 || time.Since(begin) < d; n += len(users) {
-		for _, who := range users {
-			evaluate(who)
+		for _, evalCtx := range users {
+			evaluate(evalCtx)
 		}
 	}
 
@@ -189,8 +189,8 @@ func (s *settings) measureChanges(ctx context.Context, h *holdfastPeer) (string,
 	var delays []time.Duration
 	for end := time.Now().Add(time.Duration(s.rounds) * s.duration); len(delays) == 0 || time.Now().Before(end); time.Sleep(changePause) {
 		begin := time.Now()
-		late := time.After(flagTimeout)
-		if _, err := h.client.Flags(project).Put(ctx, &flags.PutRequest{Key: flagKey(0), Definition: definition(len(delays))}); err != nil {
+		timeout := time.After(flagTimeout)
+		if _, err := h.client.Flags(project).Put(ctx, &flags.PutRequest{Key: flagKey(0), Definition: flagDefinition(len(delays))}); err != nil {
 			return "", err
 		}
 
@@ -199,7 +199,7 @@ func (s *settings) measureChanges(ctx context.Context, h *holdfastPeer) (string,
 			select {
 			case at := <-arrivals:
 				last = max(last, at.Sub(begin))
-			case <-late:
+			case <-timeout:
 				return "", fmt.Errorf("a change reached only %d of %d SDKs", reached, s.sdks)
 			case <-ctx.Done():
 				return "", ctx.Err()
@@ -211,7 +211,7 @@ func (s *settings) measureChanges(ctx context.Context, h *holdfastPeer) (string,
 	slices.Sort(delays)
 	n := len(delays)
 	return fmt.Sprintf("From the call of a write until the last of %d SDKs has it: p50 %s, p99 %s, max %s (%d changes).\n",
-		s.sdks, short(delays[n/2]), short(delays[n*99/100]), short(delays[n-1]), n), nil
+		s.sdks, formatLatency(delays[n/2]), formatLatency(delays[n*99/100]), formatLatency(delays[n-1]), n), nil
 }
 
 // measureFlagMemory measures the memory of nodes before and after an import.
@@ -224,7 +224,7 @@ func (s *settings) measureFlagMemory(ctx context.Context, h *holdfastPeer) (stri
 
 	begin := time.Now()
 	for i := 0; i < s.flags; i += batch {
-		if _, err := h.client.Flags("memory").Apply(ctx, &flags.ApplyRequest{Document: document(i, min(i+batch, s.flags))}); err != nil {
+		if _, err := h.client.Flags("memory").Apply(ctx, &flags.ApplyRequest{Document: flagDocument(i, min(i+batch, s.flags))}); err != nil {
 			return "", err
 		}
 	}

@@ -26,12 +26,12 @@ type holdfastPeer struct {
 	client      *client.Client
 	config      client.Config
 	limits      *limits.Limits
-	grpc        string   // of the first node
-	http        []string // of all nodes
-	redirect    string   // the public address of the first node
-	sqs         []string // of all nodes
-	names       []string
-	tokens, ids []string // of the sessions that fill has created
+	grpc        string   // gRPC address of the first node
+	http        []string // HTTP addresses of all nodes
+	redirect    string   // address at which the first node serves link redirects
+	sqs         []string // SQS addresses of all nodes
+	names       []string // client and user names, indexed by the key of a load.Work
+	tokens, ids []string // tokens and IDs of the sessions created by sessionStore.fill
 }
 
 // startHoldfast builds the binary, starts three nodes, and waits until the cluster is ready for measurements.
@@ -39,15 +39,16 @@ func startHoldfast(ctx context.Context, dir string, shards int) (*holdfastPeer, 
 	return startCluster(ctx, dir, 3, shards, false)
 }
 
-// startCluster is like startHoldfast. A secured cluster needs TLS and an API key.
+// startCluster builds the binary, starts the nodes and creates the benchmark's rate-limit policy. If secured is set, clients need
+// TLS and an API key.
 func startCluster(ctx context.Context, dir string, nodes, shards int, secured bool) (_ *holdfastPeer, err error) {
-	c := setup{dir: dir, nodes: nodes, redirects: true}
+	c := clusterConfig{dir: dir, nodes: nodes, redirects: true}
 	if c.binary, err = build(ctx, dir); err != nil {
 		return nil, err
 	}
 
 	if secured {
-		if c.flags, c.client, err = secure(ctx, c.binary, dir); err != nil {
+		if c.flags, c.client, err = createCredentials(ctx, c.binary, dir); err != nil {
 			return nil, err
 		}
 	}
@@ -61,7 +62,7 @@ func startCluster(ctx context.Context, dir string, nodes, shards int, secured bo
 		return nil, err
 	}
 
-	if err := p.prepare(ctx); err != nil {
+	if err := p.createPolicy(ctx); err != nil {
 		p.close()
 		return nil, err
 	}
@@ -81,18 +82,18 @@ func build(ctx context.Context, dir string) (string, error) {
 	return binary, nil
 }
 
-// setup describes a cluster to start.
-type setup struct {
+// clusterConfig describes a cluster to start.
+type clusterConfig struct {
 	binary, dir string
 	nodes       int
 	flags       []string
 	client      client.Config
 	redirects   bool // the first node has a public address for links
-	sqs         bool
+	sqs         bool // every node has an SQS listener
 }
 
 // startNodes starts a cluster and waits until it has settled.
-func startNodes(ctx context.Context, c setup) (_ *holdfastPeer, err error) {
+func startNodes(ctx context.Context, c clusterConfig) (_ *holdfastPeer, err error) {
 	nodes := c.nodes
 	cfg := c.client
 	p := &holdfastPeer{names: keyNames(manyKeys)}
@@ -102,6 +103,7 @@ func startNodes(ctx context.Context, c setup) (_ *holdfastPeer, err error) {
 		}
 	}()
 
+	// Each node needs four addresses and one for SQS. One more is for redirects.
 	addrs, err := freeAddrs(5*nodes + 1)
 	if err != nil {
 		return nil, err
@@ -139,11 +141,11 @@ func startNodes(ctx context.Context, c setup) (_ *holdfastPeer, err error) {
 		p.nodes = append(p.nodes, n)
 	}
 
-	begin, cancel := context.WithTimeout(ctx, time.Duration(nodes)*20*time.Second)
+	startCtx, cancel := context.WithTimeout(ctx, time.Duration(nodes)*20*time.Second)
 	defer cancel()
 
 	cfg.Addrs = addrs[:1]
-	for p.client, err = client.Dial(begin, cfg); errors.Is(err, client.ErrUnauthenticated); p.client, err = client.Dial(begin, cfg) {
+	for p.client, err = client.Dial(startCtx, cfg); errors.Is(err, client.ErrUnauthenticated); p.client, err = client.Dial(startCtx, cfg) {
 		time.Sleep(time.Second) // the node has not stored the admin key yet
 	}
 
@@ -152,19 +154,20 @@ func startNodes(ctx context.Context, c setup) (_ *holdfastPeer, err error) {
 	}
 
 	p.config, p.limits = cfg, p.client.Limits()
-	return p, p.settle(begin)
+	return p, p.awaitBalanced(startCtx)
 }
 
-// settle waits until the cluster is healthy and its leaders are spread. In a large cluster, some nodes may lead nothing.
-func (p *holdfastPeer) settle(ctx context.Context) error {
+// awaitBalanced waits until the cluster is healthy and shard leadership is spread over the nodes. Up to a quarter of the nodes that
+// could lead a shard may lead none.
+func (p *holdfastPeer) awaitBalanced(ctx context.Context) error {
 	for {
-		r, err := corepb.NewClusterClient(p.client.Conn()).Status(ctx, &corepb.ClusterStatusRequest{})
-		if err == nil && r.Healthy && len(r.Nodes) == len(p.nodes) {
-			leads := map[string]int{}
-			for _, s := range r.Shards[1:] { // without the catalog
-				leads[s.Info.Leader]++
+		resp, err := corepb.NewClusterClient(p.client.Conn()).Status(ctx, &corepb.ClusterStatusRequest{})
+		if err == nil && resp.Healthy && len(resp.Nodes) == len(p.nodes) {
+			shardsByLeader := map[string]int{}
+			for _, s := range resp.Shards[1:] { // without the catalog
+				shardsByLeader[s.Info.Leader]++
 			}
-			if most := min(len(p.nodes), len(r.Shards)-1); len(leads) >= most-most/4 {
+			if maxLeaders := min(len(p.nodes), len(resp.Shards)-1); len(shardsByLeader) >= maxLeaders-maxLeaders/4 {
 				return nil
 			}
 		}
@@ -177,8 +180,8 @@ func (p *holdfastPeer) settle(ctx context.Context) error {
 	}
 }
 
-// prepare creates a policy that never denies a check.
-func (p *holdfastPeer) prepare(ctx context.Context) error {
+// createPolicy creates a rate-limit policy for all clients, with a limit too high to deny any check.
+func (p *holdfastPeer) createPolicy(ctx context.Context) error {
 	policies := limitspb.NewPoliciesClient(p.client.Conn())
 	policy, err := policies.CreatePolicy(ctx, &limitspb.CreatePolicyRequest{Name: "bench", Algorithm: "token_bucket", RateLimit: 1_000_000_000, TimeWindow: 3600})
 	if err != nil {
@@ -189,6 +192,7 @@ func (p *holdfastPeer) prepare(ctx context.Context) error {
 	return err
 }
 
+// check makes one exact rate-limit check. It is a load.Work.
 func (p *holdfastPeer) check(ctx context.Context, _, key int) error {
 	d, err := p.limits.Check(ctx, limits.Request{Client: p.names[key]})
 	if err == nil && (!d.Allowed || d.Policy == "") {
@@ -197,7 +201,8 @@ func (p *holdfastPeer) check(ctx context.Context, _, key int) error {
 	return err
 }
 
-func (p *holdfastPeer) lease(ctx context.Context, _, key int) error {
+// leasedCheck makes one rate-limit check from tokens that the SDK has leased. It is a load.Work.
+func (p *holdfastPeer) leasedCheck(ctx context.Context, _, key int) error {
 	d, err := p.limits.Async(ctx, limits.Request{Client: p.names[key]})
 	if err == nil && (!d.Allowed || d.Fallback) {
 		return fmt.Errorf("check was denied or decided without a lease: %+v", d)
@@ -247,18 +252,18 @@ func (p *holdfastPeer) memory(ctx context.Context) (string, error) {
 
 // liveHeap returns the bytes on the heap of a node after a garbage collection.
 func liveHeap(ctx context.Context, addr string) (bytes int64, err error) {
-	q, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+addr+"/debug/pprof/heap?gc=1&debug=1", nil)
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+addr+"/debug/pprof/heap?gc=1&debug=1", nil)
 	if err != nil {
 		return 0, err
 	}
 
-	r, err := http.DefaultClient.Do(q)
+	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
 		return 0, err
 	}
-	defer r.Body.Close()
+	defer resp.Body.Close()
 
-	profile, err := io.ReadAll(r.Body)
+	profile, err := io.ReadAll(resp.Body)
 	if err != nil {
 		return 0, err
 	}

@@ -17,19 +17,19 @@ import (
 
 const (
 	manyCallers = 256
-	// maxFirstVisits limits the time spent visiting links sequentially before redirects are measured.
-	maxFirstVisits = time.Minute
+	// cacheWarmupTimeout limits the time spent visiting each link once before redirects are measured.
+	cacheWarmupTimeout = time.Minute
 	// maxStoredLinks is the number of links whose size is measured.
 	maxStoredLinks = 200_000
 )
 
 func longURL(i int) string { return "https://example.com/articles/" + strconv.Itoa(i) }
 
-// trial is one row of the results.
+// trial is one workload on one system. It produces one row of the result table.
 type trial struct {
-	what, system string
-	keys         int
-	work         load.Work
+	label, system string
+	keys          int
+	work          load.Work
 }
 
 // measureLinks compares creating links with etcd's put, and redirects with a handler that does nothing else.
@@ -73,7 +73,8 @@ func (s *settings) measureLinks(ctx context.Context) error {
 	return nil
 }
 
-// compareCreating returns the codes of s.links links. If the measurement created fewer, it creates the rest afterwards.
+// compareCreating compares link creation with etcd's put, and returns the short codes of s.links links. If the measurement created
+// fewer links, the rest are created afterwards.
 func (s *settings) compareCreating(ctx context.Context, h *holdfastPeer, table *strings.Builder) ([]string, error) {
 	etcd, err := startEtcd(ctx, s.dir)
 	if err != nil {
@@ -112,6 +113,7 @@ func (s *settings) compareCreating(ctx context.Context, h *holdfastPeer, table *
 	return codes, inParallel(missing, func(i int) error { return create(ctx, 0, i) })
 }
 
+// compareRedirects compares redirects with a bare HTTP server, first for a single link and then for all links.
 func (s *settings) compareRedirects(ctx context.Context, h *holdfastPeer, codes []string, table *strings.Builder) error {
 	addrs, err := freeAddrs(1)
 	if err != nil {
@@ -145,7 +147,7 @@ func (s *settings) compareRedirects(ctx context.Context, h *holdfastPeer, codes 
 	var visited atomic.Int64
 	begin := time.Now()
 	err = inParallel(manyCallers, func(caller int) (err error) {
-		for key := caller; key < len(codes) && err == nil && ctx.Err() == nil && time.Since(begin) < maxFirstVisits; key += manyCallers {
+		for key := caller; key < len(codes) && err == nil && ctx.Err() == nil && time.Since(begin) < cacheWarmupTimeout; key += manyCallers {
 			err = visit(ctx, caller, key)
 			visited.Add(1)
 		}
@@ -172,14 +174,14 @@ func (s *settings) compare(ctx context.Context, table *strings.Builder, peer, ow
 				return ctx.Err()
 			}
 			results[i], failed[i] = append(results[i], r), failed[i]+r.Errors
-			fmt.Printf("round %d  %-8s  %-20.20s %s\n", round+1, t.system, t.what, describe(r))
+			fmt.Printf("round %d  %-8s  %-20.20s %s\n", round+1, t.system, t.label, describe(r))
 		}
 	}
 
 	ratios := []string{"", fmt.Sprintf("%.2f×", medianOf(results[0], perSecond)/medianOf(results[1], perSecond))}
 	for i, r := range results {
-		fmt.Fprintf(table, "| %s | %s | %.0f | %s | %s | %d | %s |\n", trials[i].what, trials[i].system, medianOf(r, perSecond),
-			short(time.Duration(medianOf(r, p50))), short(time.Duration(medianOf(r, p99))), failed[i], ratios[i])
+		fmt.Fprintf(table, "| %s | %s | %.0f | %s | %s | %d | %s |\n", trials[i].label, trials[i].system, medianOf(r, perSecond),
+			formatLatency(time.Duration(medianOf(r, p50))), formatLatency(time.Duration(medianOf(r, p99))), failed[i], ratios[i])
 	}
 	return nil
 }

@@ -1,5 +1,9 @@
-// Command bench compares Holdfast with etcd, Redis, flagd, NATS, Postfix, tusd, PostgreSQL, DuckDB, Prometheus, VictoriaMetrics
-// and Lucene. It runs the same workload on each system in turn, on the same machine, and prints a table.
+// Command bench compares Holdfast with etcd, Redis, flagd, NATS, Postfix, tusd, PostgreSQL, DuckDB, Prometheus, VictoriaMetrics and
+// Lucene. It runs the same workload on each system in turn, on the same machine, and prints a table.
+//
+// The -work flag selects a benchmark. A benchmark starts its servers as child processes, measures them for several rounds, and
+// reports the medians. A "peer" is a system under test, and a "caller" is a goroutine that generates load. Peers that are Go
+// libraries run in a copy of this command, started with one of the -serve flags.
 package main
 
 import (
@@ -29,18 +33,18 @@ func main() {
 
 // settings contains the values of the flags.
 type settings struct {
-	origin           string // printed below each table
-	dir, out, other  string
-	duration, warmup time.Duration
-	rounds           int
-	systems          []string
-	shards, links    int
-	flags, sdks      int
-	backlog, burst   int
-	nodes, queues    int
-	sessions, views  int
-	workload         string
-	clients, events  int
+	origin                string // machine, date and commit; printed below each table
+	dir, out, otherBinary string
+	duration, warmup      time.Duration
+	rounds                int
+	systems               []string
+	shards, links         int
+	flags, sdks           int
+	backlog, burst        int
+	nodes, queues         int
+	sessions, views       int
+	workload              string
+	clients, events       int
 }
 
 func run(ctx context.Context, args []string) error {
@@ -65,7 +69,7 @@ func run(ctx context.Context, args []string) error {
 	flags.IntVar(&s.sessions, "sessions", manyKeys, "with -work console: number of sessions")
 	flags.IntVar(&s.views, "views", 200, "with -work console: requests for each page")
 	flags.IntVar(&s.events, "events", 10_000_000, "with -work activity: number of events for the questions")
-	flags.StringVar(&s.other, "other", "", "with -work against: the holdfast `program` to compare this build with")
+	flags.StringVar(&s.otherBinary, "other", "", "with -work against: the holdfast `program` to compare this build with")
 
 	natsFile := flags.String("serve-nats", "", "internal: run a NATS server with the configuration in `FILE`")
 	bare := flags.String("serve-302", "", "internal: answer all HTTP requests to `ADDR` with a redirect")
@@ -112,7 +116,7 @@ func run(ctx context.Context, args []string) error {
 
 	switch *work {
 	case "limits":
-		return s.measure(ctx)
+		return s.measureLimits(ctx)
 	case "sessions":
 		return s.measureSessions(ctx)
 	case "links":
@@ -160,11 +164,11 @@ type system struct {
 	name   string
 	check  load.Work // an exact, durable rate-limit decision
 	single load.Work // the fastest durable write of the system, for measurements with one caller
-	// sessions sets the functions that use the system as a session store.
-	sessions func(*store)
-	close    func()
-	many     []load.Result // results with many callers, by round
-	one      []load.Result // results with one caller, by round
+	// sessions fills in the operations of a sessionStore for this system.
+	sessions          func(*sessionStore)
+	close             func()
+	concurrentResults []load.Result // results with many callers, by round
+	serialResults     []load.Result // results with one caller, by round
 }
 
 // start starts the systems. h is nil if Holdfast is not among them. On an error, it returns the systems that are
@@ -197,8 +201,8 @@ func (s *settings) start(ctx context.Context) (systems []*system, h *holdfastPee
 	return systems, h, nil
 }
 
-// measure compares rate-limit checks.
-func (s *settings) measure(ctx context.Context) error {
+// measureLimits compares rate-limit checks.
+func (s *settings) measureLimits(ctx context.Context) error {
 	systems, h, err := s.start(ctx)
 	stop := func(which func(*system) bool) {
 		for _, sys := range systems {
@@ -233,10 +237,10 @@ func (s *settings) measure(ctx context.Context) error {
 		}
 
 		for _, sys := range systems {
-			sys.many = append(sys.many, many.Run(ctx, sys.check))
-			fmt.Printf("round %d  %-8s  check, 256 callers  %s\n", round+1, sys.name, describe(sys.many[round]))
-			sys.one = append(sys.one, one.Run(ctx, sys.single))
-			fmt.Printf("round %d  %-8s  one caller          %s\n", round+1, sys.name, describe(sys.one[round]))
+			sys.concurrentResults = append(sys.concurrentResults, many.Run(ctx, sys.check))
+			fmt.Printf("round %d  %-8s  check, 256 callers  %s\n", round+1, sys.name, describe(sys.concurrentResults[round]))
+			sys.serialResults = append(sys.serialResults, one.Run(ctx, sys.single))
+			fmt.Printf("round %d  %-8s  one caller          %s\n", round+1, sys.name, describe(sys.serialResults[round]))
 			if ctx.Err() != nil {
 				return ctx.Err()
 			}
@@ -245,7 +249,7 @@ func (s *settings) measure(ctx context.Context) error {
 
 	if h != nil {
 		stop(func(sys *system) bool { return sys.name != "holdfast" }) // even idle servers use CPU time
-		if err := t.alone(ctx, h); err != nil {
+		if err := t.measureHoldfastOnly(ctx, h); err != nil {
 			return err
 		}
 	}
@@ -258,6 +262,7 @@ func (s *settings) measure(ctx context.Context) error {
 	return nil
 }
 
+// describe formats a result for the progress output.
 func describe(r load.Result) string {
 	text := fmt.Sprintf("%9.0f/s  p50 %8v  p99 %8v  max %8v", r.PerSecond,
 		r.P50.Round(time.Microsecond), r.P99.Round(time.Microsecond), r.Max.Round(time.Microsecond))

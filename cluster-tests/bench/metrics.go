@@ -24,9 +24,9 @@ const sampleCallers, samplesPerRequest = 16, hostsPerRequest * metricsPerHost * 
 type metricsBench struct {
 	*settings
 	notes
-	h       *holdfastPeer
-	own     *sampleStore
-	servers []*process
+	h             *holdfastPeer
+	holdfastStore *sampleStore
+	servers       []*process
 }
 
 func (b *metricsBench) stopServers() {
@@ -44,7 +44,7 @@ func (s *settings) measureMetrics(ctx context.Context) (err error) {
 		return err
 	}
 
-	if b.h, err = startNodes(ctx, setup{binary: binary, dir: filepath.Join(s.dir, "cluster"), nodes: 3}); err != nil {
+	if b.h, err = startNodes(ctx, clusterConfig{binary: binary, dir: filepath.Join(s.dir, "cluster"), nodes: 3}); err != nil {
 		return err
 	}
 
@@ -52,10 +52,10 @@ func (s *settings) measureMetrics(ctx context.Context) (err error) {
 	defer b.stopServers()
 
 	fmt.Println("holdfast  nodes at", b.h.http)
-	b.own = newSampleStore("holdfast", b.h.http, false)
+	b.holdfastStore = newSampleStore("holdfast", b.h.http, false)
 
 	prometheus, victoria, err := b.startPeers(ctx)
-	if err := errors.Join(err, b.h.prepare(ctx)); err != nil {
+	if err := errors.Join(err, b.h.createPolicy(ctx)); err != nil {
 		return err
 	}
 
@@ -63,19 +63,20 @@ func (s *settings) measureMetrics(ctx context.Context) (err error) {
 		return err
 	}
 
-	peak, err := b.compareIngest(ctx, b.own, prometheus, victoria)
+	peak, err := b.compareIngest(ctx, b.holdfastStore, prometheus, victoria)
 	if err != nil {
 		return err
 	}
 
 	b.stopServers()
-	if err := errors.Join(b.atHalf(ctx, peak), b.measureSize(ctx)); err != nil || s.out == "" {
+	if err := errors.Join(b.measureAtHalfLoad(ctx, peak), b.measureSize(ctx)); err != nil || s.out == "" {
 		return err
 	}
 	return writeSection(s.out, "metrics", fmt.Sprintf("%s%s; medians of %d rounds of %v.\n", &b.text, s.origin, s.rounds, s.duration))
 }
 
-// compareIngest returns Holdfast's requests per second.
+// compareIngest compares remote write throughput, and returns Holdfast's peak rate in requests per second. The stores must be
+// Holdfast, Prometheus and VictoriaMetrics, in this order.
 func (b *metricsBench) compareIngest(ctx context.Context, stores ...*sampleStore) (float64, error) {
 	results := make([][]load.Result, len(stores))
 	for round := range b.rounds {
@@ -96,41 +97,42 @@ func (b *metricsBench) compareIngest(ctx context.Context, stores ...*sampleStore
 	return own, nil
 }
 
-// atHalf measures request latency at half the peak rate, and the latency of concurrent rate-limit checks.
-func (b *metricsBench) atHalf(ctx context.Context, peak float64) error {
+// measureAtHalfLoad measures request latency at half the peak rate, and the latency of concurrent rate-limit checks.
+func (b *metricsBench) measureAtHalfLoad(ctx context.Context, peak float64) error {
 	var writes, checks []load.Result
 	for range b.rounds {
 		var sending errgroup.Group
 		sending.Go(func() error {
-			r := load.Load{Callers: len(b.own.groups), Keys: 1, Warmup: b.warmup, Duration: b.duration, PerSecond: peak / 2}.Run(ctx, b.own.write)
+			r := load.Load{Callers: len(b.holdfastStore.groups), Keys: 1, Warmup: b.warmup, Duration: b.duration, PerSecond: peak / 2}.Run(ctx, b.holdfastStore.write)
 			writes = append(writes, r)
 			return r.SampleError
 		})
 
-		r := load.Load{Callers: 64, Keys: tlsKeys, Warmup: b.warmup, Duration: b.duration, PerSecond: 1000}.Run(ctx, b.h.check)
+		r := load.Load{Callers: 64, Keys: fewKeys, Warmup: b.warmup, Duration: b.duration, PerSecond: 1000}.Run(ctx, b.h.check)
 		if err := errors.Join(sending.Wait(), r.SampleError); err != nil {
 			return err
 		}
 
 		checks = append(checks, r)
-		fmt.Printf("holdfast  at half: requests p99 %s, checks p99 %s\n", short(writes[len(writes)-1].P99), short(r.P99))
+		fmt.Printf("holdfast  at half: requests p99 %s, checks p99 %s\n", formatLatency(writes[len(writes)-1].P99), formatLatency(r.P99))
 	}
 
-	of := func(rounds []load.Result, value func(load.Result) float64) string {
-		return short(time.Duration(medianOf(rounds, value)))
+	medianLatency := func(rounds []load.Result, value func(load.Result) float64) string {
+		return formatLatency(time.Duration(medianOf(rounds, value)))
 	}
 
 	b.note("At half of that, a request takes p50 %s and p99 %s. Beside it, 1,000 checks a second take p50 %s and p99 %s.",
-		of(writes, p50), of(writes, p99), of(checks, p50), of(checks, p99))
+		medianLatency(writes, p50), medianLatency(writes, p99), medianLatency(checks, p50), medianLatency(checks, p99))
 	return nil
 }
 
-// fillForQuery writes the metric x. Holdfast compacts all but the last 15 minutes, which matches its average state.
+// fillForQuery writes samples of the metric x. In Holdfast it compacts them every 30 minutes of sample time, and leaves the last 15
+// minutes uncompacted, as on an average day in production.
 func (b *metricsBench) fillForQuery(ctx context.Context, s *sampleStore, first time.Time, scrapes int) error {
 	g := newSeriesGroup([]string{"x"}, 0, hosts, first)
 	for i := range scrapes {
 		err := s.send(ctx, g, i)
-		if left := scrapes - i; err == nil && s == b.own && left%120 == 60 {
+		if left := scrapes - i; err == nil && s == b.holdfastStore && left%120 == 60 {
 			_, err = pb.NewMetricsClient(b.h.client.Conn()).Fold(ctx, &pb.MetricRequest{Metric: "x"})
 		}
 		if err != nil {
@@ -140,13 +142,14 @@ func (b *metricsBench) fillForQuery(ctx context.Context, s *sampleStore, first t
 	return nil
 }
 
+// compareQuery compares the latency of a range query with Prometheus.
 func (b *metricsBench) compareQuery(ctx context.Context, prometheus *sampleStore) error {
 	const expr, scrapes = "sum by (instance) (rate(x[5m]))", 260
 	end := prometheus.groups[0].next // Prometheus rejects samples much older than its newest
 	path := "/api/v1/query_range?" + url.Values{
 		"query": {expr}, "start": {fmt.Sprint(end.Add(-time.Hour).Unix())}, "end": {fmt.Sprint(end.Unix())}, "step": {"15"},
 	}.Encode()
-	stores := []*sampleStore{b.own, prometheus}
+	stores := []*sampleStore{b.holdfastStore, prometheus}
 	var results [2][]load.Result
 
 	for _, s := range stores {
@@ -154,16 +157,17 @@ func (b *metricsBench) compareQuery(ctx context.Context, prometheus *sampleStore
 			return err
 		}
 
-		var answer struct {
+		var resp struct {
 			Data struct{ Result []struct{ Values []any } }
 		}
 
 		text, err := s.call(ctx, http.MethodGet, s.addrs[0]+path, nil)
-		if err := errors.Join(err, json.Unmarshal(text, &answer)); err != nil {
+		if err := errors.Join(err, json.Unmarshal(text, &resp)); err != nil {
 			return err
 		}
 
-		if got := answer.Data.Result; len(got) != hosts || len(got[0].Values) != 241 {
+		// An hour at a step of 15 seconds has 241 points, including both ends.
+		if got := resp.Data.Result; len(got) != hosts || len(got[0].Values) != 241 {
 			return fmt.Errorf("%s has the wrong answer %.300s", s.name, text)
 		}
 	}
@@ -185,11 +189,11 @@ func (b *metricsBench) compareQuery(ctx context.Context, prometheus *sampleStore
 	own := medianOf(results[0], p50)
 	peer := medianOf(results[1], p50)
 	b.note("`%s` over 1,000 series and an hour takes p50 %s and p99 %s. Prometheus has p50 %s: %.2f× its time.",
-		expr, short(time.Duration(own)), short(time.Duration(medianOf(results[0], p99))), short(time.Duration(peer)), own/peer)
+		expr, formatLatency(time.Duration(own)), formatLatency(time.Duration(medianOf(results[0], p99))), formatLatency(time.Duration(peer)), own/peer)
 	return nil
 }
 
-// withInstance returns the samples of a scrape with a label and a time, and their number.
+// withInstance adds an instance label and a timestamp to each sample of a scrape. It returns the new text and the sample count.
 func withInstance(scrape []byte, host int, at time.Time) (text []byte, samples int) {
 	for line := range bytes.Lines(scrape) {
 		end := bytes.IndexAny(line, "{ ")
@@ -208,9 +212,10 @@ func withInstance(scrape []byte, host int, at time.Time) (text []byte, samples i
 	return text, samples
 }
 
-// measureSize assigns one node_exporter's scrapes to 100 hosts round-robin, so that no two hosts have identical series.
+// measureSize measures the compacted size of real samples. It assigns the scrapes of one node_exporter to 100 hosts round-robin, so
+// that no two hosts have identical series.
 func (b *metricsBench) measureSize(ctx context.Context) error {
-	const scrapes = 120 // one compaction
+	const scrapes = 120 // 30 minutes, the span of one compaction
 	exporter, err := b.startServer(ctx, "prometheus-node-exporter", "/metrics", func(addr, _ string) []string {
 		return []string{"--web.listen-address", addr, "--no-collector.systemd"}
 	})
@@ -224,7 +229,7 @@ func (b *metricsBench) measureSize(ctx context.Context) error {
 	for scrape := range scrapes {
 		var text []byte
 		for host := range hosts {
-			page, err := b.own.call(ctx, http.MethodGet, exporter+"/metrics", nil)
+			page, err := b.holdfastStore.call(ctx, http.MethodGet, exporter+"/metrics", nil)
 			if err != nil {
 				return err
 			}
@@ -250,11 +255,11 @@ func (b *metricsBench) measureSize(ctx context.Context) error {
 	}
 
 	for _, m := range list.Metrics {
-		folded, err := service.Fold(ctx, &pb.MetricRequest{Database: "size", Metric: m.Name})
+		compacted, err := service.Fold(ctx, &pb.MetricRequest{Database: "size", Metric: m.Name})
 		if err != nil {
 			return err
 		}
-		size += folded.RawBytes
+		size += compacted.RawBytes
 	}
 
 	b.note("%d samples of node_exporter, in %d metrics, have %.2f bytes each once they are folded.", samples, len(list.Metrics), float64(size)/float64(samples))

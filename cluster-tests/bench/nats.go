@@ -90,7 +90,7 @@ func (p *natsPeer) close() {
 	}
 }
 
-// connectToLeader saves NATS a hop between servers. Holdfast's SDK does the same automatically.
+// connectToLeader connects directly to a group's leader, which saves NATS a network hop. Holdfast's SDK does this automatically.
 func (p *natsPeer) connectToLeader(group *jetstream.ClusterInfo) (jetstream.JetStream, error) {
 	if group == nil || group.Leader == "" || len(group.Replicas) != 2 {
 		return nil, errors.New("no leader with two followers")

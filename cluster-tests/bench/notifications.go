@@ -43,7 +43,7 @@ func (n *notifier) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// work sends a notification with a priority, and waits until the sink has it.
+// work returns a workload that sends a notification with the given priority and waits until the sink has received it.
 func (n *notifier) work(priority uint32) load.Work {
 	return func(ctx context.Context, _, key int) error {
 		text := strconv.FormatInt(n.serial.Add(1), 10)
@@ -67,26 +67,26 @@ func (n *notifier) work(priority uint32) load.Work {
 	}
 }
 
-// awaitOutcomes returns an error unless all of a template's outcomes are stored promptly. Otherwise the measured rate would omit
-// part of the work.
+// awaitOutcomes returns an error if deliveries of a template are still pending after a second. A backlog of unrecorded outcomes
+// would mean that the measured rate omits part of the work.
 func (n *notifier) awaitOutcomes(ctx context.Context, template string) error {
-	const within = time.Second
+	const timeout = time.Second
 	for begin := time.Now(); ; {
 		stats, err := n.api.Stats(ctx, template, 0)
 		if err != nil {
 			return err
 		}
 
-		var open uint32
+		var pending uint32
 		for _, day := range stats.Days {
-			open += day.Deliveries[0].Pending
+			pending += day.Deliveries[0].Pending
 		}
 
-		if open == 0 {
+		if pending == 0 {
 			return nil
 		}
-		if time.Since(begin) > within {
-			return fmt.Errorf("%d deliveries have no stored outcome %v after the last one arrived", open, within)
+		if time.Since(begin) > timeout {
+			return fmt.Errorf("%d deliveries have no stored outcome %v after the last one arrived", pending, timeout)
 		}
 		if err := sleep.For(ctx, 10*time.Millisecond); err != nil {
 			return err
@@ -102,6 +102,7 @@ func (s *settings) measureNotifications(ctx context.Context) error {
 		return err
 	}
 	defer h.close()
+
 	n := &notifier{api: h.client.Notifications(), users: h.names}
 	l, err := new(net.ListenConfig).Listen(ctx, "tcp", "127.0.0.1:0")
 	if err != nil {
@@ -112,6 +113,7 @@ func (s *settings) measureNotifications(ctx context.Context) error {
 	defer serving.Wait()
 	defer sink.Close()
 	serving.Go(func() { _ = sink.Serve(l) }) // returns on Close
+
 	_, providerErr := n.api.PutProvider(ctx, &notifications.Provider{Name: "hook", Kind: "webhook", Url: "http://" + l.Addr().String()})
 	_, err = n.api.PutTemplate(ctx, &notifications.Template{
 		TemplateId: "hook", Channels: []string{notifications.Webhook}, Content: []*notifications.Content{{Title: "Hello", Body: "{{.text}}"}},
@@ -122,6 +124,7 @@ func (s *settings) measureNotifications(ctx context.Context) error {
 
 	var b strings.Builder
 	fmt.Fprintf(&b, "| work, %d callers | system | ops/s | p50 | p99 | errors | Holdfast compared |\n|%s\n", manyCallers, strings.Repeat(" --- |", 7))
+
 	var tasks lifecycles
 	queue := h.queue("tasks")
 	err = withWorkers(ctx, tasks.handle, func(ctx context.Context) error {
@@ -130,7 +133,8 @@ func (s *settings) measureNotifications(ctx context.Context) error {
 	if err == nil {
 		err = n.awaitOutcomes(ctx, "hook")
 	}
-	for _, measure := range []func(context.Context, *holdfastPeer, *notifier) (string, error){s.measureMail, s.measureBesideBulk} {
+
+	for _, measure := range []func(context.Context, *holdfastPeer, *notifier) (string, error){s.measureMail, s.measureDuringBulkSend} {
 		var text string
 		if err == nil {
 			text, err = measure(ctx, h, n)
@@ -140,6 +144,7 @@ func (s *settings) measureNotifications(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	fmt.Fprintf(&b, "\n%s; medians of %d × %v; Holdfast with %d shards.\n", s.origin, s.rounds, s.duration, s.shards)
 	fmt.Print("\n", b.String())
 	if s.out != "" {
@@ -148,9 +153,9 @@ func (s *settings) measureNotifications(ctx context.Context) error {
 	return nil
 }
 
-// measureBesideBulk measures checks and critical notifications while a million others are added and sent.
-func (s *settings) measureBesideBulk(ctx context.Context, h *holdfastPeer, n *notifier) (string, error) {
-	const perJob = 100_000 // the longest list
+// measureDuringBulkSend measures the latency of rate-limit checks and critical notifications during a send to a million users.
+func (s *settings) measureDuringBulkSend(ctx context.Context, h *holdfastPeer, n *notifier) (string, error) {
+	const perJob = 100_000 // the maximum number of recipients in one send
 	for first := 0; first < manyKeys; first += perJob {
 		m := notifications.Message{Template: "hook", Priority: 1, Variables: map[string]string{"text": "bulk"}}
 		if _, err := n.api.Send(ctx, m, n.users[first:first+perJob]...); err != nil {
@@ -163,18 +168,18 @@ func (s *settings) measureBesideBulk(ctx context.Context, h *holdfastPeer, n *no
 	length := time.Duration(s.rounds) * s.duration
 
 	var checks, critical load.Result
-	var both errgroup.Group
-	both.Go(func() error {
-		checks = load.Load{Callers: 64, Keys: tlsKeys, Warmup: s.warmup, Duration: length, PerSecond: 1000}.Run(ctx, h.check)
+	var g errgroup.Group
+	g.Go(func() error {
+		checks = load.Load{Callers: 64, Keys: fewKeys, Warmup: s.warmup, Duration: length, PerSecond: 1000}.Run(ctx, h.check)
 		return checks.SampleError
 	})
 
-	both.Go(func() error {
+	g.Go(func() error {
 		critical = load.Load{Callers: 64, Keys: manyKeys, Warmup: s.warmup, Duration: length, PerSecond: 20}.Run(ctx, n.work(5))
 		return critical.SampleError
 	})
 
-	if err := both.Wait(); err != nil {
+	if err := g.Wait(); err != nil {
 		return "", err
 	}
 
@@ -185,5 +190,5 @@ func (s *settings) measureBesideBulk(ctx context.Context, h *holdfastPeer, n *no
 
 	return fmt.Sprintf("In the first %v of a send to a million users, %.0f webhooks arrive a second. Beside them, 1,000 checks a second take p50 %s and p99 %s, and "+
 		"20 notifications of priority 5 a second take p50 %s and p99 %s from the call to the webhook.",
-		length, float64(sent)/time.Since(begin).Seconds(), short(checks.P50), short(checks.P99), short(critical.P50), short(critical.P99)), nil
+		length, float64(sent)/time.Since(begin).Seconds(), formatLatency(checks.P50), formatLatency(checks.P99), formatLatency(critical.P50), formatLatency(critical.P99)), nil
 }

@@ -17,9 +17,9 @@ import (
 )
 
 const (
-	mails     = 10_000 // in a round
+	mails     = 10_000 // per round
 	mailBytes = 1000
-	// mailSessions is the number of connections of smtp-source.
+	// mailSessions is the number of concurrent connections that smtp-source opens.
 	mailSessions = 20
 )
 
@@ -98,7 +98,7 @@ func mailRate(ctx context.Context, sink string, send func(context.Context) error
 		return 0, err
 	}
 
-	err := sleep.For(ctx, 500*time.Millisecond) // until it listens
+	err := sleep.For(ctx, 500*time.Millisecond) // give smtp-sink time to listen
 	begin := time.Now()
 	if err == nil {
 		err = send(ctx)
@@ -111,6 +111,7 @@ func mailRate(ctx context.Context, sink string, send func(context.Context) error
 	return mails / time.Since(begin).Seconds(), err
 }
 
+// measureMail compares email throughput with Postfix. Both deliver to smtp-sink.
 func (s *settings) measureMail(ctx context.Context, _ *holdfastPeer, n *notifier) (string, error) {
 	addrs, err := freeAddrs(3)
 	if err != nil {
@@ -164,6 +165,7 @@ func (s *settings) measureMail(ctx context.Context, _ *holdfastPeer, n *notifier
 		mails, mailBytes, median(own), median(peer), median(own)/median(peer)), nil
 }
 
+// ownMailRate returns Holdfast's throughput in mails per second.
 func (n *notifier) ownMailRate(ctx context.Context, sink string, round int) (float64, error) {
 	// Changing the provider resets its circuit breaker, which opened when the previous sink exited.
 	from := fmt.Sprint("shop", round, "@example.com")

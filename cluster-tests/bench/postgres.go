@@ -24,7 +24,8 @@ type postgresPeer struct {
 	statement string
 }
 
-// postgresCommand returns a command for one of Debian's PostgreSQL binaries, which do not run as root.
+// postgresCommand returns a command for one of Debian's PostgreSQL binaries. They cannot run as root, so in that case the command
+// runs as the postgres user, who is also made the owner of dir.
 func postgresCommand(ctx context.Context, dir, name string, args ...string) (*exec.Cmd, error) {
 	found, _ := filepath.Glob("/usr/lib/postgresql/*/bin/" + name) // the pattern is valid
 	if len(found) == 0 {
@@ -102,10 +103,10 @@ func (p *postgresPeer) start(ctx context.Context) error {
 	})
 }
 
-// insert stores a batch with one prepared statement. Its events are not parsed from JSON, which a real collector would have to do.
+// insert stores a batch of events with one prepared statement. It skips the JSON parsing that a real collector would need.
 func (p *postgresPeer) insert(ctx context.Context, _, _ int) error {
 	values := make([]any, 0, 6*eventsPerBatch)
-	eachEvent(func(e *tracked) {
+	eachEvent(func(e *trackEvent) {
 		values = append(values, string(e.id), e.at, string(e.name), string(e.user), string(e.device), string(e.properties))
 	})
 	_, err := p.pool.Exec(ctx, p.statement, values...)

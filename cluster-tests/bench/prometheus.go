@@ -21,7 +21,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// A request contains as many series as Prometheus sends by default, which is two hosts' worth.
+// By default Prometheus sends 2,000 samples per request, which here is one scrape of two hosts.
 const hosts, metricsPerHost, seriesPerMetric, hostsPerRequest = 100, 100, 10, 2
 
 const scrapeInterval = 15 * time.Second
@@ -29,13 +29,13 @@ const scrapeInterval = 15 * time.Second
 // seriesGroup is a set of series that are sent together. Each request carries their next samples.
 type seriesGroup struct {
 	mu     sync.Mutex
-	labels [][]byte // as fields of a TimeSeries
-	values []float64
-	next   time.Time
-	raw    []byte
+	labels [][]byte  // per series: its labels, encoded as fields of a TimeSeries message
+	values []float64 // per series: the current counter value
+	next   time.Time // timestamp of the next samples
+	raw    []byte    // reusable buffer for the uncompressed request
 }
 
-// newSeriesGroup returns the series of some metrics on a range of hosts.
+// newSeriesGroup returns the series of the named metrics on count hosts. Their samples start at the time first.
 func newSeriesGroup(names []string, firstHost, count int, first time.Time) *seriesGroup {
 	g := &seriesGroup{next: first}
 	for host := firstHost; host < firstHost+count; host++ {
@@ -91,7 +91,7 @@ func newSampleStore(name string, addrs []string, toAll bool) *sampleStore {
 		names = append(names, fmt.Sprintf("node_resource_%d_seconds_total", i))
 	}
 
-	first := time.Now().Add(-22 * time.Hour) // the samples advance much faster than the clock
+	first := time.Now().Add(-22 * time.Hour) // start in the past, because sample time advances much faster than the clock
 	for host := 0; host < hosts; host += hostsPerRequest {
 		s.groups = append(s.groups, newSeriesGroup(names, host, hostsPerRequest, first))
 	}
@@ -104,6 +104,7 @@ func (s *sampleStore) write(ctx context.Context, _, _ int) error {
 	return s.send(ctx, s.groups[n%len(s.groups)], n)
 }
 
+// send writes the next samples of g. Unless toAll is set, number selects the receiver round-robin.
 func (s *sampleStore) send(ctx context.Context, g *seriesGroup, number int) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -123,28 +124,28 @@ func (s *sampleStore) send(ctx context.Context, g *seriesGroup, number int) erro
 
 // call returns the body of a successful response. target is an address and a path.
 func (s *sampleStore) call(ctx context.Context, method, target string, body []byte) ([]byte, error) {
-	q, err := http.NewRequestWithContext(ctx, method, "http://"+target, bytes.NewReader(body))
+	req, err := http.NewRequestWithContext(ctx, method, "http://"+target, bytes.NewReader(body))
 	if err != nil {
 		return nil, err
 	}
 
-	q.Header.Set("Accept-Encoding", "identity")
-	r, err := s.client.Do(q)
+	req.Header.Set("Accept-Encoding", "identity")
+	resp, err := s.client.Do(req)
 	if err != nil {
 		return nil, err
 	}
-	defer r.Body.Close()
+	defer resp.Body.Close()
 
-	text, err := io.ReadAll(r.Body)
-	if err != nil || r.StatusCode >= http.StatusMultipleChoices {
-		return nil, errors.Join(err, fmt.Errorf("%s answers %s: %.300s", s.name, r.Status, text))
+	text, err := io.ReadAll(resp.Body)
+	if err != nil || resp.StatusCode >= http.StatusMultipleChoices {
+		return nil, errors.Join(err, fmt.Errorf("%s answers %s: %.300s", s.name, resp.Status, text))
 	}
 	return text, nil
 }
 
-// startServer starts a server whose arguments name an address and an empty directory, and waits until it responds on a path. The
-// server runs until the benchmark's servers are stopped.
-func (b *metricsBench) startServer(ctx context.Context, program, ready string, args func(addr, dir string) []string) (addr string, _ error) {
+// startServer starts program with the arguments that args builds from a free address and an empty directory. It waits until a GET of
+// readyPath succeeds. The server runs until stopServers is called.
+func (b *metricsBench) startServer(ctx context.Context, program, readyPath string, args func(addr, dir string) []string) (addr string, _ error) {
 	addrs, addrErr := freeAddrs(1)
 	dir, dirErr := os.MkdirTemp(b.dir, program)
 	if err := errors.Join(addrErr, dirErr); err != nil {
@@ -158,7 +159,7 @@ func (b *metricsBench) startServer(ctx context.Context, program, ready string, a
 
 	b.servers = append(b.servers, p)
 	return addrs[0], awaitSuccess(ctx, "start "+program, func() error {
-		_, err := b.own.call(ctx, http.MethodGet, addrs[0]+ready, nil)
+		_, err := b.holdfastStore.call(ctx, http.MethodGet, addrs[0]+readyPath, nil)
 		return err
 	})
 }

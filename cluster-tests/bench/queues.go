@@ -21,13 +21,13 @@ import (
 )
 
 const (
-	payloadBytes = 100
-	workerBatch  = 500  // tasks that a worker asks for at a time
-	workerTasks  = 1000 // tasks that a worker handles at a time
-	shortBacklog = 1000
-	leaseBatch   = 100 // tasks in a lease whose cost is measured
-	duePerSecond = 200
-	taskTimeout  = 30 * time.Second
+	payloadBytes      = 100
+	workerBatch       = 500  // tasks that a worker asks for at a time
+	workerConcurrency = 1000 // tasks that a worker handles at a time
+	shortBacklog      = 1000
+	leaseBatch        = 100 // tasks in a lease whose cost is measured
+	duePerSecond      = 200
+	taskTimeout       = 30 * time.Second
 )
 
 // taskQueue is a Holdfast or NATS queue.
@@ -38,10 +38,10 @@ type taskQueue interface {
 	work(ctx context.Context, handle handler) error
 }
 
-// handler receives a task. complete returns when the cluster has confirmed the completion.
+// handler processes a task. complete acknowledges the task, and returns once the cluster has confirmed that.
 type handler func(payload []byte, complete func() error)
 
-// payloadWith returns a payload that begins with n. The rest cannot be compressed.
+// payloadWith returns a payload that begins with n. The rest is random, so that it cannot be compressed.
 func payloadWith(n int64) []byte {
 	b := make([]byte, payloadBytes)
 	binary.BigEndian.PutUint64(b, uint64(n))
@@ -65,10 +65,10 @@ func (q holdfastQueue) enqueue(ctx context.Context, payload []byte) error {
 	return err
 }
 
-// work does not use queues.Worker, whose handlers cannot see when a completion is confirmed.
+// work implements taskQueue. It does not use queues.Worker, whose handlers cannot see when a completion is confirmed.
 func (q holdfastQueue) work(ctx context.Context, handle handler) error {
 	var running errgroup.Group
-	running.SetLimit(workerTasks)
+	running.SetLimit(workerConcurrency)
 
 	request := queues.LeaseRequest{Queue: q.name, Max: workerBatch}
 	for {
@@ -195,7 +195,7 @@ func (s *settings) compareQueues(ctx context.Context, h *holdfastPeer, table *st
 	})
 }
 
-// lifecycles lets clients wait until a worker has completed their task.
+// lifecycles measures the full lifecycle of tasks: each caller enqueues a task and waits until a worker has completed it.
 type lifecycles struct {
 	serial  atomic.Int64
 	waiting sync.Map // number in the payload -> chan error
@@ -230,11 +230,11 @@ func (l *lifecycles) handle(payload []byte, complete func() error) {
 	}
 }
 
-// lateness runs a worker, and returns how long after its due time each task reached it, in ascending order. produce adds
-// tasks with fill, and returns their number and the last due time.
-func lateness(ctx context.Context, q holdfastQueue, produce func(context.Context) (int, time.Time, error)) ([]time.Duration, error) {
+// dispatchDelays runs a worker, and returns the delay between each task's due time and its arrival, in ascending order. produce must
+// enqueue tasks with fill, and return their number and the last due time.
+func dispatchDelays(ctx context.Context, q holdfastQueue, produce func(context.Context) (int, time.Time, error)) ([]time.Duration, error) {
 	var mu sync.Mutex
-	var late []time.Duration
+	var delays []time.Duration
 
 	var failure error
 	var handled atomic.Int64
@@ -243,7 +243,7 @@ func lateness(ctx context.Context, q holdfastQueue, produce func(context.Context
 		err := complete()
 		mu.Lock()
 		defer mu.Unlock()
-		late, failure = append(late, d), cmp.Or(failure, err)
+		delays, failure = append(delays, d), cmp.Or(failure, err)
 		handled.Add(1)
 	}
 
@@ -258,13 +258,14 @@ func lateness(ctx context.Context, q holdfastQueue, produce func(context.Context
 		return err
 	}, q)
 
-	slices.Sort(late)
-	return late, cmp.Or(err, failure)
+	slices.Sort(delays)
+	return delays, cmp.Or(err, failure)
 }
 
+// measureDispatch measures how soon after its due time a scheduled task reaches a waiting worker.
 func (s *settings) measureDispatch(ctx context.Context, h *holdfastPeer) (string, error) {
 	q := h.queue("timers")
-	late, err := lateness(ctx, q, func(ctx context.Context) (int, time.Time, error) {
+	delays, err := dispatchDelays(ctx, q, func(ctx context.Context) (int, time.Time, error) {
 		// The tasks are due after the last enqueue, so only timers can wake the worker.
 		due := func() time.Time { return time.Now().Add(s.duration + time.Second).Truncate(time.Millisecond) }
 		l := load.Load{Callers: 32, Duration: s.duration, PerSecond: duePerSecond}
@@ -275,13 +276,14 @@ func (s *settings) measureDispatch(ctx context.Context, h *holdfastPeer) (string
 		return "", err
 	}
 
-	n := len(late)
+	n := len(delays)
 	return fmt.Sprintf("From the due time of a task until a waiting worker has it: min %s, p50 %s, p99 %s, max %s (%d tasks, %d a second).",
-		short(late[0]), short(late[n/2]), short(late[n*99/100]), short(late[n-1]), n, duePerSecond), nil
+		formatLatency(delays[0]), formatLatency(delays[n/2]), formatLatency(delays[n*99/100]), formatLatency(delays[n-1]), n, duePerSecond), nil
 }
 
+// measureBurst measures how long it takes to dispatch -burst tasks that are all due at the same time.
 func (s *settings) measureBurst(ctx context.Context, h *holdfastPeer) (string, error) {
-	// A tenth of the tasks shows how long enqueuing takes. The burst is due after twice that estimate.
+	// Enqueue a tenth of the tasks to estimate how long the whole burst takes to enqueue. The burst is due after twice that time.
 	begin := time.Now()
 	if err := h.queue("estimate").fill(ctx, s.burst/10, begin.Add(24*time.Hour)); err != nil {
 		return "", err
@@ -290,10 +292,10 @@ func (s *settings) measureBurst(ctx context.Context, h *holdfastPeer) (string, e
 	due := time.Now().Add(20*time.Since(begin) + 4*time.Second).Truncate(time.Second)
 	q := h.queue("burst")
 	note := ""
-	late, err := lateness(ctx, q, func(ctx context.Context) (int, time.Time, error) {
+	delays, err := dispatchDelays(ctx, q, func(ctx context.Context) (int, time.Time, error) {
 		err := q.fill(ctx, s.burst, due)
 		if over := time.Since(due); over > 0 {
-			note = fmt.Sprintf(" This includes %s in which they were still being enqueued.", short(over))
+			note = fmt.Sprintf(" This includes %s in which they were still being enqueued.", formatLatency(over))
 		}
 		return s.burst, due, err
 	})
@@ -302,11 +304,11 @@ func (s *settings) measureBurst(ctx context.Context, h *holdfastPeer) (string, e
 	}
 
 	return fmt.Sprintf("Of %d tasks that are due at the same moment, the last reaches the worker after %.2f s, while the worker completes the others.%s",
-		s.burst, late[len(late)-1].Seconds(), note), nil
+		s.burst, delays[len(delays)-1].Seconds(), note), nil
 }
 
-// measureBacklog leases alternately from a short and a long queue. It uses batches, because the disk sync would hide the cost of
-// a single task.
+// measureBacklog compares the latency of leases from a short and a long queue. It leases batches, because the disk sync would hide
+// the cost of a single task.
 func (s *settings) measureBacklog(ctx context.Context, h *holdfastPeer) (string, error) {
 	both := []holdfastQueue{h.queue("short"), h.queue("long")}
 	if err := both[0].fill(ctx, shortBacklog, time.Time{}); err != nil {
@@ -337,7 +339,7 @@ func (s *settings) measureBacklog(ctx context.Context, h *holdfastPeer) (string,
 	few := median(times[0])
 	many := median(times[1])
 	return fmt.Sprintf("Leasing %d tasks takes %s from a queue of %d, and %s from a queue of %d: %.2f× (medians of %d leases). Filling the long queue in batches takes %.1f s.",
-		leaseBatch, short(time.Duration(few)), shortBacklog, short(time.Duration(many)), s.backlog, many/few, len(times[1]), filled.Seconds()), nil
+		leaseBatch, formatLatency(time.Duration(few)), shortBacklog, formatLatency(time.Duration(many)), s.backlog, many/few, len(times[1]), filled.Seconds()), nil
 }
 
 // timeLease returns the duration of one lease. It completes and replaces the tasks, so the queue keeps its length.

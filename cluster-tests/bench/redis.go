@@ -78,7 +78,7 @@ func startRedis(ctx context.Context, dir string) (*redisPeer, error) {
 	}
 }
 
-// check makes one decision of the token bucket.
+// check makes one rate-limit check with the tokenBucket script.
 func (p *redisPeer) check(ctx context.Context, _, key int) error {
 	return tokenBucket.Run(ctx, p.client, []string{"k" + strconv.Itoa(key)}, 1_000_000, 1_000_000, 1).Err()
 }

@@ -13,23 +13,23 @@ import (
 	"github.com/holdfastdb/holdfast/internal/load"
 )
 
-// report contains the results of measure.
+// report contains the results of measureLimits.
 type report struct {
 	fewKeys  []load.Result // checks of 10,000 keys, by round
 	settings *settings
 	systems  []*system
 
 	// Results that are measured only for Holdfast.
-	half     []load.Result // at half of the peak rate, by round
-	leased   load.Result
-	resident int64   // memory of the largest node in bytes
-	bytesPer float64 // size of a counter on disk in bytes
-	idle     float64 // CPU time of idle nodes, as a share of one core
+	halfLoad        []load.Result // at half of the peak rate, by round
+	leased          load.Result   // checks decided from leased tokens
+	residentBytes   int64         // memory of the largest node in bytes
+	bytesPerCounter float64       // size of a counter on disk in bytes
+	idleCPU         float64       // CPU time of idle nodes, as a share of one core
 }
 
-// alone runs the measurements that are only for Holdfast.
-func (t *report) alone(ctx context.Context, h *holdfastPeer) error {
-	s := t.settings
+// measureHoldfastOnly runs the measurements that have no counterpart in the other systems.
+func (rep *report) measureHoldfastOnly(ctx context.Context, h *holdfastPeer) error {
+	s := rep.settings
 	for round := range s.rounds {
 		many := load.Load{Callers: 256, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration / 2}
 		peak := many.Run(ctx, h.check)
@@ -37,27 +37,28 @@ func (t *report) alone(ctx context.Context, h *holdfastPeer) error {
 
 		// With many callers, a slow check does not delay later ones, so the rate stays constant.
 		half := load.Load{Callers: 512, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration, PerSecond: peak.PerSecond / 2}
-		t.half = append(t.half, half.Run(ctx, h.check))
-		fmt.Printf("alone %d  holdfast  half of that        %s\n", round+1, describe(t.half[round]))
+		rep.halfLoad = append(rep.halfLoad, half.Run(ctx, h.check))
+		fmt.Printf("alone %d  holdfast  half of that        %s\n", round+1, describe(rep.halfLoad[round]))
 	}
+
 	leased := load.Load{Callers: 2 * runtime.NumCPU(), Keys: 16, Warmup: s.warmup, Duration: s.duration, Sample: 64}
-	t.leased = leased.Run(ctx, h.lease)
-	fmt.Printf("holdfast  leased check        %s\n", describe(t.leased))
+	rep.leased = leased.Run(ctx, h.leasedCheck)
+	fmt.Printf("holdfast  leased check        %s\n", describe(rep.leased))
 
 	var err error
-	if _, t.resident, err = h.usage(); err != nil {
+	if _, rep.residentBytes, err = h.usage(); err != nil {
 		return err
 	}
-	if t.idle, err = rest(ctx, h); err != nil {
+	if rep.idleCPU, err = idleCPU(ctx, h); err != nil {
 		return err
 	}
-	t.bytesPer, err = bytesPerCounter(ctx, s.dir)
+	rep.bytesPerCounter, err = bytesPerCounter(ctx, s.dir)
 	return err
 }
 
-// rest returns the total CPU usage of the idle nodes, as a fraction of one core.
-func rest(ctx context.Context, h *holdfastPeer) (float64, error) {
-	const settle, length = 15 * time.Second, 30 * time.Second // compactions continue for a while after a load
+// idleCPU returns the total CPU usage of the idle nodes, as a fraction of one core.
+func idleCPU(ctx context.Context, h *holdfastPeer) (float64, error) {
+	const settleTime, sampleTime = 15 * time.Second, 30 * time.Second // compactions continue for a while after a load
 	fmt.Println("holdfast  idle for 45 s")
 
 	sleep := func(d time.Duration) error {
@@ -68,24 +69,24 @@ func rest(ctx context.Context, h *holdfastPeer) (float64, error) {
 			return ctx.Err()
 		}
 	}
-	if err := sleep(settle); err != nil {
+	if err := sleep(settleTime); err != nil {
 		return 0, err
 	}
 
 	before, _, err := h.usage()
 	if err == nil {
-		err = sleep(length)
+		err = sleep(sampleTime)
 	}
 	if err != nil {
 		return 0, err
 	}
 
 	after, _, err := h.usage()
-	return float64(after-before) / float64(length), err
+	return float64(after-before) / float64(sampleTime), err
 }
 
-func (t *report) find(name string) *system {
-	for _, s := range t.systems {
+func (rep *report) find(name string) *system {
+	for _, s := range rep.systems {
 		if s.name == name {
 			return s
 		}
@@ -94,22 +95,22 @@ func (t *report) find(name string) *system {
 }
 
 // markdown returns the results as Markdown tables.
-func (t *report) markdown() string {
+func (rep *report) markdown() string {
 	var b strings.Builder
 	row := func(cells ...string) { fmt.Fprintf(&b, "| %s |\n", strings.Join(cells, " | ")) }
 	row("work", "system", "ops/s", "p50", "p99", "Holdfast compared")
 	row("---", "---", "---", "---", "---", "---")
 
-	hf := t.find("holdfast")
-	for _, s := range t.systems {
+	hf := rep.find("holdfast")
+	for _, s := range rep.systems {
 		ratio := ""
 		if hf != nil && s != hf {
-			ratio = fmt.Sprintf("%.1f×", medianOf(hf.many, perSecond)/medianOf(s.many, perSecond))
+			ratio = fmt.Sprintf("%.1f×", medianOf(hf.concurrentResults, perSecond)/medianOf(s.concurrentResults, perSecond))
 		}
-		row("check, 256 callers, a million keys", s.name, fmt.Sprintf("%.0f", medianOf(s.many, perSecond)), short(time.Duration(medianOf(s.many, p50))), short(time.Duration(medianOf(s.many, p99))), ratio)
+		row("check, 256 callers, a million keys", s.name, fmt.Sprintf("%.0f", medianOf(s.concurrentResults, perSecond)), formatLatency(time.Duration(medianOf(s.concurrentResults, p50))), formatLatency(time.Duration(medianOf(s.concurrentResults, p99))), ratio)
 	}
 
-	for _, s := range t.systems {
+	for _, s := range rep.systems {
 		what := "check, one caller"
 		if s.name == "etcd" {
 			what = "put, one caller"
@@ -117,25 +118,25 @@ func (t *report) markdown() string {
 
 		ratio := ""
 		if hf != nil && s != hf {
-			ratio = fmt.Sprintf("%.2f of its p50", medianOf(hf.one, p50)/medianOf(s.one, p50))
+			ratio = fmt.Sprintf("%.2f of its p50", medianOf(hf.serialResults, p50)/medianOf(s.serialResults, p50))
 		}
-		row(what, s.name, fmt.Sprintf("%.0f", medianOf(s.one, perSecond)), short(time.Duration(medianOf(s.one, p50))), short(time.Duration(medianOf(s.one, p99))), ratio)
+		row(what, s.name, fmt.Sprintf("%.0f", medianOf(s.serialResults, perSecond)), formatLatency(time.Duration(medianOf(s.serialResults, p50))), formatLatency(time.Duration(medianOf(s.serialResults, p99))), ratio)
 	}
 
 	if hf != nil {
-		few := medianOf(t.fewKeys, perSecond)
-		ratio := fmt.Sprintf("%.2f× with a million", medianOf(hf.many, perSecond)/few)
-		row("check, 256 callers, 10,000 keys", "holdfast", fmt.Sprintf("%.0f", few), short(time.Duration(medianOf(t.fewKeys, p50))), short(time.Duration(medianOf(t.fewKeys, p99))), ratio)
-		row("check at half of the peak, the peers stopped", "holdfast", fmt.Sprintf("%.0f", medianOf(t.half, perSecond)), short(time.Duration(medianOf(t.half, p50))), short(time.Duration(medianOf(t.half, p99))), "")
-		row("leased check, one process", "holdfast", fmt.Sprintf("%.0f", t.leased.PerSecond), short(t.leased.P50), short(t.leased.P99), "")
+		few := medianOf(rep.fewKeys, perSecond)
+		ratio := fmt.Sprintf("%.2f× with a million", medianOf(hf.concurrentResults, perSecond)/few)
+		row("check, 256 callers, 10,000 keys", "holdfast", fmt.Sprintf("%.0f", few), formatLatency(time.Duration(medianOf(rep.fewKeys, p50))), formatLatency(time.Duration(medianOf(rep.fewKeys, p99))), ratio)
+		row("check at half of the peak, the peers stopped", "holdfast", fmt.Sprintf("%.0f", medianOf(rep.halfLoad, perSecond)), formatLatency(time.Duration(medianOf(rep.halfLoad, p50))), formatLatency(time.Duration(medianOf(rep.halfLoad, p99))), "")
+		row("leased check, one process", "holdfast", fmt.Sprintf("%.0f", rep.leased.PerSecond), formatLatency(rep.leased.P50), formatLatency(rep.leased.P99), "")
 		fmt.Fprintf(&b, "\n| Holdfast alone | |\n| --- | --- |\n")
-		row("a counter on disk, of a million, after compaction", fmt.Sprintf("%.1f bytes", t.bytesPer))
-		row("largest node with a million counters, resident", fmt.Sprintf("%d MB", t.resident/1_000_000))
-		row("three nodes soon after the load, share of one core together", fmt.Sprintf("%.1f %%", 100*t.idle))
+		row("a counter on disk, of a million, after compaction", fmt.Sprintf("%.1f bytes", rep.bytesPerCounter))
+		row("largest node with a million counters, resident", fmt.Sprintf("%d MB", rep.residentBytes/1_000_000))
+		row("three nodes soon after the load, share of one core together", fmt.Sprintf("%.1f %%", 100*rep.idleCPU))
 	}
 
 	fmt.Fprintf(&b, "\n%s; %d rounds of %v each, medians; Holdfast with %d shards; every system is three processes on loopback with every write synced.\n",
-		t.settings.origin, t.settings.rounds, t.settings.duration, t.settings.shards)
+		rep.settings.origin, rep.settings.rounds, rep.settings.duration, rep.settings.shards)
 	return b.String()
 }
 
@@ -160,7 +161,8 @@ func writeSection(path, name, text string) error {
 	return os.WriteFile(path, []byte(doc), 0o644)
 }
 
-func short(d time.Duration) string {
+// formatLatency formats d for a table. From 100 µs up, it rounds to 10 µs.
+func formatLatency(d time.Duration) string {
 	if d < 100*time.Microsecond {
 		return d.String()
 	}
@@ -177,7 +179,7 @@ func origin(ctx context.Context) string {
 
 	text := machine + ", commit " + strings.TrimSpace(string(commit))
 
-	// The run itself changes the page with the results.
+	// Ignore docs, because the run itself rewrites the results page.
 	if exec.CommandContext(ctx, "git", "diff", "--quiet", "HEAD", "--", ":/", ":(top,exclude)docs").Run() != nil {
 		text += " with changes"
 	}

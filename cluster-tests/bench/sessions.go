@@ -13,23 +13,23 @@ import (
 	"github.com/holdfastdb/holdfast/internal/load"
 )
 
-// store is a system that is used as a session store.
-type store struct {
+// sessionStore holds the session operations and the results of one system.
+type sessionStore struct {
 	name     string
 	fill     func(ctx context.Context, sessions int) error // creates sessions for validate
 	validate load.Work
 	create   load.Work
 	close    func()
 
-	valid, made []load.Result // results of validate and create, by round
+	validateResults, createResults []load.Result // results of validate and create, by round
 }
 
 // measureSessions compares validating and creating sessions.
 func (s *settings) measureSessions(ctx context.Context) error {
 	systems, h, err := s.start(ctx)
-	var stores []*store
+	var stores []*sessionStore
 	for _, sys := range systems {
-		stores = append(stores, &store{name: sys.name, close: sys.close})
+		stores = append(stores, &sessionStore{name: sys.name, close: sys.close})
 	}
 
 	defer func() {
@@ -52,10 +52,10 @@ func (s *settings) measureSessions(ctx context.Context) error {
 	many := load.Load{Callers: 256, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration}
 	for round := range s.rounds {
 		for _, st := range stores {
-			st.valid = append(st.valid, many.Run(ctx, st.validate))
-			fmt.Printf("round %d  %-8s  validate, 256 callers  %s\n", round+1, st.name, describe(st.valid[round]))
-			st.made = append(st.made, many.Run(ctx, st.create))
-			fmt.Printf("round %d  %-8s  create, 256 callers    %s\n", round+1, st.name, describe(st.made[round]))
+			st.validateResults = append(st.validateResults, many.Run(ctx, st.validate))
+			fmt.Printf("round %d  %-8s  validate, 256 callers  %s\n", round+1, st.name, describe(st.validateResults[round]))
+			st.createResults = append(st.createResults, many.Run(ctx, st.create))
+			fmt.Printf("round %d  %-8s  create, 256 callers    %s\n", round+1, st.name, describe(st.createResults[round]))
 			if ctx.Err() != nil {
 				return ctx.Err()
 			}
@@ -69,7 +69,7 @@ func (s *settings) measureSessions(ctx context.Context) error {
 		own := load.Load{Callers: 2 * runtime.NumCPU(), Keys: busySessions, Warmup: s.warmup, Duration: s.duration, Sample: 64}
 		cached = own.Run(ctx, h.validateCached)
 		fmt.Printf("holdfast  validate from cache   %s\n", describe(cached))
-		if writes, err = h.touchShare(ctx, many); err != nil {
+		if writes, err = h.writesPerValidation(ctx, many); err != nil {
 			return err
 		}
 
@@ -86,32 +86,32 @@ func (s *settings) measureSessions(ctx context.Context) error {
 	return nil
 }
 
-func (s *settings) sessionTable(stores []*store, cached load.Result, writes, bytes float64) string {
+func (s *settings) sessionTable(stores []*sessionStore, cached load.Result, writes, bytes float64) string {
 	var b strings.Builder
 	row := func(cells ...string) { fmt.Fprintf(&b, "| %s |\n", strings.Join(cells, " | ")) }
 	row("work", "system", "ops/s", "p50", "p99", "Holdfast compared")
 	row("---", "---", "---", "---", "---", "---")
 
-	part := func(work map[string]string, of func(*store) []load.Result) {
+	addRows := func(work map[string]string, resultsOf func(*sessionStore) []load.Result) {
 		for _, st := range stores {
 			ratio := ""
 			if st.name != "holdfast" && stores[0].name == "holdfast" {
-				ratio = fmt.Sprintf("%.1f×", medianOf(of(stores[0]), perSecond)/medianOf(of(st), perSecond))
+				ratio = fmt.Sprintf("%.1f×", medianOf(resultsOf(stores[0]), perSecond)/medianOf(resultsOf(st), perSecond))
 			}
-			r := of(st)
-			row(work[st.name], st.name, fmt.Sprintf("%.0f", medianOf(r, perSecond)), short(time.Duration(medianOf(r, p50))), short(time.Duration(medianOf(r, p99))), ratio)
+			r := resultsOf(st)
+			row(work[st.name], st.name, fmt.Sprintf("%.0f", medianOf(r, perSecond)), formatLatency(time.Duration(medianOf(r, p50))), formatLatency(time.Duration(medianOf(r, p99))), ratio)
 		}
 	}
 
-	part(map[string]string{
+	addRows(map[string]string{
 		"holdfast": "validate, linearizable, 256 callers", "etcd": "linearizable get, 256 callers", "redis": "GET, 256 callers",
-	}, func(st *store) []load.Result { return st.valid })
-	part(map[string]string{
+	}, func(st *sessionStore) []load.Result { return st.validateResults })
+	addRows(map[string]string{
 		"holdfast": "create, 256 callers", "etcd": "put, 256 callers", "redis": "SET, 256 callers",
-	}, func(st *store) []load.Result { return st.made })
+	}, func(st *sessionStore) []load.Result { return st.createResults })
 
 	if cached.Ops > 0 {
-		row("validate 10,000 sessions from the SDK's memory, at most a second old, one process", "holdfast", fmt.Sprintf("%.0f", cached.PerSecond), short(cached.P50), short(cached.P99), "")
+		row("validate 10,000 sessions from the SDK's memory, at most a second old, one process", "holdfast", fmt.Sprintf("%.0f", cached.PerSecond), formatLatency(cached.P50), formatLatency(cached.P99), "")
 		fmt.Fprintf(&b, "\n| Holdfast alone | |\n| --- | --- |\n")
 		row("writes for a hundred validations of 10,000 busy sessions", fmt.Sprintf("%.2f", 100*writes))
 		row("a session on disk, of a million, after compaction", fmt.Sprintf("%.0f bytes", bytes))
@@ -122,10 +122,10 @@ func (s *settings) sessionTable(stores []*store, cached load.Result, writes, byt
 	return b.String()
 }
 
-// sessionValue is a session in etcd and Redis. It has a typical size.
+// sessionValue is the value that represents a session in etcd and Redis. It has a typical size.
 var sessionValue = strings.Repeat("x", 200)
 
-func (p *etcdPeer) sessions(st *store) {
+func (p *etcdPeer) sessions(st *sessionStore) {
 	st.fill = func(ctx context.Context, n int) error {
 		return inParallel(n, func(i int) error {
 			_, err := p.client.Put(ctx, "s"+strconv.Itoa(i), sessionValue)
@@ -148,20 +148,20 @@ func (p *etcdPeer) sessions(st *store) {
 	}
 }
 
-func (p *redisPeer) sessions(st *store) {
-	const life = 12 * time.Hour
+func (p *redisPeer) sessions(st *sessionStore) {
+	const ttl = 12 * time.Hour
 	st.fill = func(ctx context.Context, n int) error {
-		return inParallel(n, func(i int) error { return p.client.Set(ctx, "s"+strconv.Itoa(i), sessionValue, life).Err() })
+		return inParallel(n, func(i int) error { return p.client.Set(ctx, "s"+strconv.Itoa(i), sessionValue, ttl).Err() })
 	}
 
 	st.validate = func(ctx context.Context, _, key int) error { return p.client.Get(ctx, "s"+strconv.Itoa(key)).Err() }
 	var next atomic.Int64
 	st.create = func(ctx context.Context, _, _ int) error {
-		return p.client.Set(ctx, "n"+strconv.FormatInt(next.Add(1), 10), sessionValue, life).Err()
+		return p.client.Set(ctx, "n"+strconv.FormatInt(next.Add(1), 10), sessionValue, ttl).Err()
 	}
 }
 
-func (p *holdfastPeer) sessions(st *store) {
+func (p *holdfastPeer) sessions(st *sessionStore) {
 	s := p.client.Sessions()
 	st.fill = func(ctx context.Context, n int) error {
 		p.tokens = make([]string, n)
@@ -200,11 +200,10 @@ func (p *holdfastPeer) validateCached(ctx context.Context, _, key int) error {
 // busySessions is the number of sessions that are used repeatedly. With a million, almost none would be in the SDK's cache.
 const busySessions = 10_000
 
-// touchShare returns the number of writes per validation under steady load. Holdfast writes a session to record that it
-// was used.
-func (p *holdfastPeer) touchShare(ctx context.Context, l load.Load) (float64, error) {
-	// A use is only written if the last recorded one is at least a minute old. So there are no writes in the first
-	// minute.
+// writesPerValidation returns the number of writes per validation under steady load. Holdfast writes a session to update its
+// last-seen time.
+func (p *holdfastPeer) writesPerValidation(ctx context.Context, l load.Load) (float64, error) {
+	// The last-seen time is only updated once it is a minute old, so the warmup must skip the first minute, which has no writes.
 	l.Warmup = 65 * time.Second
 	l.Duration = time.Minute
 	l.Keys = busySessions
@@ -215,8 +214,8 @@ func (p *holdfastPeer) touchShare(ctx context.Context, l load.Load) (float64, er
 
 	var written atomic.Int64
 	err := inParallel(busySessions, func(i int) error {
-		one, err := p.client.Sessions().Get(ctx, p.ids[i])
-		if err == nil && one.LastSeenAt.After(begin) {
+		session, err := p.client.Sessions().Get(ctx, p.ids[i])
+		if err == nil && session.LastSeenAt.After(begin) {
 			written.Add(1)
 		}
 		return err

@@ -20,8 +20,9 @@ import (
 // defaultShards is the default of holdfast start --shards.
 const defaultShards = 2
 
-// probes is the number of clients that measure the write gap. Each reaches every shard quickly, so it observes any gap.
-const probes = 8
+// probers is the number of callers that measure how long a split pauses writes. Their keys cover all shards, so some caller
+// observes every pause.
+const probers = 8
 
 // benchResult is the output of holdfast bench.
 type benchResult struct {
@@ -50,7 +51,7 @@ func (p *holdfastPeer) output(ctx context.Context, args ...string) (string, erro
 	return string(out), nil
 }
 
-// bench runs holdfast bench with the policy that prepare has created.
+// bench runs holdfast bench with the policy from createPolicy.
 func (s *settings) bench(ctx context.Context, h *holdfastPeer, warmup, length time.Duration) (r benchResult, err error) {
 	err = h.command(ctx, &r, "bench", s.workload, "--resource", "bench", "--clients", fmt.Sprint(s.clients),
 		"--warmup", warmup.String(), "--duration", length.String())
@@ -71,7 +72,7 @@ func (s *settings) measureSplits(ctx context.Context) error {
 
 		sorted := slices.Sorted(slices.Values(gaps[1:]))
 		fmt.Fprintf(&b, "| %d | %d | %d | %d | %s | %s | %s | %s |\n", round+1, len(sorted), r.Ops, r.Errors+r.Unknown,
-			short(time.Duration(r.P99)*time.Microsecond), short(sorted[len(sorted)/2]), short(slices.Max(sorted)), short(gaps[0]))
+			formatLatency(time.Duration(r.P99)*time.Microsecond), formatLatency(sorted[len(sorted)/2]), formatLatency(slices.Max(sorted)), formatLatency(gaps[0]))
 		if r.Errors+r.Unknown > 0 {
 			failure = errors.New("calls have failed")
 		}
@@ -80,7 +81,8 @@ func (s *settings) measureSplits(ctx context.Context) error {
 	return errors.Join(failure, s.publish("splits", b.String(), fmt.Sprintf("a split every %v", s.duration)))
 }
 
-// splitTenTimes returns the longest write of the probes in each period. The first period has no split.
+// splitTenTimes splits a shard at the start of each period of -duration, under load. It returns the result of holdfast bench and the
+// slowest probe write of each period. The first period has no split and serves as the baseline.
 func (s *settings) splitTenTimes(ctx context.Context, dir string) (r benchResult, gaps []time.Duration, _ error) {
 	h, err := startHoldfast(ctx, dir, defaultShards)
 	if err != nil {
@@ -88,7 +90,7 @@ func (s *settings) splitTenTimes(ctx context.Context, dir string) (r benchResult
 	}
 	defer h.close()
 
-	order := []string{"none", "1", "2", "1", "2", "3", "4", "1", "2", "3", "4"} // always one of the widest shards
+	order := []string{"none", "1", "2", "1", "2", "3", "4", "1", "2", "3", "4"} // each is among the shards with the most slots at that point
 	length := time.Duration(len(order)+1) * s.duration
 	var failed uint64
 
@@ -102,7 +104,7 @@ func (s *settings) splitTenTimes(ctx context.Context, dir string) (r benchResult
 		begin := time.Now()
 		for i, shard := range order {
 			probed := make(chan load.Result, 1)
-			go func() { probed <- load.Load{Callers: probes, Keys: tlsKeys, Duration: s.duration}.Run(ctx, h.check) }()
+			go func() { probed <- load.Load{Callers: probers, Keys: fewKeys, Duration: s.duration}.Run(ctx, h.check) }()
 			var err error
 			if i > 0 {
 				err = h.command(ctx, new(any), "cluster", "split", shard)
@@ -116,7 +118,7 @@ func (s *settings) splitTenTimes(ctx context.Context, dir string) (r benchResult
 				return err
 			}
 
-			fmt.Printf("split %-4s  longest write %-9s  %s\n", shard, short(p.Max), describe(p))
+			fmt.Printf("split %-4s  longest write %-9s  %s\n", shard, formatLatency(p.Max), describe(p))
 			gaps = append(gaps, p.Max)
 			failed = failed + p.Errors + p.Unknown
 		}
@@ -142,8 +144,8 @@ func (s *settings) measureShards(ctx context.Context) (err error) {
 		defer clusters[i].close()
 	}
 
-	for turn := range 2 * s.rounds {
-		i := (turn + turn/2) % 2
+	for runIndex := range 2 * s.rounds {
+		i := (runIndex + runIndex/2) % 2 // alternate which cluster runs first
 		r, err := s.bench(ctx, clusters[i], s.warmup, s.duration)
 		if err != nil {
 			return err
@@ -152,7 +154,7 @@ func (s *settings) measureShards(ctx context.Context) (err error) {
 			return fmt.Errorf("%s: calls have failed", names[i])
 		}
 
-		fmt.Printf("round %d  %-12s  %.0f/s\n", turn/2+1, names[i], r.PerSecond)
+		fmt.Printf("round %d  %-12s  %.0f/s\n", runIndex/2+1, names[i], r.PerSecond)
 		results[i] = append(results[i], load.Result{PerSecond: r.PerSecond, P99: time.Duration(r.P99) * time.Microsecond})
 	}
 
@@ -160,7 +162,7 @@ func (s *settings) measureShards(ctx context.Context) (err error) {
 	fmt.Fprintf(&b, "| flags | ops/s | p99 | compared with one shard |\n|%s\n", strings.Repeat(" --- |", 4))
 
 	for i, r := range results {
-		fmt.Fprintf(&b, "| %s | %.0f | %s | %.2f× |\n", names[i], medianOf(r, perSecond), short(time.Duration(medianOf(r, p99))),
+		fmt.Fprintf(&b, "| %s | %.0f | %s | %.2f× |\n", names[i], medianOf(r, perSecond), formatLatency(time.Duration(medianOf(r, p99))),
 			medianOf(r, perSecond)/medianOf(results[0], perSecond))
 	}
 	return s.publish("shards", b.String(), fmt.Sprintf("%d rounds of %v each, medians", s.rounds, s.duration))

@@ -31,7 +31,7 @@ func (s *settings) measureSQS(ctx context.Context) error {
 		return err
 	}
 
-	h, err := startNodes(ctx, setup{binary: binary, dir: s.dir, nodes: 3, sqs: true})
+	h, err := startNodes(ctx, clusterConfig{binary: binary, dir: s.dir, nodes: 3, sqs: true})
 	if err != nil {
 		return err
 	}
@@ -54,7 +54,7 @@ func (s *settings) measureSQS(ctx context.Context) error {
 	return nil
 }
 
-// cycle sends a batch, and completes a batch. It returns the number of completed tasks.
+// cycle enqueues a batch of tasks, then leases and completes a batch. It returns the number of completed tasks.
 type cycle func(ctx context.Context, caller int) (int, error)
 
 func (s *settings) compareLifecycles(ctx context.Context, h *holdfastPeer, table *strings.Builder) error {
@@ -65,11 +65,11 @@ func (s *settings) compareLifecycles(ctx context.Context, h *holdfastPeer, table
 
 	var rates [2][]float64
 	for round := range s.rounds {
-		for i, one := range []cycle{h.queue("own").cycle, overSQS} {
+		for i, runCycle := range []cycle{h.queue("own").cycle, overSQS} {
 			var calls, tasks atomic.Int64
 			l := load.Load{Callers: sqsCallers, Warmup: s.warmup, Duration: s.duration}
 			r := l.Run(ctx, func(ctx context.Context, caller, _ int) error {
-				n, err := one(ctx, caller)
+				n, err := runCycle(ctx, caller)
 				calls.Add(1)
 				tasks.Add(int64(n))
 				return err
@@ -83,9 +83,9 @@ func (s *settings) compareLifecycles(ctx context.Context, h *holdfastPeer, table
 		}
 	}
 
-	own := median(rates[0])
-	foreign := median(rates[1])
-	fmt.Fprintf(table, "| %d callers | lifecycles/s | compared |\n| --- | --- | --- |\n| Go SDK | %.0f | |\n| SQS | %.0f | %.2f× |\n", sqsCallers, own, foreign, foreign/own)
+	sdkRate := median(rates[0])
+	sqsRate := median(rates[1])
+	fmt.Fprintf(table, "| %d callers | lifecycles/s | compared |\n| --- | --- | --- |\n| Go SDK | %.0f | |\n| SQS | %.0f | %.2f× |\n", sqsCallers, sdkRate, sqsRate, sqsRate/sdkRate)
 	return nil
 }
 
@@ -108,7 +108,7 @@ func (q holdfastQueue) cycle(ctx context.Context, _ int) (int, error) {
 	return len(tasks), inParallel(len(tasks), func(i int) error { return q.complete(ctx, tasks[i]) })
 }
 
-// cycleOverSQS spreads its callers over all nodes, as a load balancer does.
+// cycleOverSQS returns a cycle that uses the SQS API. It spreads the callers over all nodes, as a load balancer would.
 func (p *holdfastPeer) cycleOverSQS(ctx context.Context) (cycle, error) {
 	if _, err := p.client.Keys().Create(ctx, &keys.CreateRequest{Name: "bench", Grants: []string{"admin:queues"}}); err != nil {
 		return nil, err
@@ -162,7 +162,7 @@ func sqsCycle(ctx context.Context, client *sqs.Client, url *string) (int, error)
 	return len(deleted.Successful), nil
 }
 
-// compareFairnessKeys leases alternately from two queues of the same length.
+// compareFairnessKeys compares the latency of leases from two queues of equal length, with one fairness key and with many.
 func (s *settings) compareFairnessKeys(ctx context.Context, h *holdfastPeer, text *strings.Builder) error {
 	api := h.client.Queues()
 	keyCounts := []int{1, fairKeys}
@@ -192,6 +192,6 @@ func (s *settings) compareFairnessKeys(ctx context.Context, h *holdfastPeer, tex
 	one := median(times[0])
 	many := median(times[1])
 	fmt.Fprintf(text, "\nLeasing %d of %d tasks takes %s with one fairness key, and %s with %d: %.2f× (medians of %d leases).\n",
-		leaseBatch, 2*fairKeys, short(time.Duration(one)), short(time.Duration(many)), fairKeys, many/one, leases)
+		leaseBatch, 2*fairKeys, formatLatency(time.Duration(one)), formatLatency(time.Duration(many)), fairKeys, many/one, leases)
 	return nil
 }

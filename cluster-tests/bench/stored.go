@@ -20,12 +20,12 @@ import (
 // bytesPerCounter returns the size of a rate-limit counter on disk.
 func bytesPerCounter(ctx context.Context, dir string) (float64, error) {
 	return bytesStored(ctx, filepath.Join(dir, "counters"), limits.Type(), limits.OpTake, manyKeys, func(i int) []byte {
-		q := limits.TakeRequest{Weight: 1, Limits: []limits.Limit{{
+		req := limits.TakeRequest{Weight: 1, Limits: []limits.Limit{{
 			Policy: 1, Params: limits.Params{Algorithm: limits.TokenBucket, Rate: 100, Burst: 100, Window: 3_600_000},
 		}}}
 		sum := sha256.Sum256(binary.BigEndian.AppendUint64(nil, uint64(i)))
-		copy(q.Limits[0].Key[:], sum[:])
-		return q.Append(nil)
+		copy(req.Limits[0].Key[:], sum[:])
+		return req.Append(nil)
 	})
 }
 
@@ -34,20 +34,20 @@ func bytesPerSession(ctx context.Context, dir string) (float64, error) {
 	const hour = 3600 * 1000
 	return bytesStored(ctx, filepath.Join(dir, "sessions"), sessions.Type(), sessions.OpCreate, manyKeys, func(i int) []byte {
 		sum := sha256.Sum256(binary.BigEndian.AppendUint64(nil, uint64(i)))
-		q := sessions.CreateRequest{
+		req := sessions.CreateRequest{
 			User: sessions.NewUserKey(binary.BigEndian.Uint16(sum[:]), strconv.Itoa(i)), Kind: sessions.Web, Idle: hour / 2, Life: 12 * hour,
 			Access: sum, Device: binary.BigEndian.Uint64(sum[8:]),
 			Profile: append(sum[:], strings.Repeat("p", 40)...), // as large as a name, a device and an address; half of it cannot be compressed
 		}
-		return q.Append(nil)
+		return req.Append(nil)
 	})
 }
 
 // bytesPerLink returns the size of a link on disk, with its URL and without clicks. Each user has 100 links.
 func bytesPerLink(ctx context.Context, dir string, n int) (float64, error) {
 	return bytesStored(ctx, filepath.Join(dir, "links"), links.Type(), links.OpInsert, n, func(i int) []byte {
-		q := pb.Insert{Link: &pb.Link{ShortCode: codeOf(i), LongUrl: longURL(i), UserId: "user-" + strconv.Itoa(i/100)}}
-		body, _ := q.MarshalVT() // never fails
+		req := pb.Insert{Link: &pb.Link{ShortCode: codeOf(i), LongUrl: longURL(i), UserId: "user-" + strconv.Itoa(i/100)}}
+		body, _ := req.MarshalVT() // never fails
 		return body
 	})
 }

@@ -47,18 +47,19 @@ func (s *settings) measureSuggest(ctx context.Context) error {
 	return writeSection(s.out, "suggest", fmt.Sprintf("%s%s; medians of %d rounds of %v.\n", &b.text, s.origin, s.rounds, s.duration))
 }
 
+// readData loads the phrases and generates the queries.
 func (b *suggestBench) readData(ctx context.Context) (err error) {
 	if b.phrases, err = phrases.Million(ctx, "../models/types/suggest/phrases/testdata"); err != nil {
 		return err
 	}
 
-	wrong, err := phrases.Misspellings(b.phrases)
+	misspellings, err := phrases.Misspellings(b.phrases)
 	rng := rand.New(rand.NewPCG(1, 0))
 	for err == nil && len(b.queries) < suggestQueries {
 		text := []rune(normal.Form(b.phrases[rng.IntN(len(b.phrases))].Text))
 		q := phrases.Misspelling{Wrong: strings.TrimSpace(string(text[:1+rng.IntN(min(len(text), 12))]))}
 		if len(b.queries)%5 == 0 {
-			q = wrong[rng.IntN(len(wrong))]
+			q = misspellings[rng.IntN(len(misspellings))]
 		}
 		b.queries = append(b.queries, q)
 	}
@@ -66,6 +67,7 @@ func (b *suggestBench) readData(ctx context.Context) (err error) {
 	return err
 }
 
+// compareLookups compares in-process index lookups with Lucene's fuzzy suggester, on one core.
 func (b *suggestBench) compareLookups(ctx context.Context) error {
 	var weights, queries strings.Builder
 	for _, p := range b.phrases {
@@ -82,14 +84,14 @@ func (b *suggestBench) compareLookups(ctx context.Context) error {
 	}
 
 	jars, _ := filepath.Glob("/usr/share/java/lucene-*-4.10*.jar") // the pattern is valid
-	x := phrases.NewIndex(b.phrases)
+	index := phrases.NewIndex(b.phrases)
 
 	var own, peer []float64
 	var peerRecall float64
 	for range b.rounds {
 		count := 0
 		for began := time.Now(); time.Since(began) < b.duration; count++ {
-			x.Complete(b.queries[count%len(b.queries)].Wrong)
+			index.Complete(b.queries[count%len(b.queries)].Wrong)
 		}
 
 		cmd := exec.CommandContext(ctx, "java", "-cp", strings.Join(jars, ":"), "testdata/Fuzzy.java", files[0], files[1], fmt.Sprint(b.duration.Seconds()))
@@ -103,35 +105,35 @@ func (b *suggestBench) compareLookups(ctx context.Context) error {
 		own, peer = append(own, float64(count)/b.duration.Seconds()), append(peer, rate)
 	}
 
-	recall := x.Recall(slices.DeleteFunc(slices.Clone(b.queries), func(q phrases.Misspelling) bool { return q.Right == "" }))
+	recall := index.Recall(slices.DeleteFunc(slices.Clone(b.queries), func(q phrases.Misspelling) bool { return q.Right == "" }))
 	b.note("On one core, Holdfast makes %.0f lookups a second, and Lucene %.0f: %.2f×. They find %.1f %% and %.1f %% of the corrections. The index has %d MB.",
-		median(own), median(peer), median(own)/median(peer), 100*recall, 100*peerRecall, x.Bytes/1e6)
+		median(own), median(peer), median(own)/median(peer), 100*recall, 100*peerRecall, index.Bytes/1e6)
 	return nil
 }
 
-// asking returns a workload that requests suggestions from the given servers.
-func (b *suggestBench) asking(addrs ...string) load.Work {
+// queryWorkload returns a workload that requests suggestions from the given servers.
+func (b *suggestBench) queryWorkload(addrs ...string) load.Work {
 	return func(ctx context.Context, caller, key int) error {
-		_, err := b.ask(ctx, addrs[caller%len(addrs)], b.queries[key].Wrong)
+		_, err := b.query(ctx, addrs[caller%len(addrs)], b.queries[key].Wrong)
 		return err
 	}
 }
 
-func (b *suggestBench) ask(ctx context.Context, addr, text string) (string, error) {
-	q, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+addr+"/api/v1/suggest/bench?q="+url.QueryEscape(text), nil)
+func (b *suggestBench) query(ctx context.Context, addr, text string) (string, error) {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+addr+"/api/v1/suggest/bench?q="+url.QueryEscape(text), nil)
 	if err != nil {
 		return "", err
 	}
 
-	r, err := b.client.Do(q)
+	resp, err := b.client.Do(req)
 	if err != nil {
 		return "", err
 	}
-	defer r.Body.Close()
+	defer resp.Body.Close()
 
-	body, err := io.ReadAll(r.Body)
-	if r.StatusCode != http.StatusOK {
-		err = fmt.Errorf("%s: %s", r.Status, body)
+	body, err := io.ReadAll(resp.Body)
+	if resp.StatusCode != http.StatusOK {
+		err = fmt.Errorf("%s: %s", resp.Status, body)
 	}
 	return string(body), err
 }
@@ -145,6 +147,7 @@ func serveConstant(ctx context.Context, addr string) error {
 	}))
 }
 
+// compareServers compares queries over HTTP with a server that returns a constant response, and with PostgreSQL's pg_trgm.
 func (b *suggestBench) compareServers(ctx context.Context) error {
 	h, err := startHoldfast(ctx, b.dir, defaultShards)
 	if err != nil {
@@ -173,7 +176,7 @@ func (b *suggestBench) compareServers(ctx context.Context) error {
 	}
 	defer pg.close()
 
-	works := []load.Work{b.asking(h.http...), b.asking(addrs[0]), func(ctx context.Context, _, key int) error {
+	works := []load.Work{b.queryWorkload(h.http...), b.queryWorkload(addrs[0]), func(ctx context.Context, _, key int) error {
 		_, err := pg.pool.Exec(ctx, `SELECT text FROM phrases WHERE text LIKE $1::text || '%' OR text % $1 ORDER BY weight DESC LIMIT 10`, b.queries[key].Wrong)
 		return err
 	}}
@@ -199,11 +202,11 @@ func (b *suggestBench) compareServers(ctx context.Context) error {
 	bare := medianOf(results[1], perSecond)
 	trigrams := medianOf(results[2], perSecond)
 	b.note("Over HTTP, three nodes answer %.0f queries a second. A constant answer has %.0f (%.2f×), and PostgreSQL %.0f (%.0f×). At half of that, p99 is %s.",
-		own, bare, own/bare, trigrams, own/trigrams, short(time.Duration(medianOf(results[3], p99))))
+		own, bare, own/bare, trigrams, own/trigrams, formatLatency(time.Duration(medianOf(results[3], p99))))
 	return b.measureChange(ctx, h)
 }
 
-// fill imports the phrases, and has the nodes load them one at a time.
+// fill imports the phrases, and then queries each node in turn to measure how long it takes to load the index.
 func (b *suggestBench) fill(ctx context.Context, h *holdfastPeer) error {
 	api := h.client.Suggest("bench")
 	began := time.Now()
@@ -219,7 +222,7 @@ func (b *suggestBench) fill(ctx context.Context, h *holdfastPeer) error {
 	var seconds []float64
 	for _, addr := range h.http {
 		began = time.Now()
-		if err := awaitSuccess(ctx, "load the index", func() error { return b.asking(addr)(ctx, 0, 0) }); err != nil {
+		if err := awaitSuccess(ctx, "load the index", func() error { return b.queryWorkload(addr)(ctx, 0, 0) }); err != nil {
 			return err
 		}
 		seconds = append(seconds, time.Since(began).Seconds())
@@ -229,6 +232,7 @@ func (b *suggestBench) fill(ctx context.Context, h *holdfastPeer) error {
 	return nil
 }
 
+// startTrigrams starts PostgreSQL with a trigram index of the phrases.
 func (b *suggestBench) startTrigrams(ctx context.Context) (*postgresPeer, error) {
 	pg, err := startPostgres(ctx)
 	if err != nil {
@@ -251,6 +255,7 @@ func (b *suggestBench) startTrigrams(ctx context.Context) (*postgresPeer, error)
 	return pg, err
 }
 
+// measureChange measures how long a new phrase takes to become visible on all nodes.
 func (b *suggestBench) measureChange(ctx context.Context, h *holdfastPeer) error {
 	const changes = 20
 	var slowest time.Duration
@@ -264,7 +269,7 @@ func (b *suggestBench) measureChange(ctx context.Context, h *holdfastPeer) error
 		for _, addr := range h.http {
 			for body := ""; !strings.Contains(body, text); time.Sleep(time.Millisecond) {
 				var err error
-				if body, err = b.ask(ctx, addr, text); err != nil {
+				if body, err = b.query(ctx, addr, text); err != nil {
 					return err
 				}
 			}
@@ -272,6 +277,6 @@ func (b *suggestBench) measureChange(ctx context.Context, h *holdfastPeer) error
 		slowest = max(slowest, time.Since(began))
 	}
 
-	b.note("The slowest of %d new phrases reaches all nodes in %s.", changes, short(slowest))
+	b.note("The slowest of %d new phrases reaches all nodes in %s.", changes, formatLatency(slowest))
 	return nil
 }

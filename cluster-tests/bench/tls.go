@@ -14,8 +14,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/load"
 )
 
-// secure creates a certificate and an admin key in dir. It returns the flags for nodes and the settings for a client.
-func secure(ctx context.Context, binary, dir string) (flags []string, cfg client.Config, err error) {
+// createCredentials creates a certificate and an admin key in dir. It returns the flags for nodes and the settings for a client.
+func createCredentials(ctx context.Context, binary, dir string) (flags []string, cfg client.Config, err error) {
 	certs, err := os.MkdirTemp(dir, "certs-*")
 	if err != nil {
 		return nil, cfg, err
@@ -35,8 +35,8 @@ func secure(ctx context.Context, binary, dir string) (flags []string, cfg client
 	return flags, cfg, os.WriteFile(keyFile, []byte(cfg.APIKey), 0o600)
 }
 
-// tlsKeys is small enough that one cluster does not compact its tables while the other is measured.
-const tlsKeys = 10_000
+// fewKeys is a key count that is too small to cause compactions, which would disturb a concurrent measurement.
+const fewKeys = 10_000
 
 // measureTLS compares checks with TLS and an API key to checks with neither, alternating between two clusters.
 func (s *settings) measureTLS(ctx context.Context) error {
@@ -53,7 +53,7 @@ func (s *settings) measureTLS(ctx context.Context) error {
 	for round := range s.rounds {
 		for i := range systems {
 			sys := systems[(round+i)%len(systems)]
-			l := load.Load{Callers: manyCallers, Keys: tlsKeys, Warmup: s.warmup, Duration: s.duration}
+			l := load.Load{Callers: manyCallers, Keys: fewKeys, Warmup: s.warmup, Duration: s.duration}
 			many := l.Run(ctx, sys.check)
 			l.Callers = 1
 			one := l.Run(ctx, sys.check)
@@ -65,7 +65,7 @@ func (s *settings) measureTLS(ctx context.Context) error {
 			if many.Errors+many.Unknown+one.Errors+one.Unknown > 0 {
 				return fmt.Errorf("%s: checks have failed", sys.name)
 			}
-			sys.many, sys.one = append(sys.many, many), append(sys.one, one)
+			sys.concurrentResults, sys.serialResults = append(sys.concurrentResults, many), append(sys.serialResults, one)
 		}
 	}
 
@@ -74,16 +74,16 @@ func (s *settings) measureTLS(ctx context.Context) error {
 
 	row := func(callers int, name string, r, plain []load.Result) {
 		fmt.Fprintf(&b, "| %d | %s | %.0f | %s | %s | %.2f× |\n", callers, name, medianOf(r, perSecond),
-			short(time.Duration(medianOf(r, p50))), short(time.Duration(medianOf(r, p99))), medianOf(r, perSecond)/medianOf(plain, perSecond))
+			formatLatency(time.Duration(medianOf(r, p50))), formatLatency(time.Duration(medianOf(r, p99))), medianOf(r, perSecond)/medianOf(plain, perSecond))
 	}
 
 	for _, sys := range systems {
-		row(manyCallers, sys.name, sys.many, systems[0].many)
-		row(1, sys.name, sys.one, systems[0].one)
+		row(manyCallers, sys.name, sys.concurrentResults, systems[0].concurrentResults)
+		row(1, sys.name, sys.serialResults, systems[0].serialResults)
 	}
 
 	fmt.Fprintf(&b, "\n%s; %d rounds of %v each, medians; %d shards, %d counters, an admin key.\n",
-		s.origin, s.rounds, s.duration, s.shards, tlsKeys)
+		s.origin, s.rounds, s.duration, s.shards, fewKeys)
 	fmt.Print("\n", b.String())
 	if s.out != "" {
 		return writeSection(s.out, "tls", b.String())

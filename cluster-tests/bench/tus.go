@@ -13,8 +13,8 @@ import (
 // uploader is a tus client. It sends the same requests to each system.
 type uploader struct {
 	client *http.Client
-	hosts  []string // the callers are spread over them
-	path   string   // at which uploads are created
+	hosts  []string // callers are spread over these addresses
+	path   string   // URL path for creating uploads
 }
 
 func newUploader(path string, hosts ...string) *uploader {
@@ -23,27 +23,27 @@ func newUploader(path string, hosts ...string) *uploader {
 
 // send makes a request to one of the hosts. header contains alternating names and values.
 func (u *uploader) send(ctx context.Context, host int, method, path string, body io.Reader, header ...string) (http.Header, error) {
-	q, err := http.NewRequestWithContext(ctx, method, "http://"+u.hosts[host%len(u.hosts)]+path, body)
+	req, err := http.NewRequestWithContext(ctx, method, "http://"+u.hosts[host%len(u.hosts)]+path, body)
 	if err != nil {
 		return nil, err
 	}
 
-	q.Header.Set("Tus-Resumable", "1.0.0")
+	req.Header.Set("Tus-Resumable", "1.0.0")
 	for i := 0; i < len(header); i += 2 {
-		q.Header.Set(header[i], header[i+1])
+		req.Header.Set(header[i], header[i+1])
 	}
 
-	r, err := u.client.Do(q)
+	resp, err := u.client.Do(req)
 	if err != nil {
 		return nil, err
 	}
-	defer r.Body.Close()
+	defer resp.Body.Close()
 
-	answer, err := io.ReadAll(r.Body)
-	if err == nil && r.StatusCode >= http.StatusMultipleChoices {
-		err = fmt.Errorf("%s of an upload: %s: %s", method, r.Status, answer)
+	respBody, err := io.ReadAll(resp.Body)
+	if err == nil && resp.StatusCode >= http.StatusMultipleChoices {
+		err = fmt.Errorf("%s of an upload: %s: %s", method, resp.Status, respBody)
 	}
-	return r.Header, err
+	return resp.Header, err
 }
 
 // create returns the path of a new upload.
@@ -60,7 +60,7 @@ func (u *uploader) create(ctx context.Context, host, size int) (string, error) {
 	return location.Path, nil
 }
 
-// patch sends the bytes from one offset to another.
+// patch uploads body as the byte range [from, to), and checks the offset that the server reports.
 func (u *uploader) patch(ctx context.Context, host int, path string, from, to int, body io.Reader) error {
 	header, err := u.send(ctx, host, http.MethodPatch, path, body, "Content-Type", "application/offset+octet-stream", "Upload-Offset", strconv.Itoa(from))
 	if err != nil {

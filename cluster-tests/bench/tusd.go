@@ -50,7 +50,7 @@ func startBucket(ctx context.Context, dir string) (_ *process, endpoint string, 
 		return nil, "", err
 	}
 
-	weed, err := startCommand(exec.CommandContext(ctx, "nice", args...)) // without its log, which is long
+	weed, err := startCommand(exec.CommandContext(ctx, "nice", args...)) // its verbose log is discarded
 	if err != nil {
 		return nil, "", err
 	}

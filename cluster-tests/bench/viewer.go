@@ -49,63 +49,63 @@ func (p *holdfastPeer) newViewer(ctx context.Context, key string) (*viewer, erro
 	jar, _ := cookiejar.New(nil) // never fails
 	transport := &http.Transport{ForceAttemptHTTP2: true, TLSClientConfig: &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS13}}
 	v := &viewer{&http.Client{Jar: jar, Transport: transport}, "https://" + p.http[0] + "/console/"}
-	r, err := v.send(ctx, http.MethodPost, "login", url.Values{"key": {key}, "next": {"search"}}, false)
+	resp, err := v.send(ctx, http.MethodPost, "login", url.Values{"key": {key}, "next": {"search"}}, false)
 	if err != nil {
 		return nil, err
 	}
-	defer r.Body.Close()
+	defer resp.Body.Close()
 
-	if r.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("log in: %s", r.Status)
+	if resp.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("log in: %s", resp.Status)
 	}
 	return v, nil
 }
 
-func (v *viewer) send(ctx context.Context, method, at string, form url.Values, live bool) (*http.Response, error) {
-	q, err := http.NewRequestWithContext(ctx, method, v.base+strings.TrimPrefix(at, "./"), strings.NewReader(form.Encode()))
+func (v *viewer) send(ctx context.Context, method, pageURL string, form url.Values, live bool) (*http.Response, error) {
+	req, err := http.NewRequestWithContext(ctx, method, v.base+strings.TrimPrefix(pageURL, "./"), strings.NewReader(form.Encode()))
 	if err != nil {
 		return nil, err
 	}
 
-	q.Header.Set("Accept-Encoding", "gzip")
-	q.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+	req.Header.Set("Accept-Encoding", "gzip")
+	req.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 	if live {
-		q.Header.Set("Holdfast-Live", "1")
+		req.Header.Set("Holdfast-Live", "1")
 	}
-	return v.client.Do(q)
+	return v.client.Do(req)
 }
 
-// shown is a response from the console.
-type shown struct {
+// pageResponse is a response from the console.
+type pageResponse struct {
 	body     []byte
-	size     int // of the compressed body
-	took     time.Duration
-	isPage   bool
-	complete bool // it has no error, and no part is missing
+	size     int // bytes received, before decompression
+	latency  time.Duration
+	isPage   bool // the response is HTML
+	complete bool // the status is 200 and the page reports no missing data
 }
 
-// get loads a page. Only live requests can be served from the node's cache.
-func (v *viewer) get(ctx context.Context, at string, live bool) (s shown, _ error) {
+// get loads a page. If live is set, the request is marked as a live refresh, which the node may serve from its cache.
+func (v *viewer) get(ctx context.Context, pageURL string, live bool) (s pageResponse, _ error) {
 	begin := time.Now()
-	r, err := v.send(ctx, http.MethodGet, at, nil, live)
+	resp, err := v.send(ctx, http.MethodGet, pageURL, nil, live)
 	if err != nil {
 		return s, err
 	}
-	defer r.Body.Close()
+	defer resp.Body.Close()
 
-	s.body, err = io.ReadAll(r.Body)
-	s.took = time.Since(begin)
+	s.body, err = io.ReadAll(resp.Body)
+	s.latency = time.Since(begin)
 	s.size = len(s.body)
 
-	if err == nil && r.Header.Get("Content-Encoding") == "gzip" {
+	if err == nil && resp.Header.Get("Content-Encoding") == "gzip" {
 		var z *gzip.Reader
 		if z, err = gzip.NewReader(bytes.NewReader(s.body)); err == nil {
 			s.body, err = io.ReadAll(z)
 		}
 	}
 
-	s.isPage = strings.HasPrefix(r.Header.Get("Content-Type"), "text/html")
-	s.complete = r.StatusCode == http.StatusOK && bytes.Contains(s.body, []byte(`<div id="problems"></div>`))
+	s.isPage = strings.HasPrefix(resp.Header.Get("Content-Type"), "text/html")
+	s.complete = resp.StatusCode == http.StatusOK && bytes.Contains(s.body, []byte(`<div id="problems"></div>`))
 	return s, err
 }
 
@@ -116,7 +116,7 @@ func urlsIn(text []byte, tag *regexp.Regexp) (urls []string) {
 	return urls
 }
 
-// crawl follows links. It returns the URLs of pages by their path, one for each set of parameters.
+// crawl follows links, starting at todo. It returns page URLs grouped by path, with one URL for each set of parameter names.
 func (v *viewer) crawl(ctx context.Context, todo ...string) (map[string][]string, error) {
 	pages := map[string][]string{}
 	seen := map[string]bool{}
@@ -145,8 +145,8 @@ func (v *viewer) crawl(ctx context.Context, todo ...string) (map[string][]string
 }
 
 // watch refreshes a page the way console.js does, until ctx is done or a request fails.
-func (v *viewer) watch(ctx context.Context, at string, refreshes *atomic.Int64) error {
-	page, err := v.get(ctx, at, true)
+func (v *viewer) watch(ctx context.Context, pageURL string, refreshes *atomic.Int64) error {
+	page, err := v.get(ctx, pageURL, true)
 	if err != nil {
 		return err
 	}
@@ -169,7 +169,7 @@ func (v *viewer) watch(ctx context.Context, at string, refreshes *atomic.Int64) 
 
 		pause, _ := time.ParseDuration(string(live[2]) + "ms") // the pattern allows only digits
 		if next, age := event[string(live[1])], time.Since(loaded); age >= pause && (next != version || age > 30*time.Second) {
-			if page, err = v.get(ctx, at, true); err != nil {
+			if page, err = v.get(ctx, pageURL, true); err != nil {
 				return err
 			}
 			version, loaded = next, time.Now()

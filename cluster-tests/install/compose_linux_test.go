@@ -6,9 +6,9 @@ import (
 	"testing"
 )
 
-func TestComposeServicesFormACluster(t *testing.T) {
+func TestComposeServicesFormCluster(t *testing.T) {
 	t.Parallel()
-	need(t, "docker-compose")
+	requireTools(t, "docker-compose")
 	var project struct {
 		Services map[string]struct {
 			User        string
@@ -18,7 +18,8 @@ func TestComposeServicesFormACluster(t *testing.T) {
 			Healthcheck struct{ Test []string }
 		}
 	}
-	out := run(t, "docker-compose", "-f", deploy+"compose.yaml", "--project-directory", prepare(t, "Compose"), "config", "--format", "json")
+
+	out := run(t, "docker-compose", "-f", deploy+"compose.yaml", "--project-directory", runDocsSetup(t, "Compose"), "config", "--format", "json")
 	check(t, json.Unmarshal([]byte(out), &project))
 
 	n := newNetwork(t)
@@ -33,13 +34,15 @@ func TestComposeServicesFormACluster(t *testing.T) {
 		}
 		n.add(c)
 	}
-	n.publish()
+
+	n.updateHosts()
 	for _, c := range n.containers {
 		c.start()
 	}
-	want := n.containers[0].cluster()
+
+	want := n.containers[0].awaitClusterID()
 	for _, c := range n.containers {
-		if got := c.cluster(); got != want {
+		if got := c.awaitClusterID(); got != want {
 			t.Errorf("%s is in cluster %s, want %s", c.host, got, want)
 		}
 		c.exec(project.Services[c.host].Healthcheck.Test[1:]...)

@@ -27,7 +27,7 @@ func eventually(t *testing.T, try func() error) {
 	}
 }
 
-// namespace is the id of a process that keeps a network namespace and a mount namespace alive.
+// namespace is the PID of a process that keeps a network namespace and a mount namespace alive.
 type namespace string
 
 // newNamespace returns namespaces that are destroyed when the test ends, so nothing is left on the machine.
@@ -46,6 +46,7 @@ func newNamespace(t *testing.T) namespace {
 	return namespace(strconv.Itoa(cmd.Process.Pid))
 }
 
+// enter returns a command line that runs args inside the namespaces.
 func (ns namespace) enter(args ...string) []string {
 	return append([]string{"nsenter", "--net", "--mount", "--target", string(ns)}, args...)
 }
@@ -54,13 +55,13 @@ func (ns namespace) enter(args ...string) []string {
 type network struct {
 	namespace
 	t          *testing.T
-	hosts      string
+	hosts      string // path of the hosts file
 	containers []*container
-	addresses  int // number assigned so far
+	addresses  int // number of IP addresses assigned so far
 }
 
 func newNetwork(t *testing.T) *network {
-	need(t, "unshare", "nsenter", "ip", "chroot")
+	requireTools(t, "unshare", "nsenter", "ip", "chroot")
 	const probe = "ip link add type bridge; ip link add type veth; mount --bind /etc /etc; chroot --userspec=65532:65532 / true"
 	if exec.Command("unshare", "--net", "--mount", "sh", "-ec", probe).Run() != nil {
 		missing(t, "cannot create namespaces with a bridge: run as root")
@@ -78,8 +79,8 @@ func (n *network) shell(dir, script string, args ...string) {
 	run(n.t, append(n.enter("env", "-C", dir, "timeout", "300", "sh", "-exc", script, "sh"), args...)...)
 }
 
-// publish makes the containers' names resolve to their current addresses.
-func (n *network) publish() {
+// updateHosts rewrites the hosts file, so that the containers' names resolve to their current addresses.
+func (n *network) updateHosts() {
 	var text []byte
 	for _, c := range n.containers {
 		text = fmt.Appendln(text, c.ip, c.host)
@@ -87,11 +88,12 @@ func (n *network) publish() {
 	check(n.t, os.WriteFile(n.hosts, text, 0o644))
 }
 
-// container is a process with its own address, and a read-only root with the files that the Dockerfile copies.
+// container emulates a container. It is a process with its own IP address and a read-only root directory, which holds the files that
+// the Dockerfile copies.
 type container struct {
 	host, user string
 	args, env  []string          // $(POD_IP) in args is replaced
-	mounts     map[string]string // paths on this machine, by path in the container
+	mounts     map[string]string // path in the container -> path on the host
 
 	network       *network
 	ns            namespace
@@ -99,7 +101,7 @@ type container struct {
 	process       *exec.Cmd
 }
 
-// add completes c from the Dockerfile and connects it.
+// add applies the Dockerfile's instructions to c, mounts its root directory, and connects it to the network.
 func (n *network) add(c *container) {
 	t := n.t
 	c.network, c.ns, c.root, c.log = n, newNamespace(t), t.TempDir(), t.TempDir()+"/log"
@@ -109,7 +111,7 @@ func (n *network) add(c *container) {
 		switch instruction, rest, _ := strings.Cut(strings.TrimSpace(line), " "); instruction {
 		case "COPY":
 			from, to, _ := strings.Cut(rest, " ")
-			c.mounts[to] = released(t, from)
+			c.mounts[to] = releasePath(t, from)
 		case "USER":
 			c.user = cmp.Or(c.user, rest)
 		case "ENV":
@@ -128,7 +130,7 @@ func (n *network) add(c *container) {
 
 	run(t, c.ns.enter("sh", "-ec", script+fmt.Sprintf("mount -o remount,ro %q", c.root))...)
 	n.shell("/", `ip link add name "v$1" up master hub type veth peer name eth0 netns "$1"`, string(c.ns))
-	c.move()
+	c.assignNewIP()
 	n.containers = append(n.containers, c)
 	t.Cleanup(func() {
 		if c.process != nil {
@@ -140,8 +142,8 @@ func (n *network) add(c *container) {
 	})
 }
 
-// move gives c a new address.
-func (c *container) move() {
+// assignNewIP gives c a new IP address.
+func (c *container) assignNewIP() {
 	c.network.addresses++
 	c.ip = fmt.Sprint("10.9.0.", c.network.addresses)
 	run(c.network.t, c.ns.enter("sh", "-ec", "ip link set eth0 up; ip address flush dev eth0; ip address add dev eth0 "+c.ip+"/24")...)
@@ -188,8 +190,8 @@ func (c *container) exec(args ...string) (out []byte) {
 	return out
 }
 
-// cluster waits until c sees a healthy cluster of all containers, and returns its id.
-func (c *container) cluster() string {
+// awaitClusterID waits until c sees all containers as members of its cluster, and returns the cluster ID.
+func (c *container) awaitClusterID() string {
 	t := c.network.t
 	t.Helper()
 
@@ -208,11 +210,11 @@ func (c *container) cluster() string {
 	return status.ID
 }
 
-// prepare runs the first code block under a heading of docs/operations/install.md in a new directory, which it returns.
-func prepare(t *testing.T, heading string) string {
-	need(t, "openssl")
+// runDocsSetup runs the first code block under a heading of docs/operations/install.md in a new directory, which it returns.
+func runDocsSetup(t *testing.T, heading string) string {
+	requireTools(t, "openssl")
 	_, section, _ := strings.Cut(read(t, "../../docs/operations/install.md"), "\n## "+heading+"\n")
 	dir := t.TempDir()
-	shell(t, dir, `PATH="$1:$PATH"`+strings.Split(section, "```")[1], filepath.Dir(program(t)))
+	shell(t, dir, `PATH="$1:$PATH"`+strings.Split(section, "```")[1], filepath.Dir(binaryPath(t)))
 	return dir
 }

@@ -21,13 +21,14 @@ import (
 
 const chart = deploy + "helm/holdfast"
 
+// manifests holds the Kubernetes objects that the chart renders.
 type manifests struct {
-	set            apps.StatefulSet
-	clients, nodes core.Service
-	public         core.Service
-	workers        apps.Deployment
-	budget         policy.PodDisruptionBudget
-	certificate    struct {
+	set                            apps.StatefulSet
+	clientService, headlessService core.Service
+	publicService                  core.Service
+	workers                        apps.Deployment
+	budget                         policy.PodDisruptionBudget
+	certificate                    struct {
 		Spec struct {
 			SecretName string
 			DNSNames   []string
@@ -37,7 +38,7 @@ type manifests struct {
 
 // render lints the chart and decodes its objects like the API server, which rejects unknown and duplicate fields.
 func render(t *testing.T, values ...string) *manifests {
-	need(t, "helm")
+	requireTools(t, "helm")
 	flags := []string{chart, "--namespace=default", "--kube-version=1.30.0", "--set", strings.Join(append(values, "image.repository=holdfast"), ",")}
 	run(t, append([]string{"helm", "lint", "--strict"}, flags...)...)
 
@@ -56,8 +57,8 @@ func render(t *testing.T, values ...string) *manifests {
 
 		unknown, err := strict.UnmarshalStrict(text, map[string]any{
 			"apps/v1 StatefulSet holdfast": &m.set, "policy/v1 PodDisruptionBudget holdfast": &m.budget,
-			"v1 Service holdfast": &m.clients, "v1 Service holdfast-nodes": &m.nodes,
-			"v1 Service holdfast-public": &m.public, "apps/v1 Deployment holdfast-file-worker": &m.workers,
+			"v1 Service holdfast": &m.clientService, "v1 Service holdfast-nodes": &m.headlessService,
+			"v1 Service holdfast-public": &m.publicService, "apps/v1 Deployment holdfast-file-worker": &m.workers,
 		}[id])
 		if err != nil || len(unknown) > 0 {
 			t.Fatalf("%s: %v %v", id, err, unknown)
@@ -67,12 +68,12 @@ func render(t *testing.T, values ...string) *manifests {
 	return m
 }
 
-func TestTheObjectsOfTheChartFitTogether(t *testing.T) {
+func TestChartObjectsAreConsistent(t *testing.T) {
 	t.Parallel()
 	m := render(t, "nodes=5", "tls.issuerRef.name=ca", "tls.secretName=issued", "storage.className=fast", "extraArgs={--shards=16}",
 		"image.pullSecrets[0].name=pull", "nodeSelector.disk=ssd", "tolerations[0].key=db", "podAnnotations.a=b", "antiAffinity=false")
 	set, pod := m.set.Spec, m.set.Spec.Template
-	for _, selector := range []map[string]string{set.Selector.MatchLabels, m.clients.Spec.Selector, m.nodes.Spec.Selector, m.budget.Spec.Selector.MatchLabels} {
+	for _, selector := range []map[string]string{set.Selector.MatchLabels, m.clientService.Spec.Selector, m.headlessService.Spec.Selector, m.budget.Spec.Selector.MatchLabels} {
 		if !maps.Equal(selector, pod.Labels) {
 			t.Errorf("got selector %v, want %v", selector, pod.Labels)
 		}
@@ -80,19 +81,19 @@ func TestTheObjectsOfTheChartFitTogether(t *testing.T) {
 
 	for rule, holds := range map[string]bool{
 		"pods start together":                   set.PodManagementPolicy == apps.ParallelPodManagement,
-		"pods have names before being ready":    set.ServiceName == m.nodes.Name && m.nodes.Spec.PublishNotReadyAddresses,
+		"pods have names before being ready":    set.ServiceName == m.headlessService.Name && m.headlessService.Spec.PublishNotReadyAddresses,
 		"one pod is evicted at a time":          m.budget.Spec.MaxUnavailable.String() == "1",
 		"the founder asks all pods":             strings.Count(strings.Join(pod.Spec.Containers[0].Args, " "), ".local:7402") == 5,
 		"pods mount the issued certificate":     pod.Spec.Volumes[1].Secret.SecretName == m.certificate.Spec.SecretName,
 		"the certificate is valid for all pods": slices.Contains(m.certificate.Spec.DNSNames, "*."+set.ServiceName+".default.svc.cluster.local"),
 	} {
 		if !holds {
-			t.Errorf("not true: %s", rule)
+			t.Errorf("chart violates the requirement: %s", rule)
 		}
 	}
 }
 
-func TestTheChartHasWhatFilesNeed(t *testing.T) {
+func TestChartConfiguresFileStorageAndWorkers(t *testing.T) {
 	t.Parallel()
 	m := render(t, "public.enabled=true", "public.url=https://files.example.com", "public.serviceType=LoadBalancer", "fileWorker.replicas=2",
 		"envFrom[0].secretRef.name=bucket", "env[0].name=AWS_REGION", "env[0].value=here", "serviceAccountName=bucket")
@@ -100,23 +101,23 @@ func TestTheChartHasWhatFilesNeed(t *testing.T) {
 	node := pod.Spec.Containers[0]
 
 	isPublic := func(p core.ContainerPort) bool {
-		return p.Name == m.public.Spec.Ports[0].TargetPort.String() && slices.Contains(node.Args, fmt.Sprint("--public=:", p.ContainerPort))
+		return p.Name == m.publicService.Spec.Ports[0].TargetPort.String() && slices.Contains(node.Args, fmt.Sprint("--public=:", p.ContainerPort))
 	}
 	for rule, holds := range map[string]bool{
-		"the public Service reaches the listener": maps.Equal(m.public.Spec.Selector, pod.Labels) && slices.ContainsFunc(node.Ports, isPublic),
+		"the public Service reaches the listener": maps.Equal(m.publicService.Spec.Selector, pod.Labels) && slices.ContainsFunc(node.Ports, isPublic),
 		"nodes get the bucket's variables":        node.EnvFrom[0].SecretRef.Name == "bucket" && node.Env[len(node.Env)-1].Name == "AWS_REGION",
 		"no Service selects a worker":             worker.Labels["app.kubernetes.io/name"] != pod.Labels["app.kubernetes.io/name"],
 		"a worker gets only the CA":               len(worker.Spec.Volumes[1].Secret.Items) == 1,
 	} {
 		if !holds {
-			t.Errorf("not true: %s", rule)
+			t.Errorf("chart violates the requirement: %s", rule)
 		}
 	}
 }
 
 func TestChartRejectsInvalidValues(t *testing.T) {
 	t.Parallel()
-	need(t, "helm")
+	requireTools(t, "helm")
 
 	for name, value := range map[string]string{"nodes": "2", "replicaCount": "3", "image.repository": ""} {
 		out, err := exec.Command("helm", "template", chart, "--kube-version=1.30.0", "--set=image.repository=x", "--set="+name+"="+value).CombinedOutput()
@@ -126,7 +127,7 @@ func TestChartRejectsInvalidValues(t *testing.T) {
 	}
 }
 
-// addPods does the work of the kubelet. secrets has a directory for each Secret.
+// addPods emulates the kubelet: it adds a container for each pod of set. The directory secrets has a subdirectory for each Secret.
 func addPods(n *network, set *apps.StatefulSet, secrets string) {
 	t, pod := n.t, set.Spec.Template.Spec
 	spec, security := pod.Containers[0], pod.SecurityContext
@@ -180,21 +181,22 @@ func (c *container) probe(p *core.Probe, want string) {
 	})
 }
 
-func TestPodsKeepTheirClusterWithNewAddressesAndALostVolume(t *testing.T) {
+func TestPodsRejoinAfterAddressChangeAndVolumeLoss(t *testing.T) {
 	t.Parallel()
-	need(t, "curl")
+	requireTools(t, "curl")
 	m := render(t, "extraArgs={--shards=2,--heartbeat=500ms}", "holdUpgrade=true", "public.enabled=true", "public.url=https://example.com")
 	n := newNetwork(t)
-	addPods(n, &m.set, prepare(t, "Kubernetes"))
+	addPods(n, &m.set, runDocsSetup(t, "Kubernetes"))
 	pods, spec := n.containers, m.set.Spec.Template.Spec.Containers[0]
 	for _, c := range pods {
 		c.start() // before its name resolves
 	}
-	n.publish()
-	want := pods[0].cluster()
+	n.updateHosts()
+
+	want := pods[0].awaitClusterID()
 	hasPolicy := func() bool { return strings.Contains(string(pods[0].exec("holdfast", "policy", "list")), "kept") }
 	eventually(t, func() error {
-		if hasPolicy() { // after an attempt that timed out
+		if hasPolicy() { // an earlier attempt may have timed out but succeeded
 			return nil
 		}
 		return pods[0].command("holdfast", "policy", "create", "--name=kept", "--rate=5", "--window=60").Run()
@@ -208,13 +210,15 @@ func TestPodsKeepTheirClusterWithNewAddressesAndALostVolume(t *testing.T) {
 		t.Errorf("the log begins with %s, want version %s", line, built.Version)
 	}
 
+	// Kill all pods, give them new addresses, and wipe the first pod's volume. That pod must wait to rejoin the cluster, and must
+	// not bootstrap a new one.
 	for _, c := range pods {
 		_ = c.stop(syscall.SIGKILL)
 	}
 	for _, c := range pods {
-		c.move()
+		c.assignNewIP()
 	}
-	n.publish()
+	n.updateHosts()
 	shell(t, pods[0].mounts["/data"], "rm -r node")
 	pods[0].start()
 	eventually(t, func() error {
@@ -230,7 +234,7 @@ func TestPodsKeepTheirClusterWithNewAddressesAndALostVolume(t *testing.T) {
 	pods[2].start()
 	for _, c := range pods {
 		c.probe(spec.ReadinessProbe, "200")
-		if got := c.cluster(); got != want {
+		if got := c.awaitClusterID(); got != want {
 			t.Fatalf("%s is in cluster %s, want %s", c.host, got, want)
 		}
 	}

@@ -13,8 +13,8 @@ import (
 
 const deploy = "../../deploy/"
 
-// released returns the path of a file that make release wrote.
-func released(t *testing.T, name string) string {
+// releasePath returns the path of a file that make release wrote.
+func releasePath(t *testing.T, name string) string {
 	t.Helper()
 	dir := os.Getenv("HOLDFAST_DIST")
 	if dir == "" {
@@ -23,9 +23,9 @@ func released(t *testing.T, name string) string {
 	return filepath.Join(dir, name)
 }
 
-func program(t *testing.T) string { return released(t, "linux_"+runtime.GOARCH+"/holdfast") }
+func binaryPath(t *testing.T) string { return releasePath(t, "linux_"+runtime.GOARCH+"/holdfast") }
 
-func need(t *testing.T, tools ...string) {
+func requireTools(t *testing.T, tools ...string) {
 	t.Helper()
 	for _, tool := range tools {
 		if _, err := exec.LookPath(tool); err != nil {
@@ -34,7 +34,8 @@ func need(t *testing.T, tools ...string) {
 	}
 }
 
-// missing is like testenv.Missing. This module does not depend on the main one, because it tests only what was released.
+// missing skips the test because a prerequisite is missing, or fails it if HOLDFAST_REQUIRE_TOOLS is set. It duplicates
+// testenv.Missing, because this module tests only released files and does not depend on the main module.
 func missing(t *testing.T, why string) {
 	t.Helper()
 	if os.Getenv("HOLDFAST_REQUIRE_TOOLS") != "" {
@@ -85,7 +86,7 @@ func glob(t *testing.T, pattern string) []string {
 }
 
 func TestLinuxBinariesAreStatic(t *testing.T) {
-	for _, path := range glob(t, released(t, "linux_*/holdfast")) {
+	for _, path := range glob(t, releasePath(t, "linux_*/holdfast")) {
 		f, err := elf.Open(path)
 		check(t, err)
 		if f.Section(".interp") != nil {
@@ -95,16 +96,16 @@ func TestLinuxBinariesAreStatic(t *testing.T) {
 	}
 }
 
-func TestEveryPackageHasItsChecksum(t *testing.T) {
-	out := shell(t, released(t, "."), "LC_ALL=C sha256sum --strict -c SHA256SUMS")
-	if got, want := strings.Count(out, ": OK"), len(glob(t, released(t, "holdfast*"))); got != want {
+func TestEveryPackageHasChecksum(t *testing.T) {
+	out := shell(t, releasePath(t, "."), "LC_ALL=C sha256sum --strict -c SHA256SUMS")
+	if got, want := strings.Count(out, ": OK"), len(glob(t, releasePath(t, "holdfast*"))); got != want {
 		t.Errorf("got %d checksums, want %d", got, want)
 	}
 }
 
-func TestArchivesContainTheBinaryAndNotices(t *testing.T) {
+func TestArchivesContainBinaryAndNotices(t *testing.T) {
 	t.Parallel()
-	for _, archive := range glob(t, released(t, "*.tar.gz")) {
+	for _, archive := range glob(t, releasePath(t, "*.tar.gz")) {
 		dir := t.TempDir()
 		run(t, "tar", "-xzf", archive, "-C", dir, "holdfast", "NOTICES.txt", "CHANGELOG.md")
 		info, err := buildinfo.ReadFile(dir + "/holdfast")
@@ -112,7 +113,7 @@ func TestArchivesContainTheBinaryAndNotices(t *testing.T) {
 
 		for _, s := range info.Settings {
 			if (s.Key == "GOOS" || s.Key == "GOARCH") && !strings.Contains(filepath.Base(archive), "_"+s.Value) {
-				t.Errorf("%s has a program for %s", archive, s.Value)
+				t.Errorf("%s contains a binary built for %s", archive, s.Value)
 			}
 		}
 
@@ -128,9 +129,9 @@ func TestArchivesContainTheBinaryAndNotices(t *testing.T) {
 	}
 }
 
-func TestTheDebianPackageInstallsRunsAndKeepsData(t *testing.T) {
+func TestDebianPackageInstallsRunsAndKeepsData(t *testing.T) {
 	t.Parallel()
-	need(t, "dpkg", "dpkg-deb", "useradd")
+	requireTools(t, "dpkg", "dpkg-deb", "useradd")
 	n := newNetwork(t)
 
 	// dpkg works in a directory of its own, and the package's scripts see a private /etc and /run.
@@ -152,16 +153,16 @@ func TestTheDebianPackageInstallsRunsAndKeepsData(t *testing.T) {
 
 		$dpkg --purge holdfast
 		test ! -e root/usr/bin/holdfast
-		test -e root/var/lib/holdfast/node.json`, glob(t, released(t, "*_"+runtime.GOARCH+".deb"))[0])
+		test -e root/var/lib/holdfast/node.json`, glob(t, releasePath(t, "*_"+runtime.GOARCH+".deb"))[0])
 }
 
-func TestSystemdAcceptsTheUnit(t *testing.T) {
-	need(t, "systemd-analyze")
+func TestSystemdUnitIsValid(t *testing.T) {
+	requireTools(t, "systemd-analyze")
 	dir := t.TempDir()
-	unit := strings.Replace(read(t, deploy+"holdfast.service"), "/usr/bin/holdfast", program(t), 1)
+	unit := strings.Replace(read(t, deploy+"holdfast.service"), "/usr/bin/holdfast", binaryPath(t), 1)
 
 	check(t, os.WriteFile(dir+"/holdfast.service", []byte(unit), 0o644))
 	if out := shell(t, dir, "systemd-analyze verify ./holdfast.service 2>&1"); strings.Contains(out, "holdfast.service") {
-		t.Errorf("got warnings:\n%s", out)
+		t.Errorf("systemd-analyze verify printed warnings:\n%s", out)
 	}
 }

@@ -11,12 +11,12 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// Examples of the SDK connect to a node on the user's machine, and a comment beginning with "Prints:" says what they
-// print. This test runs them against a real cluster and compares the output.
-func TestExamplesPrintWhatTheirCommentsSay(t *testing.T) {
+// The SDK's examples connect to a node on localhost, and a "Prints:" comment documents their output. This test turns those into
+// checked output comments with a build overlay, and runs the examples against a real cluster.
+func TestExamplesPrintDocumentedOutput(t *testing.T) {
 	testenv.Slow(t)
-	for who, quota := range map[string]uint32{"alice": 2, "bob": 10, "carol": 1000, "dave": 1000, "erin": 1000, "key-1": 1, "key-2": 1} {
-		defer cluster.Quota("of-"+who, "client", who, quota)()
+	for clientID, quota := range map[string]uint32{"alice": 2, "bob": 10, "carol": 1000, "dave": 1000, "erin": 1000, "key-1": 1, "key-2": 1} {
+		defer cluster.Quota("of-"+clientID, "client", clientID, quota)()
 	}
 
 	var overlay struct{ Replace map[string]string } // see go help build
@@ -36,24 +36,24 @@ func TestExamplesPrintWhatTheirCommentsSay(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			here := strings.NewReplacer("// Prints:", "// Output:", "127.0.0.1:7400", cluster.Addrs()[0]).Replace(string(text))
-			examples += strings.Count(here, "// Output:")
+			patched := strings.NewReplacer("// Prints:", "// Output:", "127.0.0.1:7400", cluster.Addrs()[0]).Replace(string(text))
+			examples += strings.Count(patched, "// Output:")
 			original, err := filepath.Abs(name)
 			if err != nil {
 				t.Fatal(err)
 			}
 
-			overlay.Replace[original] = write(t, here)
+			overlay.Replace[original] = writeTempFile(t, patched)
 			packages = append(packages, filepath.Dir(original))
 		}
 	}
 
-	rows, err := json.Marshal(overlay)
+	overlayJSON, err := json.Marshal(overlay)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	cmd := exec.CommandContext(t.Context(), "go", "test", "-count=1", "-vet=off", "-v", "-run=^Example", "-overlay="+write(t, string(rows)))
+	cmd := exec.CommandContext(t.Context(), "go", "test", "-count=1", "-vet=off", "-v", "-run=^Example", "-overlay="+writeTempFile(t, string(overlayJSON)))
 	cmd.Args = append(cmd.Args, packages...)
 	cmd.Dir = "../.."
 
@@ -63,8 +63,8 @@ func TestExamplesPrintWhatTheirCommentsSay(t *testing.T) {
 	}
 }
 
-// write creates a file that is deleted at the end of the test.
-func write(t *testing.T, text string) (name string) {
+// writeTempFile writes text to a file that is deleted at the end of the test, and returns its path.
+func writeTempFile(t *testing.T, text string) (name string) {
 	t.Helper()
 	name = filepath.Join(t.TempDir(), "file")
 	if err := os.WriteFile(name, []byte(text), 0o666); err != nil {

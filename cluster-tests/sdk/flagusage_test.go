@@ -20,7 +20,7 @@ func putPlainFlag(t *testing.T, f *flags.Flags, key string) {
 	}
 }
 
-func TestAClientReportsUsageWhenItIsClosed(t *testing.T) {
+func TestClientReportsFlagUsageOnClose(t *testing.T) {
 	c := cluster.ClientFor(t)
 	project := fmt.Sprint(rand.Uint64())
 	putPlainFlag(t, c.Flags(project), "f")
@@ -40,7 +40,7 @@ func TestAClientReportsUsageWhenItIsClosed(t *testing.T) {
 	})
 }
 
-func TestAnExperimentCountsUnitsOnceUntilItIsStopped(t *testing.T) {
+func TestExperimentCountsEachUnitOnceUntilStopped(t *testing.T) {
 	ctx := t.Context()
 	f := cluster.ClientFor(t).Flags(fmt.Sprint(rand.Uint64()), flags.Env("test"))
 
@@ -69,7 +69,7 @@ func TestAnExperimentCountsUnitsOnceUntilItIsStopped(t *testing.T) {
 
 	r, err := f.Results(ctx, &flags.ResultsRequest{Key: "f"})
 	if len(r.GetResults()) != 1 || r.Results[0].Exposures != 11 || r.Results[0].Conversions != 5 {
-		t.Errorf("got %v, %v, want 5 of 11", r, err)
+		t.Errorf("Results() = %v, %v, want 5 conversions of 11 exposures", r, err)
 	}
 
 	must(nil, f.DeleteExperiment(ctx, "f"))

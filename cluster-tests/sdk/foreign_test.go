@@ -16,9 +16,11 @@ import (
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 )
 
-func TestANodeAtTheAddressOfAMemberRejectsTheCallsOfAnotherCluster(t *testing.T) {
+func TestNodeRejectsRequestsForAnotherCluster(t *testing.T) {
 	foreign := holdfasttest.Start(t, 1)
-	// The configured address leads to the right cluster, and those in its map lead to the foreign one.
+
+	// The configured address leads to the right cluster. The member addresses that the client learns there lead to a foreign
+	// cluster.
 	const configured = "configured:7400"
 	targets := map[string]string{
 		configured:                 cluster.Addrs()[0],
@@ -28,6 +30,7 @@ func TestANodeAtTheAddressOfAMemberRejectsTheCallsOfAnotherCluster(t *testing.T)
 	dial := func(ctx context.Context, addr string) (net.Conn, error) {
 		return (&net.Dialer{}).DialContext(ctx, "tcp", targets[addr])
 	}
+
 	c, err := client.Dial(t.Context(), client.Config{Addrs: []string{configured}, Dial: dial, Timeout: time.Second})
 	if err != nil {
 		t.Fatal(err)
@@ -36,13 +39,13 @@ func TestANodeAtTheAddressOfAMemberRejectsTheCallsOfAnotherCluster(t *testing.T)
 
 	_, err = pb.NewFlagsClient(c.Conn()).Put(t.Context(), &pb.PutRequest{})
 	if status.Code(err) != codes.Unavailable {
-		t.Errorf("a single call: got %v, want a rejection", err)
+		t.Errorf("unary call: got %v, want Unavailable", err)
 	}
 	if _, err := c.Counters().Add(t.Context(), t.Name(), 1); err == nil {
-		t.Error("a frame was executed")
+		t.Error("Add() succeeded on a node of another cluster, want an error")
 	}
 	_, err = c.Files().Upload(t.Context(), "none", strings.NewReader("x"), 1, files.UploadOptions{})
 	if err == nil || !strings.Contains(err.Error(), "another cluster") {
-		t.Errorf("an upload: got %v, want a rejection", err)
+		t.Errorf("Upload() = %v, want an error about another cluster", err)
 	}
 }

@@ -13,29 +13,29 @@ import (
 	"github.com/holdfastdb/holdfast/client/limits"
 )
 
-func TestAllHoldersOfLeasesTogetherNeverExceedTheLimit(t *testing.T) {
+func TestLeasesAcrossClientsNeverExceedLimit(t *testing.T) {
 	admin, _ := dialCluster(t, 0)
-	q := limit(t, yearly(300))
-	const holders, callers = 3, 4
+	req := createPolicy(t, yearlyPolicy(300))
+	const numClients, goroutinesPerClient = 3, 4
 	var mu sync.Mutex
 	passed := 0
 	began := time.Now()
 
 	var running sync.WaitGroup
-	clients := make([]*client.Client, holders)
+	clients := make([]*client.Client, numClients)
 	for i := range clients {
 		clients[i], _ = dialCluster(t, 0)
-		for range callers {
+		for range goroutinesPerClient {
 			running.Go(func() {
 				for range 60 { // 720 in total
-					d, err := clients[i].Limits().Async(t.Context(), q)
+					d, err := clients[i].Limits().Async(t.Context(), req)
 					if err != nil || d.Fallback {
-						t.Errorf("%+v, %v", d, err)
+						t.Errorf("Async() = %+v, %v, want a decision without the fallback", d, err)
 						return
 					}
 
 					if !d.Allowed && d.RetryAfter <= 0 {
-						t.Errorf("denied without a time to wait: %+v", d)
+						t.Errorf("Async() = %+v, want a positive RetryAfter on denial", d)
 					}
 
 					if d.Allowed {
@@ -50,140 +50,140 @@ func TestAllHoldersOfLeasesTogetherNeverExceedTheLimit(t *testing.T) {
 	running.Wait()
 
 	if passed > 300 || passed == 0 {
-		t.Fatalf("%d passed a limit of 300", passed)
+		t.Fatalf("allowed %d requests, want 1 to 300", passed)
 	}
 
-	// Close returns unused tokens, so exactly the rest is available afterwards.
+	// Close returns unused tokens to the cluster.
 	for _, c := range clients {
 		if err := c.Close(); err != nil {
 			t.Fatal(err)
 		}
 	}
 
-	// Only the tokens of leases that expired, which takes about a second, are lost.
+	// Allowed and remaining tokens must add up to the limit, unless a lease has expired, which takes about a second.
 	took := time.Since(began)
-	if sum := passed + int(left(t, admin, q)); sum > 300 || (sum < 300 && took < 800*time.Millisecond) {
-		t.Errorf("%d passed; together with the rest that is %d of 300, after %v", passed, sum, took)
+	if sum := passed + int(remaining(t, admin, req)); sum > 300 || (sum < 300 && took < 800*time.Millisecond) {
+		t.Errorf("allowed = %d, allowed + remaining = %d after %v, want a sum of 300", passed, sum, took)
 	}
 }
 
-func TestCloseReturnsTheUnusedTokensOfALease(t *testing.T) {
+func TestCloseReturnsUnusedLeasedTokens(t *testing.T) {
 	admin, _ := dialCluster(t, 0)
-	q := limit(t, yearly(10_000))
+	req := createPolicy(t, yearlyPolicy(10_000))
 
-	// If the lease expires before the close, there is nothing to return, and the round is repeated.
+	// If the lease expires before Close, there are no tokens to return, so the attempt is repeated.
 	eventually(t, "a close in time", func() bool {
-		before := left(t, admin, q)
+		before := remaining(t, admin, req)
 		c, _ := dialCluster(t, 0)
 		began := time.Now()
 
 		for range 3 {
-			if d, err := c.Limits().Async(t.Context(), q); err != nil || !d.Allowed || d.Remaining < 3 {
-				t.Fatalf("%+v, %v", d, err)
+			if d, err := c.Limits().Async(t.Context(), req); err != nil || !d.Allowed || d.Remaining < 3 {
+				t.Fatalf("Async() = %+v, %v, want allowed with at least 3 remaining", d, err)
 			}
 		}
 
-		held := before - left(t, admin, q)
+		leased := before - remaining(t, admin, req)
 		if err := c.Close(); err != nil {
 			t.Fatal(err)
 		}
 		if time.Since(began) > 800*time.Millisecond {
 			return false
 		}
-		if gone := before - left(t, admin, q); held <= 3 || gone != 3 {
-			t.Fatalf("three tokens were used; the lease took %d, and after the close %d are missing", held, gone)
+		if consumed := before - remaining(t, admin, req); leased <= 3 || consumed != 3 {
+			t.Fatalf("leased %d tokens and consumed %d after Close, want more than 3 and exactly 3", leased, consumed)
 		}
 
 		return true
 	})
 }
 
-func TestAsyncDeniesMoreThanTheLimit(t *testing.T) {
+func TestAsyncDeniesWeightAboveLimit(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	q := limit(t, yearly(10))
-	q.Weight = 11
-	if d, err := c.Limits().Async(t.Context(), q); err != nil || d.Allowed || d.RetryAfter <= 0 || d.Fallback {
-		t.Errorf("%+v, %v", d, err)
+	req := createPolicy(t, yearlyPolicy(10))
+	req.Weight = 11
+	if d, err := c.Limits().Async(t.Context(), req); err != nil || d.Allowed || d.RetryAfter <= 0 || d.Fallback {
+		t.Errorf("Async(weight 11) = %+v, %v, want denied by the cluster", d, err)
 	}
 }
 
-// A shard leases at most half of the free tokens. A request for more than that must not be denied for this reason.
-func TestAsyncAllowsALargePartOfAnUnusedQuota(t *testing.T) {
+// A shard leases at most half of the free tokens, but a request for more than half must still be allowed if the quota covers it.
+func TestAsyncAllowsWeightAboveHalfOfQuota(t *testing.T) {
 	for _, weight := range []uint32{60, 100} {
 		t.Run(fmt.Sprint(weight), func(t *testing.T) {
 			c, _ := dialCluster(t, 0)
-			q := limit(t, yearly(100))
-			q.Weight = weight
-			if d, err := c.Limits().Async(t.Context(), q); err != nil || !d.Allowed {
-				t.Errorf("%+v, %v", d, err)
+			req := createPolicy(t, yearlyPolicy(100))
+			req.Weight = weight
+			if d, err := c.Limits().Async(t.Context(), req); err != nil || !d.Allowed {
+				t.Errorf("first Async() = %+v, %v, want allowed", d, err)
 			}
 
-			if d, err := c.Limits().Async(t.Context(), q); err != nil || d.Allowed {
-				t.Errorf("more than is left: %+v, %v", d, err)
+			if d, err := c.Limits().Async(t.Context(), req); err != nil || d.Allowed {
+				t.Errorf("second Async() = %+v, %v, want denied", d, err)
 			}
 		})
 	}
 }
 
-// Slots cannot be leased, but their policy's on_unavailable applies too.
-func TestTheFallbackAppliesToLimitsThatCannotBeLeased(t *testing.T) {
+// Concurrency slots cannot be leased, but the on_unavailable mode of their policy still applies.
+func TestFallbackAppliesToConcurrencyLimits(t *testing.T) {
 	for mode, allowed := range map[string]bool{"allow": true, "deny": false} {
 		t.Run(mode, func(t *testing.T) {
 			c, n := dialCluster(t, 300*time.Millisecond)
-			q := limit(t, &limitspb.CreatePolicyRequest{Algorithm: "concurrency", RateLimit: 1000, TimeWindow: 600, OnUnavailable: mode})
-			decided(t, c, q)
+			req := createPolicy(t, &limitspb.CreatePolicyRequest{Algorithm: "concurrency", RateLimit: 1000, TimeWindow: 600, OnUnavailable: mode})
+			awaitAllowed(t, c, req)
 
 			n.cut()
-			if d, err := c.Limits().Async(t.Context(), q); err != nil || d.Allowed != allowed || !d.Fallback {
-				t.Errorf("%+v, %v", d, err)
+			if d, err := c.Limits().Async(t.Context(), req); err != nil || d.Allowed != allowed || !d.Fallback {
+				t.Errorf("Async() = %+v, %v, want the fallback's decision", d, err)
 			}
 		})
 	}
 }
 
-// decided waits until the cluster allows a request. On a busy machine, the first attempts may exceed the client's short
-// timeout.
-func decided(t *testing.T, c *client.Client, q limits.Request) {
+// awaitAllowed waits until the cluster, not the fallback, allows req. On a busy machine, the first attempts may exceed the client's
+// short timeout.
+func awaitAllowed(t *testing.T, c *client.Client, req limits.Request) {
 	t.Helper()
 	eventually(t, "a decision by the cluster", func() bool {
-		d, err := c.Limits().Async(t.Context(), q)
+		d, err := c.Limits().Async(t.Context(), req)
 		return err == nil && d.Allowed && !d.Fallback
 	})
 }
 
-// lose makes a client learn a policy, cuts its network and waits until the fallback decides.
-func lose(t *testing.T, c *client.Client, n *network, q limits.Request) {
+// forceFallback lets the client cache the policy of req, cuts its network, and waits until the fallback makes the decisions.
+func forceFallback(t *testing.T, c *client.Client, n *network, req limits.Request) {
 	t.Helper()
-	decided(t, c, q)
+	awaitAllowed(t, c, req)
 	n.cut()
 
 	eventually(t, "the fallback decides", func() bool {
-		d, err := c.Limits().Async(t.Context(), q)
+		d, err := c.Limits().Async(t.Context(), req)
 		if err != nil {
-			t.Fatalf("the policy is known, but Async returned %v", err)
+			t.Fatalf("Async() with a cached policy = %v, want no error", err)
 		}
 		return d.Fallback
 	})
 }
 
-func TestTheFallbackOfThePolicyAppliesWhileTheClusterIsUnreachable(t *testing.T) {
+func TestFallbackAppliesWhileClusterIsUnreachable(t *testing.T) {
 	const rate = 50 // per second
 	policy := func(mode string) *limitspb.CreatePolicyRequest {
 		return &limitspb.CreatePolicyRequest{Algorithm: "fixed_window", RateLimit: rate, TimeWindow: 1, OnUnavailable: mode}
 	}
 
-	// decide counts decisions of the fallback until enough returns true.
-	decide := func(t *testing.T, c *client.Client, q limits.Request, enough func(allowed, denied int) bool) (allowed, denied int) {
+	// decide counts the fallback's decisions until enough returns true.
+	decide := func(t *testing.T, c *client.Client, req limits.Request, enough func(allowed, denied int) bool) (allowed, denied int) {
 		t.Helper()
 		eventually(t, "enough decisions", func() bool {
-			d, err := c.Limits().Async(t.Context(), q)
+			d, err := c.Limits().Async(t.Context(), req)
 			switch {
 			case err != nil || !d.Fallback:
-				t.Fatalf("got a decision without the fallback: %+v, %v", d, err)
+				t.Fatalf("Async() = %+v, %v, want the fallback's decision", d, err)
 			case d.Allowed:
 				allowed++
 			case d.RetryAfter <= 0:
-				t.Fatalf("denied without a time to wait: %+v", d)
+				t.Fatalf("Async() = %+v, want a positive RetryAfter on denial", d)
 			default:
 				denied++
 			}
@@ -195,48 +195,49 @@ func TestTheFallbackOfThePolicyAppliesWhileTheClusterIsUnreachable(t *testing.T)
 
 	t.Run("allow", func(t *testing.T) {
 		c, n := dialCluster(t, 300*time.Millisecond)
-		q := limit(t, policy("allow"))
-		lose(t, c, n, q)
+		req := createPolicy(t, policy("allow"))
+		forceFallback(t, c, n, req)
 
-		q.Weight = 10 * rate // far beyond the limit
-		if _, denied := decide(t, c, q, func(allowed, denied int) bool { return allowed+denied == 100 }); denied > 0 {
-			t.Errorf("%d of 100 denied", denied)
+		req.Weight = 10 * rate // far beyond the limit
+		if _, denied := decide(t, c, req, func(allowed, denied int) bool { return allowed+denied == 100 }); denied > 0 {
+			t.Errorf("denied %d of 100 requests, want 0", denied)
 		}
 	})
 
 	t.Run("deny", func(t *testing.T) {
 		c, n := dialCluster(t, 300*time.Millisecond)
-		q := limit(t, policy("deny"))
-		lose(t, c, n, q)
-		if allowed, _ := decide(t, c, q, func(allowed, denied int) bool { return allowed+denied == 100 }); allowed > 0 {
-			t.Errorf("%d of 100 allowed", allowed)
+		req := createPolicy(t, policy("deny"))
+		forceFallback(t, c, n, req)
+		if allowed, _ := decide(t, c, req, func(allowed, denied int) bool { return allowed+denied == 100 }); allowed > 0 {
+			t.Errorf("allowed %d of 100 requests, want 0", allowed)
 		}
 	})
 
 	t.Run("local", func(t *testing.T) {
 		c, n := dialCluster(t, 300*time.Millisecond)
-		q := limit(t, policy("local"))
+		req := createPolicy(t, policy("local"))
 		began := time.Now()
-		lose(t, c, n, q)
+		forceFallback(t, c, n, req)
 
-		// The bucket starts empty, so that the client does not use the limit twice, and fills at the policy's rate.
-		allowed, denied := decide(t, c, q, func(allowed, denied int) bool { return allowed >= 20 && denied > 0 })
-		if most := time.Since(began).Seconds()*rate + 1; float64(allowed) > most {
-			t.Errorf("%d allowed, %d denied; at that rate at most %.0f", allowed, denied, most)
+		// The local bucket fills at the policy's rate. It starts empty, because the client may already have used the cluster's
+		// tokens.
+		allowed, denied := decide(t, c, req, func(allowed, denied int) bool { return allowed >= 20 && denied > 0 })
+		if maxAllowed := time.Since(began).Seconds()*rate + 1; float64(allowed) > maxAllowed {
+			t.Errorf("allowed %d and denied %d requests, want at most %.0f allowed", allowed, denied, maxAllowed)
 		}
 	})
 }
 
-func TestTheClusterDecidesAgainWhenItIsReachable(t *testing.T) {
+func TestFallbackEndsWhenClusterIsReachable(t *testing.T) {
 	c, n := dialCluster(t, 300*time.Millisecond)
-	p := yearly(1000)
+	p := yearlyPolicy(1000)
 	p.OnUnavailable = "deny"
-	q := limit(t, p)
-	lose(t, c, n, q)
+	req := createPolicy(t, p)
+	forceFallback(t, c, n, req)
 	n.heal()
 
 	eventually(t, "a decision without the fallback", func() bool {
-		d, err := c.Limits().Async(t.Context(), q)
+		d, err := c.Limits().Async(t.Context(), req)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -245,41 +246,41 @@ func TestTheClusterDecidesAgainWhenItIsReachable(t *testing.T) {
 }
 
 // The client has never seen the policy, so it has no fallback.
-func TestAnUnreachableClusterIsAnErrorIfThePolicyIsUnknown(t *testing.T) {
+func TestAsyncFailsIfUnreachableAndPolicyNotCached(t *testing.T) {
 	c, n := dialCluster(t, 300*time.Millisecond)
-	q := limit(t, yearly(10))
+	req := createPolicy(t, yearlyPolicy(10))
 	n.cut()
 
 	eventually(t, "the error", func() bool { // the first call may still use the dying connection
-		d, err := c.Limits().Async(t.Context(), q)
+		d, err := c.Limits().Async(t.Context(), req)
 		if err == nil || d.Allowed {
-			t.Fatalf("%+v, %v", d, err)
+			t.Fatalf("Async() = %+v, %v, want an error", d, err)
 		}
 		return errors.Is(err, client.ErrUnavailable)
 	})
 
-	if _, err := c.Limits().Check(t.Context(), q); !errors.Is(err, client.ErrUnavailable) {
-		t.Errorf("check: %v", err)
+	if _, err := c.Limits().Check(t.Context(), req); !errors.Is(err, client.ErrUnavailable) {
+		t.Errorf("Check() = %v, want ErrUnavailable", err)
 	}
 }
 
-// However the wait for a lease ends, the error is one of the SDK's.
-func TestTheWaitForALeaseEndsWithAnErrorOfTheSDK(t *testing.T) {
-	q := limit(t, yearly(100))
+// Whether a deadline or Close interrupts the wait for a lease, the error must match one of the SDK's sentinel errors.
+func TestInterruptedLeaseWaitReturnsSDKError(t *testing.T) {
+	req := createPolicy(t, yearlyPolicy(100))
 	c, n := dialCluster(t, 0)
 	n.cut()
 
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
 
-	if _, err := c.Limits().Async(ctx, q); !errors.Is(err, client.ErrUnavailable) || !errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("at the caller's deadline: %v", err)
+	if _, err := c.Limits().Async(ctx, req); !errors.Is(err, client.ErrUnavailable) || !errors.Is(err, context.DeadlineExceeded) {
+		t.Errorf("Async() past its deadline = %v, want ErrUnavailable and DeadlineExceeded", err)
 	}
 
-	waited := make(chan error, 1)
+	errCh := make(chan error, 1)
 	go func() {
 		_, err := c.Limits().Async(t.Context(), limits.Request{Client: "never seen"})
-		waited <- err
+		errCh <- err
 	}()
 
 	time.Sleep(50 * time.Millisecond)
@@ -287,7 +288,7 @@ func TestTheWaitForALeaseEndsWithAnErrorOfTheSDK(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	if err := <-waited; !errors.Is(err, client.ErrClosed) {
-		t.Errorf("at Close: %v", err)
+	if err := <-errCh; !errors.Is(err, client.ErrClosed) {
+		t.Errorf("Async() interrupted by Close = %v, want ErrClosed", err)
 	}
 }

@@ -18,6 +18,7 @@ func TestLimitsStayExactWhileShardsSplit(t *testing.T) {
 	defer cluster.Quota("clients", "client", "*", quota)()
 	defer cluster.Quota("regions", "region", "*", quota)()
 	api := cluster.Client().Limits()
+
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 
@@ -25,9 +26,10 @@ func TestLimitsStayExactWhileShardsSplit(t *testing.T) {
 	var callers sync.WaitGroup
 	defer callers.Wait()
 	defer done.Store(true)
+
 	for i := range 24 {
-		q := limits.Request{Client: fmt.Sprint("c", i), Region: fmt.Sprint("r", i)}
-		reservation, err := api.Reserve(ctx, q, time.Hour)
+		req := limits.Request{Client: fmt.Sprint("c", i), Region: fmt.Sprint("r", i)}
+		reservation, err := api.Reserve(ctx, req, time.Hour)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -36,22 +38,23 @@ func TestLimitsStayExactWhileShardsSplit(t *testing.T) {
 			checks := uint32(0)
 			for last := false; !last; checks++ {
 				last = done.Load()
-				if d, err := api.Check(ctx, q); err != nil || !d.Allowed {
-					t.Errorf("%s: got %+v, %v; want allowed", q.Client, d, err)
+				if d, err := api.Check(ctx, req); err != nil || !d.Allowed {
+					t.Errorf("%s: got %+v, %v; want allowed", req.Client, d, err)
 					return
 				}
 			}
 
 			if err := reservation.Commit(ctx, 5); err != nil {
-				t.Errorf("%s: commit: %v", q.Client, err)
+				t.Errorf("%s: commit: %v", req.Client, err)
 			}
 
-			got, err := api.Status(ctx, q)
+			got, err := api.Status(ctx, req)
 			if want := checks + 5; len(got) != 2 || got[0].Used != want || got[1].Used != want {
-				t.Errorf("%s: got %+v, %v; want %d tokens used in both limits", q.Client, got, err, want)
+				t.Errorf("%s: got %+v, %v; want %d tokens used in both limits", req.Client, got, err, want)
 			}
 		})
 	}
+
 	node := cluster.Node(0).Node
 	for _, s := range node.Topology().Shards {
 		if _, err := node.Split(ctx, s.ID, "test"); err != nil {

@@ -13,286 +13,286 @@ import (
 	"github.com/holdfastdb/holdfast/client/limits"
 )
 
-// left returns the remaining quota according to Peek.
-func left(t *testing.T, c *client.Client, q limits.Request) uint32 {
+// remaining returns the remaining quota according to Peek.
+func remaining(t *testing.T, c *client.Client, req limits.Request) uint32 {
 	t.Helper()
-	d, err := c.Limits().Peek(t.Context(), q)
+	d, err := c.Limits().Peek(t.Context(), req)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return d.Remaining
 }
 
-// is reports whether an error is of a kind and contains a reason.
-func is(err, kind error, reason string) bool {
+// isErrorWith reports whether err matches kind and its message contains reason.
+func isErrorWith(err, kind error, reason string) bool {
 	return errors.Is(err, kind) && strings.Contains(err.Error(), reason)
 }
 
 func TestCheckTakesTokensUntilNoneAreLeft(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	q := limit(t, yearly(5))
-	q.Resource = "/orders"
-	d, err := c.Limits().Check(t.Context(), q)
+	req := createPolicy(t, yearlyPolicy(5))
+	req.Resource = "/orders"
+	d, err := c.Limits().Check(t.Context(), req)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if !d.Allowed || d.Remaining != 4 || d.RetryAfter != 0 || d.Policy == "" || d.ReleaseToken != "" || d.Fallback {
-		t.Errorf("the first check: %+v", d)
+		t.Errorf("first Check() = %+v, want allowed with 4 remaining", d)
 	}
 	if until := time.Until(d.ResetAt); until <= 0 || until > 366*24*time.Hour {
-		t.Errorf("ResetAt is %v", d.ResetAt)
+		t.Errorf("ResetAt = %v, want a time within the next year", d.ResetAt)
 	}
 
 	if len(d.Limits) != 1 {
-		t.Fatalf("limits %+v", d.Limits)
+		t.Fatalf("Limits = %+v, want one limit", d.Limits)
 	}
 
 	if s := d.Limits[0]; s.PolicyID != d.Policy || s.PolicyName != t.Name() || s.Scope != "client" || s.Limit != 5 ||
 		s.Remaining != 4 || s.Used != 1 || s.Window < 365*24*time.Hour || s.Denied || s.Shadow || !s.ResetAt.Equal(d.ResetAt) {
-		t.Errorf("the limit's row: %+v", s)
+		t.Errorf("Limits[0] = %+v, want the test's policy with 1 of 5 used", s)
 	}
 
-	q.Weight = 3
-	if d, err = c.Limits().Check(t.Context(), q); err != nil || !d.Allowed || d.Remaining != 1 {
-		t.Errorf("three more: %+v, %v", d, err)
+	req.Weight = 3
+	if d, err = c.Limits().Check(t.Context(), req); err != nil || !d.Allowed || d.Remaining != 1 {
+		t.Errorf("Check(weight 3) = %+v, %v, want allowed with 1 remaining", d, err)
 	}
 
 	// One token is left. A request for two is denied and takes nothing.
-	q.Weight = 2
-	if d, err = c.Limits().Check(t.Context(), q); err != nil || d.Allowed || d.RetryAfter <= 0 || len(d.Limits) != 1 || !d.Limits[0].Denied {
-		t.Errorf("too many: %+v, %v", d, err)
+	req.Weight = 2
+	if d, err = c.Limits().Check(t.Context(), req); err != nil || d.Allowed || d.RetryAfter <= 0 || len(d.Limits) != 1 || !d.Limits[0].Denied {
+		t.Errorf("Check(weight 2) = %+v, %v, want denied", d, err)
 	}
 
-	q.Weight = 0 // means 1
-	if d, err = c.Limits().Check(t.Context(), q); err != nil || !d.Allowed || d.Remaining != 0 {
-		t.Errorf("the last one: %+v, %v", d, err)
+	req.Weight = 0 // means 1
+	if d, err = c.Limits().Check(t.Context(), req); err != nil || !d.Allowed || d.Remaining != 0 {
+		t.Errorf("Check(weight 0) = %+v, %v, want allowed with 0 remaining", d, err)
 	}
 }
 
-func TestABlockedClientIsDeniedByEveryCheck(t *testing.T) {
+func TestBlockedClientIsDeniedByEveryCheck(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	q := limit(t, yearly(5))
-	if _, err := limitspb.NewPoliciesClient(c.Conn()).AssignClients(t.Context(), &limitspb.AssignClientsRequest{PolicyId: t.Name(), ClientIds: []string{q.Client}, Blocked: true}); err != nil {
+	req := createPolicy(t, yearlyPolicy(5))
+	if _, err := limitspb.NewPoliciesClient(c.Conn()).AssignClients(t.Context(), &limitspb.AssignClientsRequest{PolicyId: t.Name(), ClientIds: []string{req.Client}, Blocked: true}); err != nil {
 		t.Fatal(err)
 	}
 
 	for name, decide := range map[string]func(context.Context, limits.Request) (limits.Decision, error){
 		"check": c.Limits().Check, "async": c.Limits().Async, "peek": c.Limits().Peek,
 	} {
-		d, err := decide(t.Context(), q)
+		d, err := decide(t.Context(), req)
 		if err != nil || d.Allowed || d.RetryAfter >= 0 || d.Fallback || len(d.Limits) != 1 || d.Limits[0].Limit != 0 || !d.Limits[0].ResetAt.IsZero() {
-			t.Errorf("%s: %+v, %v", name, d, err)
+			t.Errorf("%s = %+v, %v, want a permanent denial", name, d, err)
 		}
 	}
 }
 
-func TestPeekAndStatusChangeNothing(t *testing.T) {
+func TestPeekAndStatusConsumeNoTokens(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	q := limit(t, yearly(3))
+	req := createPolicy(t, yearlyPolicy(3))
 	for range 5 {
-		d, err := c.Limits().Peek(t.Context(), q)
+		d, err := c.Limits().Peek(t.Context(), req)
 		if err != nil || !d.Allowed || d.Remaining != 3 || len(d.Limits) != 1 || d.Limits[0].Used != 0 {
-			t.Fatalf("peek: %+v, %v", d, err)
+			t.Fatalf("Peek() = %+v, %v, want 3 remaining", d, err)
 		}
 
-		states, err := c.Limits().Status(t.Context(), q)
+		states, err := c.Limits().Status(t.Context(), req)
 		if err != nil || len(states) != 1 || states[0].Remaining != 3 || states[0].Used != 0 || states[0].PolicyName != t.Name() {
-			t.Fatalf("status: %+v, %v", states, err)
+			t.Fatalf("Status() = %+v, %v, want 3 remaining", states, err)
 		}
 	}
 
-	if d, err := c.Limits().Check(t.Context(), q); err != nil || d.Remaining != 2 {
-		t.Errorf("the first check after them: %+v, %v", d, err)
+	if d, err := c.Limits().Check(t.Context(), req); err != nil || d.Remaining != 2 {
+		t.Errorf("Check() after Peek and Status = %+v, %v, want 2 remaining", d, err)
 	}
 
-	// They see what others took, and that a request for more than the rest would be denied.
-	q.Weight = 3
-	if d, err := c.Limits().Peek(t.Context(), q); err != nil || d.Allowed || d.RetryAfter <= 0 {
-		t.Errorf("peek for more than is left: %+v, %v", d, err)
+	// Peek and Status reflect the token that Check consumed.
+	req.Weight = 3
+	if d, err := c.Limits().Peek(t.Context(), req); err != nil || d.Allowed || d.RetryAfter <= 0 {
+		t.Errorf("Peek(weight 3) = %+v, %v, want denied", d, err)
 	}
 
-	if states, err := c.Limits().Status(t.Context(), q); err != nil || len(states) != 1 || states[0].Used != 1 {
-		t.Errorf("status after a check: %+v, %v", states, err)
+	if states, err := c.Limits().Status(t.Context(), req); err != nil || len(states) != 1 || states[0].Used != 1 {
+		t.Errorf("Status() after Check = %+v, %v, want 1 used", states, err)
 	}
 }
 
-func TestAClientWithoutAPolicyIsUnlimited(t *testing.T) {
+func TestClientWithoutPolicyIsUnlimited(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	q := limits.Request{Client: "nobody knows me"}
-	d, err := c.Limits().Check(t.Context(), q)
+	req := limits.Request{Client: "nobody knows me"}
+	d, err := c.Limits().Check(t.Context(), req)
 	if err != nil || !d.Allowed || d.Remaining != limits.Unlimited || d.Policy != "" || d.Limits != nil {
-		t.Errorf("check: %+v, %v", d, err)
+		t.Errorf("Check() = %+v, %v, want allowed and unlimited", d, err)
 	}
 
-	if states, err := c.Limits().Status(t.Context(), q); err != nil || len(states) != 0 {
-		t.Errorf("status: %+v, %v", states, err)
+	if states, err := c.Limits().Status(t.Context(), req); err != nil || len(states) != 0 {
+		t.Errorf("Status() = %+v, %v, want no limits", states, err)
 	}
 }
 
-func TestEveryKindOfSubjectFindsItsOwnCounter(t *testing.T) {
+func TestEachScopeHasSeparateCounter(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	policies := limitspb.NewPoliciesClient(c.Conn())
-	for scope, q := range map[string]limits.Request{
+	for scope, req := range map[string]limits.Request{
 		"api_key": {APIKey: "key-1"}, "ip": {IP: "192.0.2.1"}, "region": {Region: "eu"}, "resource": {Resource: "/only"},
 	} {
 		t.Run(scope, func(t *testing.T) {
-			p := yearly(2)
+			p := yearlyPolicy(2)
 			p.Scope = scope
-			limit(t, p)
+			createPolicy(t, p)
 
 			// Scopes other than client apply to assigned clients. Here, all clients are assigned.
 			if _, err := policies.AssignClients(t.Context(), &limitspb.AssignClientsRequest{PolicyId: p.Name, ClientIds: []string{"*"}}); err != nil {
 				t.Fatal(err)
 			}
 
-			for want := range 2 {
-				d, err := c.Limits().Check(t.Context(), q)
-				if err != nil || !d.Allowed || d.Remaining != uint32(1-want) || len(d.Limits) != 1 || d.Limits[0].Scope != scope {
-					t.Errorf("%+v, %v", d, err)
+			for i := range 2 {
+				d, err := c.Limits().Check(t.Context(), req)
+				if err != nil || !d.Allowed || d.Remaining != uint32(1-i) || len(d.Limits) != 1 || d.Limits[0].Scope != scope {
+					t.Errorf("Check() = %+v, %v, want allowed and counted in this scope", d, err)
 				}
 			}
 
-			if d, err := c.Limits().Check(t.Context(), q); err != nil || d.Allowed {
-				t.Errorf("beyond the limit: %+v, %v", d, err)
+			if d, err := c.Limits().Check(t.Context(), req); err != nil || d.Allowed {
+				t.Errorf("Check() beyond the limit = %+v, %v, want denied", d, err)
 			}
 		})
 	}
 }
 
-func TestNamedPoliciesApplyInsteadOfThoseThatMatch(t *testing.T) {
+func TestNamedPoliciesOverrideMatchingPolicies(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	q := limit(t, yearly(5))
-	other := yearly(100)
+	req := createPolicy(t, yearlyPolicy(5))
+	other := yearlyPolicy(100)
 	other.Name = t.Name() + "-other"
-	limit(t, other)
-	q.Policies = []string{other.Name}
-	d, err := c.Limits().Check(t.Context(), q)
+	createPolicy(t, other)
+	req.Policies = []string{other.Name}
+	d, err := c.Limits().Check(t.Context(), req)
 	if err != nil || d.Remaining != 99 || len(d.Limits) != 1 || d.Limits[0].PolicyName != other.Name {
-		t.Errorf("by name: %+v, %v", d, err)
+		t.Errorf("Check(policy name) = %+v, %v, want 99 remaining", d, err)
 	}
 
-	q.Policies = []string{d.Policy}
-	if d, err := c.Limits().Async(t.Context(), q); err != nil || d.Remaining != 98 || len(d.Limits) != 1 {
-		t.Errorf("by id, and asked for a leased decision: %+v, %v", d, err)
+	req.Policies = []string{d.Policy}
+	if d, err := c.Limits().Async(t.Context(), req); err != nil || d.Remaining != 98 || len(d.Limits) != 1 {
+		t.Errorf("Async(policy ID) = %+v, %v, want 98 remaining", d, err)
 	}
 
-	if states, err := c.Limits().Status(t.Context(), q); err != nil || len(states) != 1 || states[0].Used != 2 {
-		t.Errorf("status of the named policy: %+v, %v", states, err)
+	if states, err := c.Limits().Status(t.Context(), req); err != nil || len(states) != 1 || states[0].Used != 2 {
+		t.Errorf("Status() = %+v, %v, want 2 used", states, err)
 	}
-	if n := left(t, c, limits.Request{Client: q.Client}); n != 5 {
-		t.Errorf("%d left of the policy that was not named", n)
+	if n := remaining(t, c, limits.Request{Client: req.Client}); n != 5 {
+		t.Errorf("remaining quota of the policy that was not named = %d, want 5", n)
 	}
 }
 
 func TestInvalidRequestsAreRejected(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	for name, tt := range map[string]struct {
-		q    limits.Request
-		want error
-		says string
+		req         limits.Request
+		want        error
+		wantMessage string
 	}{
 		"nothing to limit": {limits.Request{}, client.ErrInvalid, "at least one of client_id"},
 		"absurd weight":    {limits.Request{Client: "a", Weight: 4_000_000_000}, client.ErrInvalid, "weight must be"},
 		"unknown policy":   {limits.Request{Client: "a", Policies: []string{"no-such-policy"}}, client.ErrNotFound, "no-such-policy"},
 	} {
 		l := c.Limits()
-		_, check := l.Check(t.Context(), tt.q)
+		_, checkErr := l.Check(t.Context(), tt.req)
 
-		_, peek := l.Peek(t.Context(), tt.q)
-		_, reserve := l.Reserve(t.Context(), tt.q, time.Minute)
-		for method, err := range map[string]error{"check": check, "peek": peek, "reserve": reserve} {
-			if !is(err, tt.want, tt.says) {
-				t.Errorf("%s, %s: %v, want %v about %q", name, method, err, tt.want, tt.says)
+		_, peekErr := l.Peek(t.Context(), tt.req)
+		_, reserveErr := l.Reserve(t.Context(), tt.req, time.Minute)
+		for method, err := range map[string]error{"check": checkErr, "peek": peekErr, "reserve": reserveErr} {
+			if !isErrorWith(err, tt.want, tt.wantMessage) {
+				t.Errorf("%s, %s: %v, want %v about %q", name, method, err, tt.want, tt.wantMessage)
 			}
 		}
 
-		if tt.q.Weight > 0 { // the other methods have no weight
+		if tt.req.Weight > 0 { // the other methods have no weight
 			continue
 		}
 
-		_, status := l.Status(t.Context(), tt.q)
-		_, reset := l.Reset(t.Context(), tt.q)
-		for method, err := range map[string]error{"status": status, "reset": reset} {
-			if !is(err, tt.want, tt.says) {
-				t.Errorf("%s, %s: %v, want %v about %q", name, method, err, tt.want, tt.says)
+		_, statusErr := l.Status(t.Context(), tt.req)
+		_, resetErr := l.Reset(t.Context(), tt.req)
+		for method, err := range map[string]error{"status": statusErr, "reset": resetErr} {
+			if !isErrorWith(err, tt.want, tt.wantMessage) {
+				t.Errorf("%s, %s: %v, want %v about %q", name, method, err, tt.want, tt.wantMessage)
 			}
 		}
 	}
 }
 
-func TestResetStartsFromAFullQuota(t *testing.T) {
+func TestResetRestoresFullQuota(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	q := limit(t, yearly(2))
+	req := createPolicy(t, yearlyPolicy(2))
 	for range 3 {
-		if _, err := c.Limits().Check(t.Context(), q); err != nil {
+		if _, err := c.Limits().Check(t.Context(), req); err != nil {
 			t.Fatal(err)
 		}
 	}
 
-	if n, err := c.Limits().Reset(t.Context(), q); err != nil || n != 1 {
-		t.Errorf("reset %d limits, %v", n, err)
+	if n, err := c.Limits().Reset(t.Context(), req); err != nil || n != 1 {
+		t.Errorf("Reset() = %d, %v, want 1 limit reset", n, err)
 	}
-	if n := left(t, c, q); n != 2 {
-		t.Errorf("%d left", n)
+	if n := remaining(t, c, req); n != 2 {
+		t.Errorf("remaining after Reset = %d, want 2", n)
 	}
 }
 
-func TestRecordedTokensAreChargedBeyondTheLimit(t *testing.T) {
+func TestRecordChargesBeyondLimit(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	q := limit(t, yearly(10))
-	if all, err := c.Limits().Record(t.Context(), q, 25); err != nil || len(all) != 1 || all[0].Used != 25 {
+	req := createPolicy(t, yearlyPolicy(10))
+	if all, err := c.Limits().Record(t.Context(), req, 25); err != nil || len(all) != 1 || all[0].Used != 25 {
 		t.Fatalf("record 25: got %+v, %v; want 25 used", all, err)
 	}
 
-	if d, err := c.Limits().Check(t.Context(), q); err != nil || d.Allowed {
+	if d, err := c.Limits().Check(t.Context(), req); err != nil || d.Allowed {
 		t.Errorf("check with 25 of 10 used: got %+v, %v; want it denied", d, err)
 	}
-	if _, err := c.Limits().Record(t.Context(), q, -20); err != nil {
+	if _, err := c.Limits().Record(t.Context(), req, -20); err != nil {
 		t.Fatal(err)
 	}
-	if n := left(t, c, q); n != 5 {
-		t.Errorf("after returning 20 of 25: %d left", n)
+	if n := remaining(t, c, req); n != 5 {
+		t.Errorf("remaining after returning 20 of 25 tokens = %d, want 5", n)
 	}
-	if _, err := c.Limits().Record(t.Context(), q, 0); !errors.Is(err, client.ErrInvalid) {
+	if _, err := c.Limits().Record(t.Context(), req, 0); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("record 0: got %v, want ErrInvalid", err)
 	}
 }
 
-func TestAReservationIsSettledAtTheActualCost(t *testing.T) {
+func TestReservationSettlesAtActualCost(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	l := c.Limits()
-	q := limit(t, yearly(100))
-	q.Weight = 40
+	req := createPolicy(t, yearlyPolicy(100))
+	req.Weight = 40
 
 	reserve := func() *limits.Reservation {
 		t.Helper()
-		r, err := l.Reserve(t.Context(), q, time.Hour)
+		r, err := l.Reserve(t.Context(), req, time.Hour)
 		if err != nil || !r.Allowed || r.ID == "" {
-			t.Fatalf("%+v, %v", r, err)
+			t.Fatalf("Reserve() = %+v, %v, want allowed with an ID", r, err)
 		}
 		return r
 	}
 
-	want := func(what string, n uint32) {
+	wantRemaining := func(what string, n uint32) {
 		t.Helper()
-		if got := left(t, c, limits.Request{Client: q.Client}); got != n {
+		if got := remaining(t, c, limits.Request{Client: req.Client}); got != n {
 			t.Errorf("%s: %d left, want %d", what, got, n)
 		}
 	}
 
 	r := reserve()
 	if until := time.Until(r.ExpiresAt); until < 59*time.Minute || until > 61*time.Minute {
-		t.Errorf("it expires in %v", until)
+		t.Errorf("reservation expires in %v, want about 1h", until)
 	}
 
-	want("reserved", 60)
+	wantRemaining("reserved", 60)
 	if err := r.Commit(t.Context(), 10); err != nil {
 		t.Fatal(err)
 	}
 
-	want("it cost less", 90)
-	if err := r.Commit(t.Context(), 10); !is(err, client.ErrNotFound, "no such reservation") {
-		t.Errorf("settled twice: %v", err)
+	wantRemaining("it cost less", 90)
+	if err := r.Commit(t.Context(), 10); !isErrorWith(err, client.ErrNotFound, "no such reservation") {
+		t.Errorf("second Commit() = %v, want ErrNotFound", err)
 	}
 
 	r = reserve()
@@ -300,9 +300,9 @@ func TestAReservationIsSettledAtTheActualCost(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	want("refunded", 90)
-	if err := r.Refund(t.Context()); !is(err, client.ErrNotFound, "no such reservation") {
-		t.Errorf("refunded twice: %v", err)
+	wantRemaining("refunded", 90)
+	if err := r.Refund(t.Context()); !isErrorWith(err, client.ErrNotFound, "no such reservation") {
+		t.Errorf("second Refund() = %v, want ErrNotFound", err)
 	}
 
 	r = reserve()
@@ -310,70 +310,70 @@ func TestAReservationIsSettledAtTheActualCost(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	want("it cost more", 20)
-	denied, err := l.Reserve(t.Context(), q, 0)
+	wantRemaining("it cost more", 20)
+	denied, err := l.Reserve(t.Context(), req, 0)
 	if err != nil || denied.Allowed || denied.ID != "" || denied.RetryAfter <= 0 {
-		t.Errorf("more than there is: %+v, %v", denied, err)
+		t.Errorf("Reserve() beyond the quota = %+v, %v, want denied", denied, err)
 	}
 
-	want("denied", 20)
+	wantRemaining("denied", 20)
 }
 
-func TestAReservationThatIsNotSettledIsRefunded(t *testing.T) {
+func TestExpiredReservationIsRefunded(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	q := limit(t, yearly(10))
-	q.Weight = 6
+	req := createPolicy(t, yearlyPolicy(10))
+	req.Weight = 6
 	began := time.Now()
-	r, err := c.Limits().Reserve(t.Context(), q, time.Millisecond) // rounded up: the unit is a second
+	r, err := c.Limits().Reserve(t.Context(), req, time.Millisecond) // rounded up: the unit is a second
 	if err != nil || !r.Allowed {
-		t.Fatalf("%+v, %v", r, err)
+		t.Fatalf("Reserve() = %+v, %v, want allowed", r, err)
 	}
 
-	eventually(t, "the refund", func() bool { return left(t, c, q) == 10 })
+	eventually(t, "the refund", func() bool { return remaining(t, c, req) == 10 })
 	if took := time.Since(began); took < 900*time.Millisecond {
 		t.Errorf("refunded after %v, want at least a second", took)
 	}
 }
 
-func TestReleaseFreesASlot(t *testing.T) {
+func TestReleaseFreesConcurrencySlot(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	l := c.Limits()
-	q := limit(t, &limitspb.CreatePolicyRequest{Algorithm: "concurrency", RateLimit: 1, TimeWindow: 600})
-	held, err := l.Check(t.Context(), q)
+	req := createPolicy(t, &limitspb.CreatePolicyRequest{Algorithm: "concurrency", RateLimit: 1, TimeWindow: 600})
+	held, err := l.Check(t.Context(), req)
 	if err != nil || !held.Allowed || held.ReleaseToken == "" {
-		t.Fatalf("%+v, %v", held, err)
+		t.Fatalf("Check() = %+v, %v, want allowed with a release token", held, err)
 	}
 
-	if d, err := l.Check(t.Context(), q); err != nil || d.Allowed || d.ReleaseToken != "" {
-		t.Errorf("while the slot is held: %+v, %v", d, err)
+	if d, err := l.Check(t.Context(), req); err != nil || d.Allowed || d.ReleaseToken != "" {
+		t.Errorf("Check() while the slot is held = %+v, %v, want denied", d, err)
 	}
-	if err := l.Release(t.Context(), q, held.ReleaseToken); err != nil {
+	if err := l.Release(t.Context(), req, held.ReleaseToken); err != nil {
 		t.Fatal(err)
 	}
 
 	// Slots cannot be leased. Async does a normal check instead, and its slot can be freed too.
-	d, err := l.Async(t.Context(), q)
+	d, err := l.Async(t.Context(), req)
 	if err != nil || !d.Allowed || d.ReleaseToken == "" {
-		t.Errorf("after the release: %+v, %v", d, err)
+		t.Errorf("Async() after Release = %+v, %v, want allowed with a release token", d, err)
 	}
 
-	if err := l.Release(t.Context(), q, d.ReleaseToken); err != nil {
+	if err := l.Release(t.Context(), req, d.ReleaseToken); err != nil {
 		t.Error(err)
 	}
-	if err := l.Release(t.Context(), q, "nonsense"); !is(err, client.ErrInvalid, "the token was not returned") {
-		t.Errorf("a token that nobody gave: %v", err)
+	if err := l.Release(t.Context(), req, "nonsense"); !isErrorWith(err, client.ErrInvalid, "the token was not returned") {
+		t.Errorf("Release(invalid token) = %v, want ErrInvalid", err)
 	}
 }
 
-// everyone creates a policy of n tokens for all clients, counted by scope.
-func everyone(t *testing.T, scope string, n uint32, shadow bool) {
+// limitAllClients creates a policy of n tokens for all clients, counted by scope.
+func limitAllClients(t *testing.T, scope string, n uint32, shadow bool) {
 	t.Helper()
-	p := yearly(n)
+	p := yearlyPolicy(n)
 	p.Name = strings.ReplaceAll(t.Name()+"/"+scope, "+", "-")
 	p.Scope = scope
 	p.Shadow = shadow
 	p.Resource = t.Name()
-	limit(t, p)
+	createPolicy(t, p)
 
 	c, _ := dialCluster(t, 0)
 	if _, err := limitspb.NewPoliciesClient(c.Conn()).AssignClients(t.Context(), &limitspb.AssignClientsRequest{PolicyId: p.Name, ClientIds: []string{"*"}}); err != nil {
@@ -381,10 +381,10 @@ func everyone(t *testing.T, scope string, n uint32, shadow bool) {
 	}
 }
 
-// used returns how many tokens are in use, by scope.
-func used(t *testing.T, c *client.Client, q limits.Request) map[string]uint32 {
+// usedByScope returns the number of used tokens in each scope.
+func usedByScope(t *testing.T, c *client.Client, req limits.Request) map[string]uint32 {
 	t.Helper()
-	states, err := c.Limits().Status(t.Context(), q)
+	states, err := c.Limits().Status(t.Context(), req)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -396,103 +396,103 @@ func used(t *testing.T, c *client.Client, q limits.Request) map[string]uint32 {
 	return all
 }
 
-// subjects returns requests of many clients. Their shards, and those of the address and the region, are the same or
-// different in all combinations.
-func subjects(t *testing.T) (list []limits.Request) {
+// multiShardRequests returns requests from eight clients that share an IP address and a region. With that many, some clients'
+// counters are in the same shard as the shared counters, and some are not.
+func multiShardRequests(t *testing.T) (list []limits.Request) {
 	for i := range 8 {
 		list = append(list, limits.Request{Client: fmt.Sprintf("%s-%d", t.Name(), i), IP: "192.0.2.7", Region: "eu", Resource: t.Name()})
 	}
 	return list
 }
 
-func TestLimitsInSeveralShardsAreTakenTogetherOrNotAtAll(t *testing.T) {
+func TestMultiShardCheckChargesAllLimitsOrNone(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	everyone(t, "client", 3, false)
-	everyone(t, "ip", 6, false)
-	everyone(t, "region", 100, false)
+	limitAllClients(t, "client", 3, false)
+	limitAllClients(t, "ip", 6, false)
+	limitAllClients(t, "region", 100, false)
 
 	allowed := make(map[string]int)
 	for range 2 {
-		for _, q := range subjects(t) {
-			d, err := c.Limits().Check(t.Context(), q)
+		for _, req := range multiShardRequests(t) {
+			d, err := c.Limits().Check(t.Context(), req)
 			if err != nil || len(d.Limits) != 3 {
-				t.Fatalf("%+v, %v", d, err)
+				t.Fatalf("Check() = %+v, %v, want 3 limits", d, err)
 			}
 			if d.Allowed {
-				allowed[q.Client]++
+				allowed[req.Client]++
 			}
 		}
 	}
 
-	for i, q := range subjects(t) {
+	for i, req := range multiShardRequests(t) {
 		want := 1 // six of the eight clients pass, once each
 		if i >= 6 {
 			want = 0
 		}
-		if got := used(t, c, q); allowed[q.Client] != want || got["client"] != uint32(want) || got["ip"] != 6 || got["region"] != 6 {
-			t.Errorf("client %d was allowed %d times; in use %v", i, allowed[q.Client], got)
+		if got := usedByScope(t, c, req); allowed[req.Client] != want || got["client"] != uint32(want) || got["ip"] != 6 || got["region"] != 6 {
+			t.Errorf("client %d: allowed %d times with usage %v, want all three limits charged only for allowed checks", i, allowed[req.Client], got)
 		}
 	}
 }
 
-func TestAShadowLimitInAnotherShardNeverDenies(t *testing.T) {
+func TestShadowLimitInAnotherShardNeverDenies(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	everyone(t, "client", 100, false)
-	everyone(t, "ip", 2, true)
+	limitAllClients(t, "client", 100, false)
+	limitAllClients(t, "ip", 2, true)
 
-	for i, q := range subjects(t) {
-		d, err := c.Limits().Check(t.Context(), q)
+	for i, req := range multiShardRequests(t) {
+		d, err := c.Limits().Check(t.Context(), req)
 		if err != nil || !d.Allowed {
-			t.Fatalf("client %d: %+v, %v", i, d, err)
+			t.Fatalf("client %d: Check() = %+v, %v, want allowed", i, d, err)
 		}
 
-		q.Weight = 5
-		r, err := c.Limits().Reserve(t.Context(), q, time.Minute)
+		req.Weight = 5
+		r, err := c.Limits().Reserve(t.Context(), req, time.Minute)
 		if err != nil || !r.Allowed {
-			t.Fatalf("client %d, reserved: %+v, %v", i, r, err)
+			t.Fatalf("client %d: Reserve() = %+v, %v, want allowed", i, r, err)
 		}
 
 		if err := r.Commit(t.Context(), 2); err != nil {
 			t.Fatalf("client %d, commit: %v", i, err)
 		}
-		if got := used(t, c, q); got["client"] != 3 || got["ip"] != uint32(min(i+1, 2)) {
-			t.Errorf("client %d: in use %v", i, got)
+		if got := usedByScope(t, c, req); got["client"] != 3 || got["ip"] != uint32(min(i+1, 2)) {
+			t.Errorf("client %d: usage = %v, want 3 for the client and at most 2 for the shadow limit", i, got)
 		}
 	}
 }
 
-func TestAReservationInSeveralShardsIsSettledInAll(t *testing.T) {
+func TestMultiShardReservationSettlesInAllShards(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	everyone(t, "client", 100, false)
-	everyone(t, "ip", 100, false)
-	everyone(t, "region", 100, false)
+	limitAllClients(t, "client", 100, false)
+	limitAllClients(t, "ip", 100, false)
+	limitAllClients(t, "region", 100, false)
 
-	for i, q := range subjects(t) {
-		q.Weight = 10
-		r, err := c.Limits().Reserve(t.Context(), q, time.Minute)
+	for i, req := range multiShardRequests(t) {
+		req.Weight = 10
+		r, err := c.Limits().Reserve(t.Context(), req, time.Minute)
 		if err != nil || !r.Allowed {
-			t.Fatalf("%+v, %v", r, err)
+			t.Fatalf("Reserve() = %+v, %v, want allowed", r, err)
 		}
 
 		if err := r.Commit(t.Context(), 4); err != nil {
 			t.Fatal(err)
 		}
-		if err := r.Commit(t.Context(), 4); !is(err, client.ErrNotFound, "no such reservation") {
-			t.Errorf("settled twice: %v", err)
+		if err := r.Commit(t.Context(), 4); !isErrorWith(err, client.ErrNotFound, "no such reservation") {
+			t.Errorf("second Commit() = %v, want ErrNotFound", err)
 		}
-		if got, all := used(t, c, q), uint32(4*(i+1)); got["client"] != 4 || got["ip"] != all || got["region"] != all {
-			t.Errorf("client %d: in use %v", i, got)
+		if got, all := usedByScope(t, c, req), uint32(4*(i+1)); got["client"] != 4 || got["ip"] != all || got["region"] != all {
+			t.Errorf("client %d: usage = %v, want 4 tokens per commit in every scope", i, got)
 		}
 	}
 }
 
 // Without a limit nothing is reserved, so there is nothing to settle.
-func TestAReservationWithoutAPolicyNeedsNoSettling(t *testing.T) {
+func TestSettlingReservationWithoutPolicyIsNoop(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	reserve := func() *limits.Reservation {
 		r, err := c.Limits().Reserve(t.Context(), limits.Request{Client: "nobody limits me"}, time.Minute)
 		if err != nil || !r.Allowed || r.ID != "" || !r.ExpiresAt.IsZero() {
-			t.Fatalf("%+v, %v", r, err)
+			t.Fatalf("Reserve() = %+v, %v, want allowed without an ID or expiry", r, err)
 		}
 		return r
 	}

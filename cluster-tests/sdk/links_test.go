@@ -48,7 +48,7 @@ func TestLinksAreCreatedResolvedChangedAndDeleted(t *testing.T) {
 	}
 }
 
-func TestLinksOfABatchAreFoundOnAllPagesAndErased(t *testing.T) {
+func TestLinksBatchCreateSearchAndErase(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	l := c.Links()
 	ctx := t.Context()

@@ -16,8 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/limits"
 )
 
-// cluster is one real cluster for all tests and examples of the package. Each test uses clients and policies of its
-// own.
+// cluster is a real cluster that all tests of the package share. Each test uses its own clients and policies.
 var cluster *holdfasttest.Cluster
 
 func TestMain(m *testing.M) {
@@ -40,9 +39,9 @@ func dialCluster(t *testing.T, timeout time.Duration) (*client.Client, *network)
 	return c, n
 }
 
-// limit creates a policy for one client, both named after the test, and returns a request of that client. It uses a
-// connection of its own, because tests may have cut theirs.
-func limit(t *testing.T, p *limitspb.CreatePolicyRequest) limits.Request {
+// createPolicy creates a policy and assigns it to one client, both named after the test unless p has a name. It returns a request
+// from that client. It opens its own connection, because the test may cut its client's network.
+func createPolicy(t *testing.T, p *limitspb.CreatePolicyRequest) limits.Request {
 	t.Helper()
 	if p.Name == "" {
 		p.Name = strings.NewReplacer("#", "-", "=", "-").Replace(t.Name())
@@ -59,7 +58,7 @@ func limit(t *testing.T, p *limitspb.CreatePolicyRequest) limits.Request {
 	}
 
 	t.Cleanup(func() {
-		// The test's context has ended. If the test runs again, it creates the policy again.
+		// Delete the policy so that the test can run again. t.Context is already canceled here.
 		if _, err := policies.DeletePolicy(context.Background(), &limitspb.DeletePolicyRequest{PolicyId: p.Name}); err != nil {
 			t.Errorf("delete the policy: %v", err)
 		}
@@ -67,8 +66,8 @@ func limit(t *testing.T, p *limitspb.CreatePolicyRequest) limits.Request {
 	return limits.Request{Client: p.Name}
 }
 
-// yearly returns a policy of n tokens in a calendar year. No tokens come back while a test runs, except at New Year.
-func yearly(n uint32) *limitspb.CreatePolicyRequest {
+// yearlyPolicy returns a policy of n tokens per calendar year, so that the quota does not refill during a test, except at New Year.
+func yearlyPolicy(n uint32) *limitspb.CreatePolicyRequest {
 	return &limitspb.CreatePolicyRequest{Algorithm: "fixed_window", RateLimit: n, Calendar: "year"}
 }
 
@@ -130,7 +129,7 @@ func eventually(t *testing.T, what string, ok func() bool) {
 	t.Helper()
 	for end := time.Now().Add(time.Minute); !ok(); time.Sleep(2 * time.Millisecond) {
 		if time.Now().After(end) {
-			t.Fatalf("not within a minute: %s", what)
+			t.Fatalf("timed out after a minute waiting for: %s", what)
 		}
 	}
 }

@@ -13,8 +13,8 @@ import (
 
 const module = "github.com/holdfastdb/holdfast"
 
-// program returns the program in README.md.
-func program(t *testing.T) string {
+// readmeProgram returns the source of the Go example in README.md.
+func readmeProgram(t *testing.T) string {
 	t.Helper()
 	text, err := os.ReadFile("../../README.md")
 	if err != nil {
@@ -29,12 +29,12 @@ func program(t *testing.T) string {
 	return "package main\n" + code
 }
 
-// server matches the packages of a node.
-var server = regexp.MustCompile(`^github.com/(hashicorp/raft|cockroachdb/pebble|holdfastdb/holdfast/(node|console|rpc|fsm|storage))(/|$)`)
+// serverPackage matches the import paths that only the server should need.
+var serverPackage = regexp.MustCompile(`^github.com/(hashicorp/raft|cockroachdb/pebble|holdfastdb/holdfast/(node|console|rpc|fsm|storage))(/|$)`)
 
-// go mod tidy also considers the tests of all packages that a program imports, and ignores the replacements in our
-// go.mod.
-func TestTheSDKDoesNotAddTheServerToItsUsersModules(t *testing.T) {
+// The test runs go mod tidy as a user would. That also resolves the test dependencies of every imported package, and ignores the
+// replace directives in our go.mod.
+func TestSDKDoesNotDependOnServerPackages(t *testing.T) {
 	testenv.Slow(t)
 	root, err := filepath.Abs("../..")
 	if err != nil {
@@ -42,7 +42,7 @@ func TestTheSDKDoesNotAddTheServerToItsUsersModules(t *testing.T) {
 	}
 
 	for name, code := range map[string]string{
-		"the program in README.md": program(t),
+		"the program in README.md": readmeProgram(t),
 		"every adapter": `package main
 
 import (
@@ -81,7 +81,7 @@ func main() {}
 			run("build", "-o", os.DevNull)
 
 			for dep := range strings.Lines(run("list", "-deps")) {
-				if dep = strings.TrimSpace(dep); server.MatchString(dep) {
+				if dep = strings.TrimSpace(dep); serverPackage.MatchString(dep) {
 					t.Errorf("the program links %s", dep)
 				}
 			}

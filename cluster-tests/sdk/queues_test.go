@@ -28,6 +28,7 @@ func itemsOf[T any](t *testing.T, list iter.Seq2[T, error]) (items []T) {
 	return items
 }
 
+// leasedTask enqueues a task and leases it.
 func leasedTask(t *testing.T, q *queues.Queues, task queues.NewTask) *queues.Task {
 	t.Helper()
 	if _, err := q.Enqueue(t.Context(), task); err != nil {
@@ -41,7 +42,7 @@ func leasedTask(t *testing.T, q *queues.Queues, task queues.NewTask) *queues.Tas
 	return tasks[0]
 }
 
-func TestQueuesSplitABatchAndKeepItsOrder(t *testing.T) {
+func TestQueuesSplitLargeBatchAndKeepOrder(t *testing.T) {
 	q, name := newQueue(t)
 	tasks := make([]queues.NewTask, 700)
 	tasks[1].Payload, tasks[2].Payload = make([]byte, 200_000), make([]byte, 1<<20)
@@ -172,7 +173,7 @@ func TestQueuesManageSchedules(t *testing.T) {
 	}
 }
 
-func TestQueuesCancelAWorkflow(t *testing.T) {
+func TestQueuesCancelWorkflow(t *testing.T) {
 	q, name := newQueue(t)
 	if _, err := q.Submit(t.Context(), name, []queues.NewTask{{Name: "a", Queue: name}}); err != nil {
 		t.Fatal(err)
@@ -188,7 +189,7 @@ func TestQueuesCancelAWorkflow(t *testing.T) {
 	})
 }
 
-func TestQueuesChangeChosenTasksAndCount(t *testing.T) {
+func TestQueuesStartJobForIDsAndCount(t *testing.T) {
 	q, name := newQueue(t)
 	ctx := t.Context()
 	all := queues.Filter{Queue: name}

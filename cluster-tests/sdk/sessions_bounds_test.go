@@ -18,23 +18,23 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
-// The SDK and the nodes enforce the same limits on sizes.
-func TestTheSDKAcceptsTheSameSizesAsTheNodes(t *testing.T) {
+// The SDK and the nodes must enforce the same size limits.
+func TestSDKAndNodesEnforceSameSizeLimits(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	service := sessionspb.NewSessionsClient(c.Conn())
-	const around = 12 // overhead of a message with one text, in bytes
+	const encodingOverhead = 12 // protobuf bytes around a single string value
 	for name, tc := range map[string]struct {
-		most  int
-		login func(text string) sessions.Login
+		maxBytes int
+		login    func(text string) sessions.Login
 	}{
 		"user":   {512, func(text string) sessions.Login { return sessions.Login{UserID: text} }},
-		"device": {2048 - around, func(text string) sessions.Login { return sessions.Login{Device: map[string]any{"a": text}} }},
-		"attributes": {16384 - around, func(text string) sessions.Login {
+		"device": {2048 - encodingOverhead, func(text string) sessions.Login { return sessions.Login{Device: map[string]any{"a": text}} }},
+		"attributes": {16384 - encodingOverhead, func(text string) sessions.Login {
 			return sessions.Login{Attributes: map[string]any{"a": text}}
 		}},
 	} {
-		for more := range 2 {
-			login := tc.login(strings.Repeat("x", tc.most+more))
+		for excess := range 2 {
+			login := tc.login(strings.Repeat("x", tc.maxBytes+excess))
 			if login.UserID == "" {
 				login.UserID = t.Name()
 			}
@@ -43,16 +43,16 @@ func TestTheSDKAcceptsTheSameSizesAsTheNodes(t *testing.T) {
 			attributes, _ := structpb.NewStruct(login.Attributes)
 			_, err := c.Sessions().Create(t.Context(), login)
 
-			_, plain := service.Create(t.Context(), &sessionspb.CreateSessionRequest{UserId: login.UserID, Device: device, Attributes: attributes})
-			if errors.Is(err, client.ErrInvalid) != (more == 1) || (status.Code(plain) == codes.InvalidArgument) != (more == 1) {
-				t.Errorf("%s, %d bytes too many: the SDK says %v, a node %v", name, more, err, plain)
+			_, nodeErr := service.Create(t.Context(), &sessionspb.CreateSessionRequest{UserId: login.UserID, Device: device, Attributes: attributes})
+			if errors.Is(err, client.ErrInvalid) != (excess == 1) || (status.Code(nodeErr) == codes.InvalidArgument) != (excess == 1) {
+				t.Errorf("%s, %d bytes over the limit: SDK error = %v, node error = %v; want both to reject only oversized values", name, excess, err, nodeErr)
 			}
 		}
 	}
 }
 
-// Concurrent logins travel in one frame.
-func TestInvalidLoginsDoNotHarmOthers(t *testing.T) {
+// Concurrent logins are batched into one frame. An invalid login must not make the others fail.
+func TestInvalidLoginsDoNotFailConcurrentLogins(t *testing.T) {
 	c, _ := dialCluster(t, 5*time.Minute)
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()

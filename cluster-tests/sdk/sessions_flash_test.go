@@ -9,7 +9,7 @@ import (
 )
 
 // The flash is gone even if the browser keeps its first cookie (gorilla/sessions#243).
-func TestAFlashIsShownOnce(t *testing.T) {
+func TestFlashMessageIsShownOnce(t *testing.T) {
 	store := gorillastore.New(cluster.ClientFor(t).Sessions().Saved(), []byte("signing key"))
 	var cookie *http.Cookie
 	for i, want := range []int{0, 1, 0} {

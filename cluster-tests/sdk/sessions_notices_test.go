@@ -44,23 +44,26 @@ func TestLogoutTokensAreValidWithEitherKey(t *testing.T) {
 		accepted.Store(token.SessionID, token.Subject)
 	}))
 	defer receiver.Close()
+
 	must := func(_ any, err error) {
 		t.Helper()
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
-	own := holdfasttest.Start(t, 1)
-	s := own.Client().Sessions()
-	ended := make(map[string]string)
-	end := func(user string) {
+
+	privateCluster := holdfasttest.Start(t, 1)
+	s := privateCluster.Client().Sessions()
+	loggedOut := make(map[string]string)
+	loginAndLogout := func(user string) {
 		login, err := s.Create(t.Context(), sessions.Login{UserID: user})
 		must(login, err)
 		must(s.Logout(t.Context(), login.Token))
-		ended[login.SessionID] = user
+		loggedOut[login.SessionID] = user
 	}
+
 	allAccepted := func() bool {
-		for id, user := range ended {
+		for id, user := range loggedOut {
 			if got, _ := accepted.Load(id); got != user {
 				return false
 			}
@@ -70,14 +73,16 @@ func TestLogoutTokensAreValidWithEitherKey(t *testing.T) {
 
 	must(s.PutReceiver(t.Context(), &sessions.PutReceiverRequest{Name: "wiki", Url: receiver.URL, Protocol: "oidc", Issuer: issuer, Audience: "wiki"}))
 	for i := range 20 {
-		end(fmt.Sprint("user-", i))
+		loginAndLogout(fmt.Sprint("user-", i))
 	}
+
 	eventually(t, "a backlog and an error", func() bool {
 		list, _ := s.Receivers(t.Context())
 		return len(list) == 1 && list[0].Backlog == 20 && list[0].LastError != ""
 	})
+
 	config := &oidc.Config{ClientID: "wiki", SupportedSigningAlgs: []string{oidc.RS256, oidc.ES256}}
-	verifier.Store(oidc.NewVerifier(issuer, oidc.NewRemoteKeySet(t.Context(), own.URL(0)+"/.well-known/jwks.json"), config))
+	verifier.Store(oidc.NewVerifier(issuer, oidc.NewRemoteKeySet(t.Context(), privateCluster.URL(0)+"/.well-known/jwks.json"), config))
 	eventually(t, "tokens signed with the generated key", allAccepted)
 
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
@@ -86,7 +91,8 @@ func TestLogoutTokensAreValidWithEitherKey(t *testing.T) {
 	must(der, err)
 	must(s.SetLogoutKey(t.Context(), &sessions.SetLogoutKeyRequest{PrivateKey: string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}))}))
 	verifier.Store(oidc.NewVerifier(issuer, &oidc.StaticKeySet{PublicKeys: []crypto.PublicKey{key.Public()}}, config))
-	end("ann")
+
+	loginAndLogout("ann")
 	eventually(t, "a token signed with the issuer's key", allAccepted)
 	must(nil, s.DeleteReceiver(t.Context(), "wiki"))
 }

@@ -10,13 +10,14 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
-func soon() time.Time { return time.Now().Add(time.Minute) }
+// inAMinute returns an expiry time for saved sessions.
+func inAMinute() time.Time { return time.Now().Add(time.Minute) }
 
-// A request that loaded a session before it ended must not restore it.
-func TestASavedSessionThatEndedCannotBeSavedAgain(t *testing.T) {
+// A request that loaded a session before it was dropped or expired must not resurrect it by saving.
+func TestSaveRejectsDroppedOrExpiredSession(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	s := c.Sessions().Saved()
-	for name, end := range map[string]func(sessions.SavedKey) error{
+	for name, invalidate := range map[string]func(sessions.SavedKey) error{
 		"dropped": func(key sessions.SavedKey) error {
 			_, err := s.Drop(t.Context(), key)
 			return err
@@ -31,32 +32,32 @@ func TestASavedSessionThatEndedCannotBeSavedAgain(t *testing.T) {
 		},
 	} {
 		key := sessions.KeyOf(name)
-		if err := errors.Join(s.Save(t.Context(), key, []byte("data"), soon()), end(key)); err != nil {
+		if err := errors.Join(s.Save(t.Context(), key, []byte("data"), inAMinute()), invalidate(key)); err != nil {
 			t.Fatal(err)
 		}
 
-		if err := s.Save(t.Context(), key, []byte("late"), soon()); !errors.Is(err, client.ErrConflict) {
+		if err := s.Save(t.Context(), key, []byte("late"), inAMinute()); !errors.Is(err, client.ErrConflict) {
 			t.Errorf("%s: got %v, want an ErrConflict", name, err)
 		}
 		if _, found, err := s.Find(t.Context(), name); err != nil || found {
-			t.Errorf("%s: found %v, %v", name, found, err)
+			t.Errorf("%s: Find() = found %v, %v, want not found", name, found, err)
 		}
 	}
 }
 
-func TestTheLargestSavedSession(t *testing.T) {
+func TestSavedSessionSizeLimit(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	s := c.Sessions().Saved()
 
-	data := bytes.Repeat([]byte{0}, 65280)
-	if err := s.Save(t.Context(), sessions.KeyOf(t.Name()), data, soon()); err != nil {
+	data := bytes.Repeat([]byte{0}, 65280) // the maximum size
+	if err := s.Save(t.Context(), sessions.KeyOf(t.Name()), data, inAMinute()); err != nil {
 		t.Fatal(err)
 	}
 
 	if got, found, err := s.Find(t.Context(), t.Name()); err != nil || !found || !bytes.Equal(got, data) {
-		t.Errorf("found %v with %d bytes, %v", found, len(got), err)
+		t.Errorf("Find() = found %v with %d bytes, %v, want the saved data", found, len(got), err)
 	}
-	if err := s.Save(t.Context(), sessions.KeyOf(t.Name()), append(data, 0), soon()); !errors.Is(err, client.ErrInvalid) {
+	if err := s.Save(t.Context(), sessions.KeyOf(t.Name()), append(data, 0), inAMinute()); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("one byte more: got %v, want an ErrInvalid", err)
 	}
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
-func TestSessionsAreSearchedWithTheSDKAndREST(t *testing.T) {
+func TestSessionSearchPagesAcrossSDKAndREST(t *testing.T) {
 	s := cluster.ClientFor(t).Sessions()
 	if _, err := s.RevokeUser(t.Context(), t.Name()); err != nil {
 		t.Fatal(err)
@@ -38,20 +38,20 @@ func TestSessionsAreSearchedWithTheSDKAndREST(t *testing.T) {
 
 // fetch returns the status and the body of a page, or 0 and an error message.
 func fetch(t *testing.T, browser *http.Client, address string) (int, string) {
-	q, err := http.NewRequestWithContext(t.Context(), http.MethodGet, address, nil)
+	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, address, nil)
 	if err != nil {
 		return 0, err.Error()
 	}
 
-	r, err := browser.Do(q)
+	resp, err := browser.Do(req)
 	if err != nil {
 		return 0, err.Error()
 	}
-	defer r.Body.Close()
+	defer resp.Body.Close()
 
-	body, err := io.ReadAll(r.Body)
+	body, err := io.ReadAll(resp.Body)
 	if err != nil {
 		return 0, err.Error()
 	}
-	return r.StatusCode, string(body)
+	return resp.StatusCode, string(body)
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
-// validate validates a token.
+// validate validates a token, and fails the test if the call returns an error.
 func validate(t *testing.T, c *client.Client, token string, options ...sessions.ValidateOption) sessions.Validation {
 	t.Helper()
 	v, err := c.Sessions().Validate(t.Context(), token, options...)
@@ -38,19 +38,19 @@ func TestCachedValidationsAreFreshAndSeeRevocations(t *testing.T) {
 	other, _ := dialCluster(t, 0)
 	login := beginSession(t, other)
 
-	const bound = 200 * time.Millisecond
-	reached := time.Now() // when the cluster last responded
+	const maxStale = 200 * time.Millisecond
+	lastResponse := time.Now() // when the cluster last responded
 	eventually(t, "a cached answer that only a ping can have kept fresh", func() bool {
 		var trace conn.Trace
-		asked := time.Now()
-		v, err := c.Sessions().Validate(conn.WithTrace(t.Context(), &trace), login.Token, sessions.MaxStale(bound))
-		if err != nil || !v.Valid || v.Age > bound {
-			t.Fatalf("%+v, %v", v, err)
+		requestedAt := time.Now()
+		v, err := c.Sessions().Validate(conn.WithTrace(t.Context(), &trace), login.Token, sessions.MaxStale(maxStale))
+		if err != nil || !v.Valid || v.Age > maxStale {
+			t.Fatalf("Validate() = %+v, %v, want valid and no older than MaxStale", v, err)
 		}
 		if trace.Shard != 0 {
-			reached = time.Now()
+			lastResponse = time.Now()
 		}
-		return asked.Sub(reached) > bound
+		return requestedAt.Sub(lastResponse) > maxStale
 	})
 
 	if _, err := other.Sessions().Revoke(t.Context(), login.SessionID); err != nil {
@@ -62,8 +62,8 @@ func TestCachedValidationsAreFreshAndSeeRevocations(t *testing.T) {
 	})
 }
 
-func TestAClientForgetsAtOnceWhatItEnds(t *testing.T) {
-	for name, end := range map[string]func(s *sessions.Sessions, login sessions.Tokens, user string) error{
+func TestClientEvictsCachedSessionOnOwnRevocation(t *testing.T) {
+	for name, invalidate := range map[string]func(s *sessions.Sessions, login sessions.Tokens, user string) error{
 		"logout": func(s *sessions.Sessions, login sessions.Tokens, _ string) error {
 			_, err := s.Logout(t.Context(), login.Token, sessions.Everywhere)
 			return err
@@ -89,10 +89,10 @@ func TestAClientForgetsAtOnceWhatItEnds(t *testing.T) {
 			c, _ := dialCluster(t, 0)
 			login := beginSession(t, c)
 			if v := validate(t, c, login.Token, sessions.MaxStale(time.Hour)); !v.Valid {
-				t.Fatalf("%+v", v)
+				t.Fatalf("Validate() = %+v, want valid", v)
 			}
 
-			if err := end(c.Sessions(), login, t.Name()); err != nil {
+			if err := invalidate(c.Sessions(), login, t.Name()); err != nil {
 				t.Fatal(err)
 			}
 			if v := validate(t, c, login.Token, sessions.MaxStale(time.Hour)); v.Valid {
@@ -102,7 +102,7 @@ func TestAClientForgetsAtOnceWhatItEnds(t *testing.T) {
 	}
 }
 
-func TestATokenInItsGraceIsNotCachedForLonger(t *testing.T) {
+func TestRefreshedTokenIsCachedOnlyForGracePeriod(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	login := beginSession(t, c)
 	if _, err := c.Sessions().Refresh(t.Context(), login.RefreshToken); err != nil {
@@ -115,7 +115,7 @@ func TestATokenInItsGraceIsNotCachedForLonger(t *testing.T) {
 	}
 }
 
-func TestAFlagCanBeCleared(t *testing.T) {
+func TestClearFlagUnflagsSession(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	s := c.Sessions()
 	login, err := s.Create(t.Context(), sessions.Login{UserID: t.Name(), IP: "192.0.2.7"})
@@ -124,42 +124,42 @@ func TestAFlagCanBeCleared(t *testing.T) {
 	}
 
 	flagged := func() bool {
-		about, err := s.Get(t.Context(), login.SessionID)
+		session, err := s.Get(t.Context(), login.SessionID)
 		if err != nil {
 			t.Fatal(err)
 		}
-		return about.Flagged
+		return session.Flagged
 	}
 
 	validate(t, c, login.Token, sessions.FromIP("203.0.113.9"))
 	eventually(t, "a use from another network is flagged", flagged)
 	if err := s.ClearFlag(t.Context(), login.SessionID); err != nil || flagged() {
-		t.Errorf("cleared: %v, %v", err, flagged())
+		t.Errorf("ClearFlag() = %v, flagged = %v, want the flag cleared", err, flagged())
 	}
 
 	if _, err := s.Revoke(t.Context(), login.SessionID); err != nil {
 		t.Fatal(err)
 	}
 	if err := s.ClearFlag(t.Context(), login.SessionID); !errors.Is(err, client.ErrNotFound) {
-		t.Errorf("for an ended session: %v", err)
+		t.Errorf("ClearFlag(revoked session) = %v, want ErrNotFound", err)
 	}
 }
 
-func TestTheRefreshGraceIsPartOfThePolicy(t *testing.T) {
+func TestPutPolicyChangesRefreshGrace(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	s := c.Sessions()
 	before, err := s.Policy(t.Context(), sessions.API)
 	if err != nil || before.RefreshGrace != 10*time.Second {
-		t.Fatalf("%+v, %v", before, err)
+		t.Fatalf("Policy() = %+v, %v, want a refresh grace of 10s", before, err)
 	}
 
 	after, err := s.PutPolicy(t.Context(), sessions.Policy{Type: sessions.API, RefreshGrace: time.Minute})
 	if err != nil || after.RefreshGrace != time.Minute || after.RefreshTimeout != before.RefreshTimeout {
-		t.Errorf("%+v, %v", after, err)
+		t.Errorf("PutPolicy() = %+v, %v, want only the refresh grace changed", after, err)
 	}
 }
 
-func TestChangesOfDifferentAttributesAllSucceed(t *testing.T) {
+func TestConcurrentAttributeChangesAllSucceed(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	other, _ := dialCluster(t, 0)
 	login := beginSession(t, c)
@@ -168,31 +168,31 @@ func TestChangesOfDifferentAttributesAllSucceed(t *testing.T) {
 	var all sync.WaitGroup
 	for i := range changes {
 		all.Go(func() {
-			by := []*client.Client{c, other}[i%2]
+			writer := []*client.Client{c, other}[i%2]
 			change := sessions.AttributeChange{Set: map[string]any{fmt.Sprint("name", i): i}}
-			if _, err := by.Sessions().SetAttributes(t.Context(), login.SessionID, change); err != nil {
+			if _, err := writer.Sessions().SetAttributes(t.Context(), login.SessionID, change); err != nil {
 				t.Errorf("change %d: %v", i, err)
 			}
 		})
 	}
 	all.Wait()
 
-	about, err := c.Sessions().Get(t.Context(), login.SessionID)
-	if err != nil || len(about.Attributes) != changes {
-		t.Errorf("%d attributes, %v", len(about.Attributes), err)
+	session, err := c.Sessions().Get(t.Context(), login.SessionID)
+	if err != nil || len(session.Attributes) != changes {
+		t.Errorf("Get() = %d attributes, %v, want one per change", len(session.Attributes), err)
 	}
 }
 
 func TestIntegersThatWouldLosePrecisionAreRejected(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	odd := map[string]any{"order": int64(1<<53 + 1)}
-	if _, err := c.Sessions().Create(t.Context(), sessions.Login{UserID: t.Name(), Attributes: odd}); !errors.Is(err, client.ErrInvalid) {
-		t.Errorf("login: %v", err)
+	imprecise := map[string]any{"order": int64(1<<53 + 1)}
+	if _, err := c.Sessions().Create(t.Context(), sessions.Login{UserID: t.Name(), Attributes: imprecise}); !errors.Is(err, client.ErrInvalid) {
+		t.Errorf("Create() = %v, want ErrInvalid", err)
 	}
 
 	login := beginSession(t, c)
-	if _, err := c.Sessions().SetAttributes(t.Context(), login.SessionID, sessions.AttributeChange{Set: odd}); !errors.Is(err, client.ErrInvalid) {
-		t.Errorf("change: %v", err)
+	if _, err := c.Sessions().SetAttributes(t.Context(), login.SessionID, sessions.AttributeChange{Set: imprecise}); !errors.Is(err, client.ErrInvalid) {
+		t.Errorf("SetAttributes() = %v, want ErrInvalid", err)
 	}
 }
 
@@ -210,40 +210,40 @@ func TestSavedSessionsAreFoundScannedAndDropped(t *testing.T) {
 		}
 
 		if b, found, err := s.Find(ctx, token); err != nil || !found || string(b) != name {
-			t.Fatalf("%q, %v, %v", b, found, err)
+			t.Fatalf("Find() = %q, %v, %v, want the saved data", b, found, err)
 		}
 	}
 
 	found := 0
 	var last sessions.SavedKey
-	for one, err := range s.Scan(ctx) {
+	for saved, err := range s.Scan(ctx) {
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		if name, mine := want[one.Key]; mine {
+		if name, ok := want[saved.Key]; ok {
 			found++
-			if string(one.Data) != name || time.Until(one.ExpiresAt) > time.Minute {
-				t.Errorf("%q until %v under the key of %q", one.Data, one.ExpiresAt, name)
+			if string(saved.Data) != name || time.Until(saved.ExpiresAt) > time.Minute {
+				t.Errorf("Scan() yielded data %q with expiry %v, want %q expiring within a minute", saved.Data, saved.ExpiresAt, name)
 			}
 		}
 
-		if string(last[:]) >= string(one.Key[:]) {
-			t.Error("the keys do not ascend")
+		if string(last[:]) >= string(saved.Key[:]) {
+			t.Error("Scan() yielded keys out of order")
 		}
-		last = one.Key
+		last = saved.Key
 	}
 
 	if found != len(want) {
-		t.Errorf("%d of %d were scanned", found, len(want))
+		t.Errorf("Scan() yielded %d saved sessions, want %d", found, len(want))
 	}
 
 	for key := range want {
-		if there, err := s.Drop(ctx, key); err != nil || !there {
-			t.Errorf("drop: found %v, %v", there, err)
+		if existed, err := s.Drop(ctx, key); err != nil || !existed {
+			t.Errorf("Drop() = %v, %v, want true", existed, err)
 		}
-		if there, err := s.Drop(ctx, key); err != nil || there {
-			t.Errorf("second drop: found %v, %v", there, err)
+		if existed, err := s.Drop(ctx, key); err != nil || existed {
+			t.Errorf("second Drop() = %v, %v, want false", existed, err)
 		}
 	}
 }
@@ -253,7 +253,7 @@ func TestSessionPoliciesAreReadAndChanged(t *testing.T) {
 	s := c.Sessions()
 	p, err := s.Policy(t.Context(), sessions.Mobile)
 	if err != nil || p.AbsoluteTimeout != 7*24*time.Hour || p.MaxSessions != sessions.NoLimit || p.OnDeviceChange != sessions.RiskStepUp {
-		t.Fatalf("%+v, %v", p, err)
+		t.Fatalf("Policy(Mobile) = %+v, %v, want the defaults", p, err)
 	}
 
 	before := p.Revision
@@ -262,26 +262,26 @@ func TestSessionPoliciesAreReadAndChanged(t *testing.T) {
 		OnTwoNetworks: sessions.RiskFlag, Revision: before,
 	})
 	if err != nil || put.OnTwoNetworks != sessions.RiskFlag || put.OnNetworkChange != sessions.RiskIgnore || put.Revision != before+1 || put.IdleTimeout != sessions.NoIdleTimeout || put.MaxDevices != 5 || put.AbsoluteTimeout != p.AbsoluteTimeout {
-		t.Fatalf("%+v, %v", put, err)
+		t.Fatalf("PutPolicy() = %+v, %v, want the given fields changed and the others kept", put, err)
 	}
 
 	put.IdleTimeout = 24 * time.Hour
 	put.MaxDevices = sessions.NoLimit
 	put.OnTwoNetworks = sessions.RiskIgnore
 	if put, err = s.PutPolicy(t.Context(), put); err != nil || put.MaxDevices != sessions.NoLimit || put.IdleTimeout != 24*time.Hour {
-		t.Errorf("read, changed and written back: %+v, %v", put, err)
+		t.Errorf("PutPolicy(modified result) = %+v, %v, want the modifications applied", put, err)
 	}
 
 	put.Revision--
 	if _, err := s.PutPolicy(t.Context(), put); !errors.Is(err, client.ErrConflict) {
-		t.Errorf("from an older revision: %v", err)
+		t.Errorf("PutPolicy(stale revision) = %v, want ErrConflict", err)
 	}
 
 	if _, err := s.Policy(t.Context(), "desk"); !errors.Is(err, client.ErrNotFound) {
-		t.Errorf("an unknown type: %v", err)
+		t.Errorf("Policy(unknown type) = %v, want ErrNotFound", err)
 	}
 	if _, err := s.PutPolicy(t.Context(), sessions.Policy{Type: "desk"}); !errors.Is(err, client.ErrInvalid) {
-		t.Errorf("an unknown type: %v", err)
+		t.Errorf("PutPolicy(unknown type) = %v, want ErrInvalid", err)
 	}
 }
 
@@ -295,40 +295,40 @@ func TestRevokeMatchingEndsAndCountsSessions(t *testing.T) {
 
 	before, err := s.Stats(t.Context())
 	if err != nil || before.Active[sessions.API] < 1 || before.Created[sessions.API] < 1 {
-		t.Fatalf("%+v, %v", before, err)
+		t.Fatalf("Stats() = %+v, %v, want an active API session", before, err)
 	}
 
-	for _, dry := range []bool{true, false} {
+	for _, dryRun := range []bool{true, false} {
 		var last sessions.Sweep
-		for at, err := range s.RevokeMatching(t.Context(), sessions.Filter{Device: t.Name(), DryRun: dry}) {
+		for progress, err := range s.RevokeMatching(t.Context(), sessions.Filter{Device: t.Name(), DryRun: dryRun}) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			last = at
+			last = progress
 		}
 
 		if last.Matched != 1 || last.Percent != 100 || last.Next != "" {
-			t.Errorf("dry %v: %+v", dry, last)
+			t.Errorf("RevokeMatching(DryRun: %v) ended with %+v, want complete with 1 match", dryRun, last)
 		}
-		if v := validate(t, c, login.Token); v.Valid != dry {
-			t.Errorf("dry %v: %+v", dry, v)
+		if v := validate(t, c, login.Token); v.Valid != dryRun {
+			t.Errorf("after RevokeMatching(DryRun: %v): Validate() = %+v, want valid only after a dry run", dryRun, v)
 		}
 	}
 
 	after, err := s.Stats(t.Context())
 	if err != nil || after.Ended[sessions.EndedRevoked] <= before.Ended[sessions.EndedRevoked] {
-		t.Errorf("%+v, %v", after, err)
+		t.Errorf("Stats() = %+v, %v, want more revoked sessions than before", after, err)
 	}
 
 	for _, err := range s.RevokeMatching(t.Context(), sessions.Filter{}) {
 		if !errors.Is(err, client.ErrInvalid) {
-			t.Errorf("without a condition: %v", err)
+			t.Errorf("RevokeMatching(empty filter) = %v, want ErrInvalid", err)
 		}
 	}
 }
 
-// watched runs a watch until the test ends. next returns its next event, or false if there is none within a minute.
-func watched(t *testing.T, c *client.Client) (next func() (sessions.Event, bool)) {
+// startWatch runs a watch until the test ends. next returns the next event, or false if there is none within a minute.
+func startWatch(t *testing.T, c *client.Client) (next func() (sessions.Event, bool)) {
 	t.Helper()
 	ctx, stop := context.WithCancel(t.Context())
 
@@ -356,13 +356,13 @@ func watched(t *testing.T, c *client.Client) (next func() (sessions.Event, bool)
 	}
 }
 
-func TestAWatchReceivesStartsAndEndsOfSessions(t *testing.T) {
+func TestWatchReceivesCreatedAndEndedEvents(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	next := watched(t, c)
+	next := startWatch(t, c)
 	for followed := map[uint32]bool{}; len(followed) < 2; {
 		e, ok := next()
 		if !ok {
-			t.Fatalf("followed: %v", followed)
+			t.Fatalf("timed out with the watch following shards %v, want 2 shards", followed)
 		}
 		if e.Kind == sessions.EventFollowed { // a shard may first be reported as lost
 			followed[e.Shard] = true

@@ -17,13 +17,13 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// jobSize is the highest value of --beanstalk-job-size.
-const jobSize = 200_000
+// maxJobSize is the highest value of --beanstalk-job-size.
+const maxJobSize = 200_000
 
 // startDev starts three nodes in one process and returns the beanstalk address from the ready line.
 func startDev(t *testing.T, program, dir string) (addr string, stop func()) {
 	cmd := exec.CommandContext(t.Context(), program, "dev", "--nodes", "3", "--shards", "3", "--data", dir,
-		"--grpc", anyPort, "--http", anyPort, "--beanstalk", anyPort, "--beanstalk-job-size", fmt.Sprint(jobSize))
+		"--grpc", anyPort, "--http", anyPort, "--beanstalk", anyPort, "--beanstalk-job-size", fmt.Sprint(maxJobSize))
 	cmd.Stderr = t.Output()
 	out, err := cmd.StdoutPipe()
 	must(t, err)
@@ -33,7 +33,7 @@ func startDev(t *testing.T, program, dir string) (addr string, stop func()) {
 	line, err := bufio.NewReader(out).ReadString('\n')
 	_, addr, found := strings.Cut(strings.TrimSpace(line), " beanstalk=")
 	if !found {
-		t.Fatalf("got %q, %v; want a ready line with the address", line, err)
+		t.Fatalf("ready line = %q, %v; want a beanstalk address", line, err)
 	}
 
 	return addr, func() {
@@ -60,7 +60,7 @@ func TestBeanstalk(t *testing.T) {
 	program := build(t)
 	dir := t.TempDir()
 	addr, stop := startDev(t, program, dir)
-	t.Run("same replies as beanstalkd", func(t *testing.T) { compareWithBeanstalkd(t, addr) }) // first: it compares counters
+	t.Run("same replies as beanstalkd", func(t *testing.T) { compareWithBeanstalkd(t, addr) }) // must run first, because it compares server-wide counters
 	t.Run("go-beanstalk", func(t *testing.T) { useGoBeanstalk(t, addr) })
 	t.Run("jackd", func(t *testing.T) {
 		testenv.NeedProgram(t, "npm")
@@ -70,6 +70,7 @@ func TestBeanstalk(t *testing.T) {
 		run(t, into, "node", "client.cjs", fmt.Sprint(portOf(addr)))
 	})
 
+	// A reservation must not outlive a restart.
 	c := dialBeanstalk(t, addr)
 	id, err := c.Put([]byte("x"), 0, 0, time.Hour)
 	must(t, err)
@@ -91,26 +92,26 @@ func useGoBeanstalk(t *testing.T, addr string) {
 		t.Errorf("empty tubes: got %v, want a timeout", err)
 	}
 
-	body := bytes.Repeat([]byte("\x00\xff\r\n"), jobSize/4)
+	body := bytes.Repeat([]byte("\x00\xff\r\n"), maxJobSize/4)
 	id, err := tube.Put(body, 7, 0, time.Hour)
 	must(t, err)
 
-	isJob := func(gotID uint64, got []byte, err error) {
+	wantJob := func(gotID uint64, got []byte, err error) {
 		t.Helper()
 		if err != nil || gotID != id || !bytes.Equal(got, body) {
 			t.Fatalf("got job %d with %d bytes, %v; want job %d as it was put", gotID, len(got), err, id)
 		}
 	}
 
-	isJob(watched.Reserve(time.Minute))
+	wantJob(watched.Reserve(time.Minute))
 	must(t, worker.Touch(id))
 	must(t, worker.Release(id, 8, time.Hour))
-	isJob(tube.PeekDelayed())
+	wantJob(tube.PeekDelayed())
 	must(t, producer.KickJob(id))
-	isJob(watched.Reserve(time.Minute))
+	wantJob(watched.Reserve(time.Minute))
 	must(t, worker.Bury(id, 9))
 
-	isJob(tube.PeekBuried())
+	wantJob(tube.PeekBuried())
 	if n, err := tube.Kick(10); n != 1 {
 		t.Errorf("kicked %d jobs, %v; want 1", n, err)
 	}

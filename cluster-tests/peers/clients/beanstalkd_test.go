@@ -25,8 +25,8 @@ const sequenceLength, connections = 500, 3
 var (
 	jobNumber = regexp.MustCompile(`#\d+`)
 	jobID     = regexp.MustCompile(`(?m)^(INSERTED|RESERVED|FOUND|id:) (\d+)\b`)
-	// variable matches the values that depend on the clock or the process.
-	variable = regexp.MustCompile(`(?m)^(age|time-left|pause-time-left|pid|version|rusage-.time|uptime|binlog-max-size|hostname|os|platform): .*|^id: \w{16}$`)
+	// volatileStats matches the statistics that depend on the clock or the process.
+	volatileStats = regexp.MustCompile(`(?m)^(age|time-left|pause-time-left|pid|version|rusage-.time|uptime|binlog-max-size|hostname|os|platform): .*|^id: \w{16}$`)
 )
 
 func startBeanstalkd(t *testing.T) (addr string) {
@@ -35,7 +35,7 @@ func startBeanstalkd(t *testing.T) (addr string) {
 		testenv.Missing(t, "beanstalkd 1.12")
 	}
 
-	cmd := exec.CommandContext(t.Context(), "beanstalkd", "-l", "127.0.0.1", "-p", "0", "-V", "-z", fmt.Sprint(jobSize))
+	cmd := exec.CommandContext(t.Context(), "beanstalkd", "-l", "127.0.0.1", "-p", "0", "-V", "-z", fmt.Sprint(maxJobSize))
 	out, err := cmd.StdoutPipe()
 	must(t, err)
 	must(t, cmd.Start())
@@ -52,15 +52,16 @@ func startBeanstalkd(t *testing.T) (addr string) {
 	return ""
 }
 
-// side is one of the two servers. In its commands and replies, #n stands for the id of the job that was put n-th.
-type side struct {
+// beanstalkServer is one of the two servers under comparison. Job IDs differ between them, so commands and replies use #n for the ID
+// of the n-th job that was put.
+type beanstalkServer struct {
 	t          *testing.T
 	addr, tube string
 	conns      [connections]*net.TCPConn
 	ids        []string
 }
 
-func (s *side) connect(i int) {
+func (s *beanstalkServer) connect(i int) {
 	c, err := net.Dial("tcp", s.addr)
 	for begin := time.Now(); err != nil && time.Since(begin) < time.Minute; { // beanstalkd prints its address before it listens
 		time.Sleep(10 * time.Millisecond)
@@ -73,7 +74,7 @@ func (s *side) connect(i int) {
 }
 
 // hangUp closes a connection and waits until the server has noticed.
-func (s *side) hangUp(i int) {
+func (s *beanstalkServer) hangUp(i int) {
 	must(s.t, s.conns[i].SetDeadline(time.Now().Add(time.Minute)))
 	must(s.t, s.conns[i].CloseWrite())
 	_, err := io.ReadAll(s.conns[i])
@@ -81,8 +82,9 @@ func (s *side) hangUp(i int) {
 	must(s.t, s.conns[i].Close())
 }
 
-// send returns all replies to the text. Malformed text can have several, so two further commands mark the end.
-func (s *side) send(i int, text string) string {
+// send sends text on connection i and returns all replies. Malformed text can produce several replies, so send appends two use
+// commands whose replies mark the end.
+func (s *beanstalkServer) send(i int, text string) string {
 	text = jobNumber.ReplaceAllStringFunc(text, func(number string) string {
 		if n, _ := strconv.Atoi(number[1:]); n < len(s.ids) {
 			return s.ids[n]
@@ -119,31 +121,32 @@ func (s *side) send(i int, text string) string {
 	})
 }
 
-func (s *side) readYAML(in io.Reader, size int) string {
+// readYAML reads a YAML reply of size bytes and normalizes it: volatile values are removed and lists are sorted.
+func (s *beanstalkServer) readYAML(in io.Reader, size int) string {
 	body := make([]byte, size+2)
 	if _, err := io.ReadFull(in, body); err != nil || string(body[size:]) != "\r\n" {
 		s.t.Fatalf("got %q, %v; want %d bytes and CRLF", body, err, size)
 	}
 
-	lines := strings.SplitAfter(variable.ReplaceAllString(string(body), "$1"), "\n")
+	lines := strings.SplitAfter(volatileStats.ReplaceAllString(string(body), "$1"), "\n")
 	if strings.HasPrefix(lines[1], "- ") {
 		slices.Sort(lines)
 	}
 	return strings.Join(lines, "")
 }
 
-// commander generates random commands whose replies do not depend on timing: no reserve blocks, and no timeout expires.
-type commander struct {
+// commandGenerator generates random commands whose replies do not depend on timing: no reserve blocks, and no timeout expires.
+type commandGenerator struct {
 	*rand.Rand
 	tube     string
 	jobs     int
-	reserved [connections]int // the job that each connection has reserved last
-	delays   []int            // all different, so that the order of delayed jobs is certain
+	reserved [connections]int // per connection: the most recently reserved job
+	delays   []int            // distinct, so that the order of delayed jobs is deterministic
 }
 
-func (c *commander) pick(choices ...string) string { return choices[c.IntN(len(choices))] }
+func (c *commandGenerator) pick(choices ...string) string { return choices[c.IntN(len(choices))] }
 
-func (c *commander) next(step, conn int) string {
+func (c *commandGenerator) next(step, conn int) string {
 	job := fmt.Sprint("#", []int{c.reserved[conn], c.reserved[conn], max(c.jobs-c.IntN(4), 0), c.IntN(c.jobs + 1)}[c.IntN(4)])
 	priority := c.pick("0", "1", "1", "5", "1023", "1024", "4294967295")
 	delay := c.pick("0", "0", fmt.Sprint(3600*(1+c.delays[step])))
@@ -169,10 +172,10 @@ func (c *commander) next(step, conn int) string {
 	return c.malformed(job)
 }
 
-func (c *commander) malformed(job string) string {
+func (c *commandGenerator) malformed(job string) string {
 	if c.IntN(3) == 0 {
 		return c.pick("put", "put 1 0 3600", "put 1 0 3600 1 \r\nx", "put  1  0  3600  01\r\nx", "put 1 0 3600 1\r\nxyz", "put 1 0 3600 -1",
-			"put 4294967296 0 3600 1\r\nx", fmt.Sprintf("put 1 0 3600 %d?\r\n%s", jobSize+1, strings.Repeat("z", jobSize+1)),
+			"put 4294967296 0 3600 1\r\nx", fmt.Sprintf("put 1 0 3600 %d?\r\n%s", maxJobSize+1, strings.Repeat("z", maxJobSize+1)),
 			"reserve ", "reserve-with-timeout", "reserve-with-timeout x", "reserve-with-timeout 0 1", "reserve-with-timeout 99999999999999999999",
 			"use "+strings.Repeat("n", 201), strings.Repeat("l", 222), strings.Repeat("l", 300), strings.Repeat("l", 5000), "stats\nstats",
 			"pause-tube", "pause-tube "+c.tube, "pause-tube  "+c.tube+"  0", "delete "+job+" ", "peek  0"+job, "bury "+job, "release "+job+" 1")
@@ -191,7 +194,7 @@ func compareWithBeanstalkd(t *testing.T, addr string) {
 	seen := make(map[string]int)
 	for seed := range *sequences {
 		tube := fmt.Sprint("tube", seed)
-		compareSequence(t, uint64(seed), &side{t: t, addr: addr, tube: tube}, &side{t: t, addr: reference, tube: tube}, seen)
+		compareSequence(t, uint64(seed), &beanstalkServer{t: t, addr: addr, tube: tube}, &beanstalkServer{t: t, addr: reference, tube: tube}, seen)
 	}
 
 	t.Log("replies:", seen)
@@ -202,25 +205,26 @@ func compareWithBeanstalkd(t *testing.T, addr string) {
 	}
 }
 
-func compareSequence(t *testing.T, seed uint64, holdfast, reference *side, seen map[string]int) {
+// compareSequence sends the same random commands to both servers and compares the replies. It counts the reply kinds in seen.
+func compareSequence(t *testing.T, seed uint64, holdfast, reference *beanstalkServer, seen map[string]int) {
 	random := rand.New(rand.NewPCG(seed, 0))
-	c := commander{Rand: random, tube: holdfast.tube, delays: random.Perm(sequenceLength)}
+	c := commandGenerator{Rand: random, tube: holdfast.tube, delays: random.Perm(sequenceLength)}
 
-	both := func(f func(*side, int), conn int) {
+	both := func(f func(*beanstalkServer, int), conn int) {
 		f(holdfast, conn)
 		f(reference, conn)
 	}
 
 	for conn := range connections {
-		both((*side).connect, conn)
+		both((*beanstalkServer).connect, conn)
 	}
 
 	var history []string
 	for step := range sequenceLength {
 		conn := c.IntN(connections)
 		if c.IntN(40) == 0 {
-			both((*side).hangUp, conn)
-			both((*side).connect, conn)
+			both((*beanstalkServer).hangUp, conn)
+			both((*beanstalkServer).connect, conn)
 			history = append(history, fmt.Sprintf("%d reconnects", conn))
 		}
 
@@ -239,6 +243,6 @@ func compareSequence(t *testing.T, seed uint64, holdfast, reference *side, seen 
 	}
 
 	for conn := range connections {
-		both((*side).hangUp, conn)
+		both((*beanstalkServer).hangUp, conn)
 	}
 }

@@ -1,5 +1,5 @@
-// Package clients tests OpenFeature's providers, clients of beanstalkd, and the queries of alerts and dashboards against
-// real processes.
+// Package clients runs third-party clients and tools against real Holdfast processes: OpenFeature providers, beanstalkd, SQS, tus
+// and Segment clients, Prometheus, DuckDB and others. It also checks the queries of the shipped alerts and dashboards.
 package clients
 
 import (
@@ -14,10 +14,10 @@ import (
 	"time"
 )
 
-// expect returns an error for each client whose result differs from the expected one.
-func expect(clients []client, flag, user string, fallback any, want answer) (err error) {
+// expect evaluates a flag with each client, and returns an error for every result that differs from want.
+func expect(clients []client, flag, user string, fallback any, want evalResult) (err error) {
 	for _, c := range clients {
-		if got := c.ask(flag, user, fallback); got != want {
+		if got := c.evaluate(flag, user, fallback); got != want {
 			err = errors.Join(err, fmt.Errorf("%s, %s for %s: got %+v, want %+v", c.name, flag, user, got, want))
 		}
 	}
@@ -33,10 +33,12 @@ func TestRealClients(t *testing.T) {
 	nodes := startCluster(t)
 	victim := nodes[0]
 	survivor := nodes[1]
+
 	document, err := os.ReadFile("testdata/flags.json")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	write := func(t *testing.T, path string, body map[string]string) {
 		eventually(t, path, func() error { return survivor.call(http.MethodPost, "/api/v1/"+path+"?env=prod", body, new(any)) })
 	}
@@ -45,13 +47,14 @@ func TestRealClients(t *testing.T) {
 	}
 	apply(t)
 
-	balancer := &node{GRPC: balance(t, victim.GRPC, nodes[2].GRPC), HTTP: balance(t, victim.HTTP, nodes[2].HTTP)}
+	balancer := &node{GRPC: startBalancer(t, victim.GRPC, nodes[2].GRPC), HTTP: startBalancer(t, victim.HTTP, nodes[2].HTTP)}
 	direct := slices.Concat(goClients(t, survivor), nodeClients(t, packages, survivor))
 	balanced := slices.Concat(goClients(t, balancer), nodeClients(t, packages, balancer))
 	all := slices.Concat(direct, balanced)
+
 	converge := func(t *testing.T, flag, user string, fallback any, want string) {
 		t.Helper()
-		eventually(t, "wait for all clients", func() error { return expect(all, flag, user, fallback, answer{Value: want}) })
+		eventually(t, "wait for all clients", func() error { return expect(all, flag, user, fallback, evalResult{Value: want}) })
 	}
 	converge(t, "banner", "ann", "", `"first"`)
 
@@ -62,7 +65,7 @@ func TestRealClients(t *testing.T) {
 		converge(t, "beta", "eve", false, "true")
 	})
 	t.Run("no evaluation fails while another node is killed", func(t *testing.T) {
-		defer keepAsking(t, direct)()
+		defer keepEvaluating(t, direct)()
 		victim.kill()
 		apply(t, "first", "third") // succeeds once the others have a leader
 	})
@@ -77,7 +80,7 @@ func TestRealClients(t *testing.T) {
 		converge(t, "child", "ann", true, "false")
 	})
 	t.Run("the last node answers without a leader", func(t *testing.T) {
-		defer keepAsking(t, direct)()
+		defer keepEvaluating(t, direct)()
 		nodes[2].kill()
 
 		eventually(t, "wait for the loss of the leader", func() error {
@@ -89,21 +92,22 @@ func TestRealClients(t *testing.T) {
 	})
 }
 
-// keepAsking evaluates a flag that providers do not cache, until stop is called and once more.
-func keepAsking(t *testing.T, clients []client) (stop func()) {
+// keepEvaluating repeatedly evaluates a flag that providers do not cache. stop evaluates it one last time, and fails the test if any
+// result was wrong.
+func keepEvaluating(t *testing.T, clients []client) (stop func()) {
 	stopping := make(chan struct{})
 	result := make(chan error)
-	ask := func() error { return expect(clients, "beta", "ann", false, answer{Value: "true"}) }
+	evaluate := func() error { return expect(clients, "beta", "ann", false, evalResult{Value: "true"}) }
 	go func() {
 		for {
 			select {
 			case <-stopping:
-				result <- ask()
+				result <- evaluate()
 				return
 			case <-time.After(10 * time.Millisecond):
 			}
 
-			if err := ask(); err != nil {
+			if err := evaluate(); err != nil {
 				result <- err
 				return
 			}
@@ -120,22 +124,22 @@ func keepAsking(t *testing.T, clients []client) (stop func()) {
 
 func checkValues(t *testing.T, clients []client) {
 	err := errors.Join(
-		expect(clients, "base", "ann", false, answer{Value: "true"}),
-		expect(clients, "child", "ann", false, answer{Value: "true"}),
-		expect(clients, "beta", "ann", false, answer{Value: "true"}),
-		expect(clients, "beta", "bob", true, answer{Value: "false"}),
-		expect(clients, "rolled", "bob", false, answer{Value: "true"}),
-		expect(clients, "size", "ann", 9, answer{Value: "0"}),
-		expect(clients, "ratio", "ann", 9.5, answer{Value: "0.5"}),
-		expect(clients, "theme", "ann", map[string]any{}, answer{Value: `{"shades":[1,2]}`}),
-		expect(clients, "missing", "ann", true, answer{"true", "FLAG_NOT_FOUND"}),
-		expect(clients, "beta", "ann", "text", answer{`"text"`, "TYPE_MISMATCH"}),
+		expect(clients, "base", "ann", false, evalResult{Value: "true"}),
+		expect(clients, "child", "ann", false, evalResult{Value: "true"}),
+		expect(clients, "beta", "ann", false, evalResult{Value: "true"}),
+		expect(clients, "beta", "bob", true, evalResult{Value: "false"}),
+		expect(clients, "rolled", "bob", false, evalResult{Value: "true"}),
+		expect(clients, "size", "ann", 9, evalResult{Value: "0"}),
+		expect(clients, "ratio", "ann", 9.5, evalResult{Value: "0.5"}),
+		expect(clients, "theme", "ann", map[string]any{}, evalResult{Value: `{"shades":[1,2]}`}),
+		expect(clients, "missing", "ann", true, evalResult{"true", "FLAG_NOT_FOUND"}),
+		expect(clients, "beta", "ann", "text", evalResult{`"text"`, "TYPE_MISMATCH"}),
 	)
 
 	// A disabled flag returns the application's default, and is not an error (open-feature/java-sdk-contrib#1850).
 	for _, fallback := range []bool{true, false} {
 		for _, c := range clients {
-			want := answer{Value: strconv.FormatBool(fallback)}
+			want := evalResult{Value: strconv.FormatBool(fallback)}
 			if c.name == "Node ofrep" { // this version does not support responses without a value
 				want.Code = "GENERAL"
 			}
@@ -146,7 +150,7 @@ func checkValues(t *testing.T, clients []client) {
 	// In in-process mode, the Node.js provider uses the fractional split of flagd 0.15.
 	for i := range 10 {
 		user := "user" + strconv.Itoa(i)
-		want := answer{Value: clients[0].ask("split", user, "").Value}
+		want := evalResult{Value: clients[0].evaluate("split", user, "").Value}
 		err = errors.Join(err, expect(without(clients, "Node in-process"), "split", user, "", want))
 	}
 

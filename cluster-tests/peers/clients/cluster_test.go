@@ -25,7 +25,7 @@ const anyPort = "127.0.0.1:0"
 type node struct {
 	GRPC, HTTP, Gossip string
 	cmd                *exec.Cmd
-	log                string // its path
+	log                string // path of the log file
 }
 
 func (n *node) kill() {
@@ -71,7 +71,7 @@ func build(t *testing.T) (program string) {
 	return program
 }
 
-// startCluster starts three processes and waits until the cluster can lose one.
+// startCluster starts three nodes and waits until the cluster is healthy, so that it tolerates the loss of one node.
 func startCluster(t *testing.T, flags ...string) []*node {
 	program := build(t)
 	first := startNode(t, program, "n1", append([]string{"--bootstrap", "--shards", "1"}, flags...)...)
@@ -97,7 +97,7 @@ func awaitHealth(t *testing.T, at *node, size int) {
 	})
 }
 
-// address returns the address of a listener from the line that the node has printed when it was first ready.
+// address returns the address of a listener, taken from the first ready line in the node's log.
 func (n *node) address(t *testing.T, listener string) string {
 	var found [][]byte
 	eventually(t, "find the address of --"+listener, func() error {
@@ -119,7 +119,7 @@ func (n *node) restart(t *testing.T, flags ...string) {
 	must(t, n.cmd.Start())
 }
 
-func startNode(t *testing.T, program, name string, join ...string) *node {
+func startNode(t *testing.T, program, name string, flags ...string) *node {
 	dir := t.TempDir()
 	log, err := os.Create(filepath.Join(dir, "log"))
 	if err != nil {
@@ -130,7 +130,7 @@ func startNode(t *testing.T, program, name string, join ...string) *node {
 	n := &node{cmd: exec.CommandContext(t.Context(), program, append([]string{
 		"start", "--name", name, "--data", filepath.Join(dir, "data"), "--log-format", "json",
 		"--grpc", anyPort, "--http", anyPort, "--peer", anyPort, "--gossip", anyPort,
-	}, join...)...)}
+	}, flags...)...)}
 
 	n.cmd.Stdout, n.cmd.Stderr, n.log = log, log, log.Name()
 	if err := n.cmd.Start(); err != nil {
@@ -151,33 +151,33 @@ func startNode(t *testing.T, program, name string, join ...string) *node {
 	return n
 }
 
-// call sends a REST request.
-func (n *node) call(method, path string, body, answer any) error {
+// call sends a REST request with a JSON body, and decodes the response into result.
+func (n *node) call(method, path string, body, result any) error {
 	text, err := json.Marshal(body)
 	if err != nil {
 		return err
 	}
 
-	q, err := http.NewRequest(method, "http://"+n.HTTP+path, bytes.NewReader(text))
+	req, err := http.NewRequest(method, "http://"+n.HTTP+path, bytes.NewReader(text))
 	if err != nil {
 		return err
 	}
 
-	q.Header.Set("Content-Type", "application/json")
-	r, err := http.DefaultClient.Do(q)
+	req.Header.Set("Content-Type", "application/json")
+	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
 		return err
 	}
-	defer r.Body.Close()
+	defer resp.Body.Close()
 
-	if text, err = io.ReadAll(r.Body); err != nil || r.StatusCode != http.StatusOK {
-		return errors.Join(err, fmt.Errorf("%s: %s", r.Status, text))
+	if text, err = io.ReadAll(resp.Body); err != nil || resp.StatusCode != http.StatusOK {
+		return errors.Join(err, fmt.Errorf("%s: %s", resp.Status, text))
 	}
-	return json.Unmarshal(text, answer)
+	return json.Unmarshal(text, result)
 }
 
-// balance starts a TCP balancer that connects each client to the first backend that accepts it, and returns its address.
-func balance(t *testing.T, backends ...string) string {
+// startBalancer starts a TCP load balancer and returns its address. It forwards each connection to the first reachable backend.
+func startBalancer(t *testing.T, backends ...string) string {
 	l, err := net.Listen("tcp", anyPort)
 	if err != nil {
 		t.Fatal(err)

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-func TestTheStoreForExpressRateLimit(t *testing.T) {
+func TestExpressRateLimitStore(t *testing.T) {
 	testenv.NeedProgram(t, "npm")
 	dir := t.TempDir()
 	for _, name := range []string{"package.json", "package-lock.json", "store.mjs", "store.test.mjs"} {

@@ -17,8 +17,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// firstEvent is two days before a daylight saving time change in Berlin.
-var firstEvent = time.Date(2025, 10, 24, 0, 0, 0, 0, time.UTC)
+// firstEventTime is two days before a daylight saving time change in Berlin.
+var firstEventTime = time.Date(2025, 10, 24, 0, 0, 0, 0, time.UTC)
 
 func oneOf[T any](rng *rand.Rand, choices ...T) T { return choices[rng.IntN(len(choices))] }
 
@@ -30,7 +30,7 @@ func randomEvents(rng *rand.Rand) (lines []string) {
 		user := ""
 
 		agent := oneOf(rng, "", "", "Mozilla/5.0 (X11; Linux x86_64; rv:130.0) Gecko/20100101 Firefox/130.0", "Googlebot/2.1")
-		at := firstEvent.Add(time.Duration(rng.IntN(4*24*60)) * time.Minute)
+		at := firstEventTime.Add(time.Duration(rng.IntN(4*24*60)) * time.Minute)
 		for range 1 + rng.IntN(12) {
 			at = at.Add(time.Duration(oneOf(rng, 0, 1, 2, 5, 29, 30, 31)) * time.Minute)
 			kind := oneOf(rng, "page", "page", "track", "track", "track")
@@ -47,8 +47,8 @@ func randomEvents(rng *rand.Rand) (lines []string) {
 	return lines
 }
 
-// question is one query, expressed both for Holdfast and for DuckDB.
-type question struct {
+// queryCase is one query, expressed both for Holdfast and for DuckDB.
+type queryCase struct {
 	*activity.Query
 	sql string
 }
@@ -67,8 +67,8 @@ func randomFilters(rng *rand.Rand) (filters []*activity.Filter, sql string) {
 	return filters, sql
 }
 
-func randomQuestion(rng *rand.Rand) question {
-	from := firstEvent.Add(time.Duration(rng.IntN(48*60)) * time.Minute)
+func randomQueryCase(rng *rand.Rand) queryCase {
+	from := firstEventTime.Add(time.Duration(rng.IntN(48*60)) * time.Minute)
 	to := from.Add(time.Duration(60+rng.IntN(72*60)) * time.Minute)
 	q := &activity.Query{From: timestamppb.New(from), To: timestamppb.New(to), IncludeBots: rng.IntN(2) == 0}
 	var where string
@@ -80,9 +80,9 @@ func randomQuestion(rng *rand.Rand) question {
 		WHERE epoch_ms(e.time) >= %d AND epoch_ms(e.time) < %d AND (%v OR NOT bot))`, from.UnixMilli(), to.UnixMilli(), q.IncludeBots)
 
 	if rng.IntN(2) == 0 {
-		return question{q, events + randomTrend(rng, q, where)}
+		return queryCase{q, events + randomTrend(rng, q, where)}
 	}
-	return question{q, events + randomFunnel(rng, q, where)}
+	return queryCase{q, events + randomFunnel(rng, q, where)}
 }
 
 func randomTrend(rng *rand.Rand, q *activity.Query, where string) (sql string) {
@@ -102,7 +102,7 @@ func randomTrend(rng *rand.Rand, q *activity.Query, where string) (sql string) {
 		start, group[1], where, q.Event)
 }
 
-// randomFunnel joins three steps in every possible way.
+// randomFunnel makes q a random three-step funnel. The equivalent SQL finds matches by brute force, joining all candidate events.
 func randomFunnel(rng *rand.Rand, q *activity.Query, where string) (sql string) {
 	q.Kind, q.WindowSeconds = activity.Funnel, oneOf(rng, 60.0, 1800, 86400)
 	for i := range 3 {
@@ -116,17 +116,18 @@ func randomFunnel(rng *rand.Rand, q *activity.Query, where string) (sql string) 
 		LEFT JOIN step2 c ON c.person = b.person AND c.ms BETWEEN b.ms AND a.ms + %[1]d AND c.id != a.id AND c.id != b.id`, int(q.WindowSeconds*1000))
 }
 
-func answers(t *testing.T, api *activity.Activity, questions []question) (texts []string) {
-	for _, q := range questions {
-		answer, err := api.Query(t.Context(), q.Query)
+// runQueries runs the queries in Holdfast, and formats each result as DuckDB would print it.
+func runQueries(t *testing.T, api *activity.Activity, cases []queryCase) (texts []string) {
+	for _, q := range cases {
+		result, err := api.Query(t.Context(), q.Query)
 		must(t, err)
 
 		var text strings.Builder
-		for _, row := range answer.Trend {
+		for _, row := range result.Trend {
 			fmt.Fprintln(&text, row.Time.Seconds, row.Group, row.Events, row.People, row.Sessions, row.Sum)
 		}
 
-		for _, row := range answer.Funnel {
+		for _, row := range result.Funnel {
 			fmt.Fprintf(&text, "[%d, %d, %d]\n", row.People[0], row.People[1], row.People[2])
 		}
 		texts = append(texts, text.String())
@@ -145,54 +146,61 @@ func duckDB(t *testing.T, dir, sql string) string {
 	return string(out)
 }
 
-// The queries run while copies are open and deletions are pending, and again after a split and after a restore.
-func TestRandomQuestionsAgreeWithDuckDBOnTheExport(t *testing.T) {
+// The queries first run while some events, including duplicates, are not yet flushed to Parquet and user erasures are pending. They
+// run again after a split and after a restore.
+func TestRandomQueriesMatchDuckDBOnExport(t *testing.T) {
 	inBothStores(t, func(t *testing.T, flags []string) {
 		rng := rand.New(rand.NewPCG(uint64(len(flags)), 1))
 		dir := t.TempDir()
-		n := startAlone(t, append(flags, "--shards", "3")...)
+		n := startSingleNode(t, append(flags, "--shards", "3")...)
 		api, _ := activityOf(t, n)
+
 		lines := randomEvents(rng)
 		rng.Shuffle(len(lines), func(i, j int) { lines[i], lines[j] = lines[j], lines[i] })
 		_, err := api.Import(t.Context(), activity.FormatSegment, lines[:len(lines)/2], 0)
 		must(t, err)
 		run(t, dir, build(t), "activity", "export", "shop", "events", "--addr", n.GRPC)
+
 		must(t, api.Erase(t.Context(), "u1"))
 		must(t, api.Anonymize(t.Context(), "u2"))
 		_, err = api.Import(t.Context(), activity.FormatSegment, lines[len(lines)/3:], 0)
 		must(t, err)
-		questions := make([]question, 150)
+
+		cases := make([]queryCase, 150)
 		script := ""
-		for i := range questions {
-			questions[i] = randomQuestion(rng)
-			script += questions[i].sql + "; SELECT 'end';\n"
+		for i := range cases {
+			cases[i] = randomQueryCase(rng)
+			script += cases[i].sql + "; SELECT 'end';\n"
 		}
-		got := answers(t, api, questions)
+		got := runQueries(t, api, cases)
 
 		run(t, dir, build(t), "activity", "export", "shop", "events", "--addr", n.GRPC)
-		for i, want := range strings.Split(duckDB(t, dir+"/events", script), "end\n")[:len(questions)] {
+		for i, want := range strings.Split(duckDB(t, dir+"/events", script), "end\n")[:len(cases)] {
 			if got[i] != want {
-				t.Fatalf("{%v}\ngot:\n%s\nDuckDB has:\n%s", questions[i].Query, got[i], want)
+				t.Fatalf("{%v}\ngot:\n%s\nDuckDB has:\n%s", cases[i].Query, got[i], want)
 			}
 		}
-		if different := len(slices.Compact(slices.Sorted(slices.Values(got)))); different < len(questions)/2 {
-			t.Errorf("only %d answers differ, which proves little", different)
+
+		if distinct := len(slices.Compact(slices.Sorted(slices.Values(got)))); distinct < len(cases)/2 {
+			t.Errorf("got only %d distinct results, want enough to make the comparison meaningful", distinct)
 		}
+
 		page, err := os.ReadFile("../../../docs/types/activity.md")
 		must(t, err)
 		if examples := regexp.MustCompile("(?s)```sql(.*?)```").FindSubmatch(page); !strings.Contains(duckDB(t, dir, string(examples[1])), "anonymized-") {
-			t.Error("the examples of the docs do not show the anonymized person")
+			t.Error("output of the SQL examples in the docs lacks the anonymized user")
 		}
 
 		run(t, dir, build(t), "cluster", "split", "1", "--addr", n.GRPC)
-		if !slices.Equal(answers(t, api, questions), got) {
-			t.Error("the answers differ after a split")
+		if !slices.Equal(runQueries(t, api, cases), got) {
+			t.Error("query results changed after a split")
 		}
+
 		run(t, dir, build(t), "backup", "create", "backups", "--addr", n.GRPC)
-		restored := startAlone(t, append(flags, "--shards", "1")...)
+		restored := startSingleNode(t, append(flags, "--shards", "1")...)
 		run(t, dir, build(t), "backup", "restore", "backups", "--addr", restored.GRPC)
-		if api, _ = activityOf(t, restored); !slices.Equal(answers(t, api, questions), got) {
-			t.Error("the answers differ after a restore into fewer shards")
+		if api, _ = activityOf(t, restored); !slices.Equal(runQueries(t, api, cases), got) {
+			t.Error("query results changed after a restore into fewer shards")
 		}
 	})
 }

@@ -32,7 +32,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-const repository = "../../../"
+const repoRoot = "../../../"
 
 func readFile(t *testing.T, path string) []byte {
 	t.Helper()
@@ -78,7 +78,7 @@ func TestMonitoring(t *testing.T) {
 	})
 
 	t.Run("queries use what is exported", func(t *testing.T) {
-		x := s.exported()
+		x := s.seriesLabels()
 		for _, q := range queries {
 			if err := x.check(q); err != nil {
 				t.Errorf("%s: %s: %v", q.source, q.expr, err)
@@ -87,9 +87,9 @@ func TestMonitoring(t *testing.T) {
 	})
 
 	t.Run("each data type has a dashboard", func(t *testing.T) {
-		for _, area := range s.exported()["holdfast_requests_total"]["area"] {
+		for _, area := range s.seriesLabels()["holdfast_requests_total"]["area"] {
 			if area != "keys" && area != "audit" && area != "*" {
-				readFile(t, repository+"deploy/grafana/"+area+".json")
+				readFile(t, repoRoot+"deploy/grafana/"+area+".json")
 			}
 		}
 	})
@@ -102,7 +102,7 @@ func TestMonitoring(t *testing.T) {
 			t.Errorf("promtool check metrics: %v\n%s", err, out)
 		}
 
-		run(t, repository+"deploy/prometheus", "promtool", "test", "rules", "rules_test.yml")
+		run(t, repoRoot+"deploy/prometheus", "promtool", "test", "rules", "rules_test.yml")
 		checkSyntax(t, queries)
 	})
 }
@@ -114,13 +114,16 @@ func startLoadedNode(t *testing.T, program string) (*node, *sdk.Client) {
 	run(t, dir, program, "cert", "init")
 	run(t, dir, program, "cert", "node", "n1")
 	run(t, dir, program, "encryption", "create", "keys.json")
+
 	n := startNode(t, program, "n1", "--bootstrap", "--shards", "1", "--replicas", "1", "--tls-dir", dir+"/certs/nodes/n1", "--tls-optional",
 		"--encryption-keys", dir+"/keys.json", "--backup-dir", dir+"/backups", "--backup-keys", dir+"/keys.json")
+
 	cli := func(args string) { run(t, dir, program, append(strings.Fields(args), "--addr", n.GRPC)...) }
 	cli("cluster health --wait 2m")
 	cli("policy create --name api --rate 5 --window 60")
 	cli("policy assign api ann")
 	cli("flag create beta --on")
+
 	check := func(_ any, err error) {
 		t.Helper()
 		must(t, err)
@@ -128,9 +131,11 @@ func startLoadedNode(t *testing.T, program string) (*node, *sdk.Client) {
 	c, err := sdk.Dial(ctx, sdk.Config{Addrs: []string{n.GRPC}, Timeout: time.Minute})
 	must(t, err)
 	t.Cleanup(func() { _ = c.Close() })
+
 	check(c.Limits().Check(ctx, limits.Request{Client: "ann"}))
 	n.post(t, "/api/v1/policies:importEnvoy", `{"yaml": "{domain: edge, descriptors: [{key: k, rate_limit: {unit: day, requests_per_unit: 9}}]}"}`)
 	n.post(t, "/json", `{"domain": "edge", "descriptors": [{"entries": [{"key": "k", "value": "v"}]}]}`)
+
 	check(c.Links().Create(ctx, &links.CreateRequest{LongUrl: "https://example.com/"}))
 	eventually(t, "evaluate the flag", func() error { return n.call(http.MethodPost, "/ofrep/v1/evaluate/flags/beta", struct{}{}, new(any)) })
 	report := &flagspb.UsageReport{Project: "default", Env: "default", Served: []*flagspb.Served{{Key: "beta", Count: 3}}}
@@ -157,6 +162,7 @@ func startLoadedNode(t *testing.T, program string) (*node, *sdk.Client) {
 	must(t, os.WriteFile(dir+"/events.jsonl", []byte(`{"type": "page", "userId": "ann"}`), 0o600))
 	cli("activity import shop events.jsonl")
 	cli("activity export shop events")
+
 	must(t, os.WriteFile(dir+"/samples.txt", []byte("heat 1"), 0o600))
 	cli("suggest create shop")
 	cli("suggest try shop mac")
@@ -166,10 +172,10 @@ func startLoadedNode(t *testing.T, program string) (*node, *sdk.Client) {
 	return n, c
 }
 
-func (n *node) post(t *testing.T, path, body string) (answer map[string]any) {
+func (n *node) post(t *testing.T, path, body string) (resp map[string]any) {
 	t.Helper()
-	must(t, n.call(http.MethodPost, path, json.RawMessage(body), &answer))
-	return answer
+	must(t, n.call(http.MethodPost, path, json.RawMessage(body), &resp))
+	return resp
 }
 
 // scrape is a response to GET /metrics.
@@ -180,11 +186,11 @@ type scrape struct {
 
 func (n *node) scrape(t *testing.T) (s scrape) {
 	t.Helper()
-	r, err := http.Get("http://" + n.HTTP + "/metrics")
+	resp, err := http.Get("http://" + n.HTTP + "/metrics")
 	must(t, err)
-	defer r.Body.Close()
+	defer resp.Body.Close()
 
-	s.text, err = io.ReadAll(r.Body)
+	s.text, err = io.ReadAll(resp.Body)
 	must(t, err)
 	parser := expfmt.NewTextParser(model.LegacyValidation)
 	s.families, err = parser.TextToMetricFamilies(bytes.NewReader(s.text))
@@ -192,9 +198,9 @@ func (n *node) scrape(t *testing.T) (s scrape) {
 	return s
 }
 
-// exported returns what Prometheus would store.
-func (s scrape) exported() exported {
-	x := exported{"up": {"job": {"holdfast"}, "instance": {"n1"}}}
+// seriesLabels returns the series names and label values that Prometheus would store for this scrape.
+func (s scrape) seriesLabels() seriesLabels {
+	x := seriesLabels{"up": {"job": {"holdfast"}, "instance": {"n1"}}}
 	for name, f := range s.families {
 		labels := maps.Clone(x["up"])
 		for _, m := range f.Metric {
@@ -215,7 +221,7 @@ func (s scrape) exported() exported {
 	return x
 }
 
-// count returns the value of a counter or the count of a histogram with one label.
+// count returns the value of a counter, or the sample count of a histogram. It selects the series by the value of its first label.
 func (s scrape) count(name, label string) int {
 	for _, m := range s.families[name].GetMetric() {
 		if m.Label[0].GetValue() == label {
@@ -225,6 +231,7 @@ func (s scrape) count(name, label string) int {
 	return 0
 }
 
+// checkCounts checks that each request increments the request metrics exactly once, whichever protocol it uses.
 func checkCounts(t *testing.T, n *node, c *sdk.Client) {
 	before := n.scrape(t)
 	n.post(t, "/api/v1/queues/empty/lease", `{}`)
@@ -262,7 +269,7 @@ func checkCounts(t *testing.T, n *node, c *sdk.Client) {
 func documentedMetrics(t *testing.T) map[string][]string {
 	metric := regexp.MustCompile("`(holdfast_\\w+)(?:{([\\w,]+)})?`")
 	all := make(map[string][]string)
-	for line := range strings.Lines(string(readFile(t, repository+"docs/operations/monitoring.md"))) {
+	for line := range strings.Lines(string(readFile(t, repoRoot+"docs/operations/monitoring.md"))) {
 		if cells := strings.Split(line, "|"); len(cells) > 2 {
 			for _, m := range metric.FindAllStringSubmatch(cells[1], -1) {
 				all[m[1]] = slices.Sorted(strings.FieldsSeq(strings.ReplaceAll(m[2], ",", " ")))
@@ -277,6 +284,7 @@ var (
 	wrongUnit  = regexp.MustCompile(`_(ms|[a-z]+seconds|minutes|hours|days|[kmg]i?b|[a-z]+bytes|percent)(_|$)|_(seconds|bytes)_`)
 )
 
+// checkFamily checks that a metric follows the Prometheus naming conventions and is documented with its labels.
 func checkFamily(t *testing.T, f *dto.MetricFamily, documented map[string][]string) {
 	name := f.GetName()
 	base, total := strings.CutSuffix(name, "_total")
@@ -314,7 +322,7 @@ type rule struct {
 
 func alerts(t *testing.T) (all []rule) {
 	var file ruleFile
-	must(t, yaml.Unmarshal(readFile(t, repository+"deploy/prometheus/rules.yml"), &file))
+	must(t, yaml.Unmarshal(readFile(t, repoRoot+"deploy/prometheus/rules.yml"), &file))
 
 	for _, g := range file.Groups {
 		all = append(all, g.Rules...)
@@ -326,14 +334,14 @@ func alerts(t *testing.T) (all []rule) {
 	return all
 }
 
-func TestMonitoringAlertsHaveAdviceAndTests(t *testing.T) {
-	advice := readFile(t, repository+"docs/operations/operations.md")
-	tests := readFile(t, repository+"deploy/prometheus/rules_test.yml")
+func TestMonitoringAlertsHaveRunbooksAndTests(t *testing.T) {
+	runbooks := readFile(t, repoRoot+"docs/operations/operations.md")
+	tests := readFile(t, repoRoot+"deploy/prometheus/rules_test.yml")
 	for _, r := range alerts(t) {
 		if got, want := r.Annotations["runbook_url"], "/docs/operations/operations.md#"+strings.ToLower(r.Alert); !strings.HasSuffix(got, want) {
 			t.Errorf("%s links to %q, want %s", r.Alert, got, want)
 		}
-		if !bytes.Contains(advice, []byte("\n### "+r.Alert+"\n")) {
+		if !bytes.Contains(runbooks, []byte("\n### "+r.Alert+"\n")) {
 			t.Errorf("%s has no heading in docs/operations/operations.md", r.Alert)
 		}
 		if !bytes.Contains(tests, []byte("alertname: "+r.Alert+"\n")) {
@@ -372,7 +380,7 @@ func (p panel) queries(t *testing.T, file string) (all []query) {
 
 func dashboardQueries(t *testing.T) (all []query) {
 	labelValues := regexp.MustCompile(`^label_values\((.+), (\w+)\)$`)
-	paths, err := filepath.Glob(repository + "deploy/grafana/*.json")
+	paths, err := filepath.Glob(repoRoot + "deploy/grafana/*.json")
 	must(t, err)
 
 	for _, path := range paths {

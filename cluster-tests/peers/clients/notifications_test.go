@@ -29,15 +29,17 @@ func startPushService(t *testing.T) *node {
 	return service
 }
 
-func TestAPushServiceDecryptsWebPush(t *testing.T) {
+func TestPushServiceDecryptsWebPush(t *testing.T) {
 	type object = map[string]any
 	service := startPushService(t)
 	holdfast := startCluster(t)[0]
+
 	var provider struct {
 		PublicKey string `json:"public_key"`
 	}
 	settings := object{"kind": "webpush", "from": "mailto:ops@example.com", "hosts": []string{"localhost"}}
 	must(t, holdfast.call("PUT", "/api/v1/notification-providers/web", settings, &provider))
+
 	var subscribed struct{ Data object }
 	eventually(t, "subscribe", func() error {
 		return service.call("POST", "/subscribe", object{"userVisibleOnly": "true", "applicationServerKey": provider.PublicKey}, &subscribed)

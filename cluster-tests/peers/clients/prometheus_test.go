@@ -34,7 +34,7 @@ func writeFile(t *testing.T, text string) (path string) {
 }
 
 func freeAddrs(t *testing.T, count int) (addrs []string) {
-	t.Run("find ports", func(t *testing.T) { // they are held until the end of this function, so they differ
+	t.Run("find ports", func(t *testing.T) { // the ports stay bound until this subtest ends, so they are distinct
 		for range count {
 			addrs = append(addrs, "127.0.0.1:"+freePort(t))
 		}
@@ -44,41 +44,41 @@ func freeAddrs(t *testing.T, count int) (addrs []string) {
 
 func output(t *testing.T, program string, args ...string) string {
 	t.Helper()
-	var problems strings.Builder
+	var stderr strings.Builder
 	cmd := exec.CommandContext(t.Context(), program, args...)
-	cmd.Stderr = &problems
+	cmd.Stderr = &stderr
 	out, err := cmd.Output()
 	if err != nil {
-		t.Fatalf("%s %v: %v\n%s", program, args, err, &problems)
+		t.Fatalf("%s %v: %v\n%s", program, args, err, &stderr)
 	}
 	return string(out)
 }
 
-// push sends lines of the text format, and returns the status.
+// push imports samples in the Prometheus text format, and returns the HTTP status.
 func (n *node) push(text string) (int, error) {
-	r, err := http.Post("http://"+n.HTTP+"/api/v1/import/prometheus", "text/plain", strings.NewReader(text))
+	resp, err := http.Post("http://"+n.HTTP+"/api/v1/import/prometheus", "text/plain", strings.NewReader(text))
 	if err != nil {
 		return 0, err
 	}
-	_, err = io.Copy(io.Discard, r.Body)
-	return r.StatusCode, errors.Join(err, r.Body.Close())
+	_, err = io.Copy(io.Discard, resp.Body)
+	return resp.StatusCode, errors.Join(err, resp.Body.Close())
 }
 
-// hasValue returns an error unless an expression has exactly one result, with the wanted value.
-func (n *node) hasValue(expr string, want float64) error {
-	var answer struct{ Data struct{ Result model.Vector } }
-	if err := n.call(http.MethodGet, "/api/v1/query?query="+url.QueryEscape(expr), nil, &answer); err != nil {
+// checkValue returns an error unless an expression has exactly one result, with the wanted value.
+func (n *node) checkValue(expr string, want float64) error {
+	var resp struct{ Data struct{ Result model.Vector } }
+	if err := n.call(http.MethodGet, "/api/v1/query?query="+url.QueryEscape(expr), nil, &resp); err != nil {
 		return err
 	}
 
-	if got := answer.Data.Result; len(got) != 1 || float64(got[0].Value) != want {
+	if got := resp.Data.Result; len(got) != 1 || float64(got[0].Value) != want {
 		return fmt.Errorf("%s: got %v, want %v", expr, got, want)
 	}
 	return nil
 }
 
-// fold compacts metrics, several at a time.
-func (n *node) fold(names []string) error {
+// compact compacts the named metrics concurrently.
+func (n *node) compact(names []string) error {
 	var calls errgroup.Group
 	calls.SetLimit(16)
 	for _, name := range names {
@@ -102,31 +102,35 @@ func rawSamples(t *testing.T, addr, selector string, at time.Time) (lines []stri
 	return lines
 }
 
-func TestPromtoolReadsTheSameFromPrometheusAndThroughAKilledLeader(t *testing.T) {
+func TestRemoteWriteMatchesPrometheusAfterLeaderKill(t *testing.T) {
 	const config = `
 global: {scrape_interval: 1s}
 scrape_configs: [{job_name: node, static_configs: [{targets: [%q]}]}]
 remote_write: [{url: %q, queue_config: {batch_send_deadline: 200ms, max_backoff: 500ms}, metadata_config: {send_interval: 2s}}]`
+
 	nodes := leaderFirst(t, startCluster(t))
-	balancer, hasKilled := startLoser(t, nodes)
+	balancer, hasKilled := startLeaderKillingProxy(t, nodes)
 	addrs := freeAddrs(t, 2)
 	exporter := addrs[0]
 	prometheus := addrs[1]
+
 	startExporter := func() (stop func()) {
 		return startProgram(t, "prometheus-node-exporter", "--web.listen-address", exporter, "--no-collector.systemd")
 	}
 	stopExporter := startExporter()
 	startProgram(t, "prometheus", "--web.listen-address", prometheus, "--storage.tsdb.path", t.TempDir(),
 		"--config.file", writeFile(t, fmt.Sprintf(config, exporter, balancer+"/api/v1/write")))
+
 	// After a failed scrape, Prometheus sends a staleness marker for each series.
-	eventually(t, "wait for a scrape", func() error { return nodes[1].hasValue(`up`, 1) })
+	eventually(t, "wait for a scrape", func() error { return nodes[1].checkValue(`up`, 1) })
 	stopExporter()
-	eventually(t, "wait for a failed scrape", func() error { return nodes[1].hasValue(`up`, 0) })
+	eventually(t, "wait for a failed scrape", func() error { return nodes[1].checkValue(`up`, 0) })
 	startExporter()
-	eventually(t, "wait for ten scrapes", func() error { return nodes[1].hasValue(`sum_over_time(up[1h]) >= bool 10`, 1) })
+	eventually(t, "wait for ten scrapes", func() error { return nodes[1].checkValue(`sum_over_time(up[1h]) >= bool 10`, 1) })
 	if !hasKilled() {
 		t.Fatal("the leader was not killed")
 	}
+
 	const selector = `{job="node"}[1h]`
 	at := time.Now()
 	var want []string
@@ -138,36 +142,39 @@ remote_write: [{url: %q, queue_config: {batch_send_deadline: 200ms, max_backoff:
 		return nil
 	}
 	eventually(t, "compare the open samples", compare)
+
+	// The samples must be the same after compaction.
 	var names struct{ Data []string }
 	must(t, nodes[1].call(http.MethodGet, "/api/v1/label/__name__/values", nil, &names))
-	eventually(t, "fold", func() error { return nodes[1].fold(names.Data) })
+	eventually(t, "fold", func() error { return nodes[1].compact(names.Data) })
 	must(t, compare())
 	t.Logf("%d samples of %d metrics are the same", len(want), len(names.Data))
 
+	// An export must convert to Prometheus blocks that have all the samples.
 	end := time.Unix(at.Unix(), 0).UTC().Format(time.RFC3339)
 	exported := output(t, build(t), "--addr", nodes[1].GRPC, "metric", "export", `{job="node"}`, "--start", "1h", "--end", end)
 	blocks := t.TempDir()
 	run(t, blocks, "promtool", "tsdb", "create-blocks-from", "openmetrics", writeFile(t, exported), blocks)
-	must(t, os.Mkdir(filepath.Join(blocks, "wal"), 0o700)) // promtool expects the directory of a server
+	must(t, os.Mkdir(filepath.Join(blocks, "wal"), 0o700)) // promtool expects the layout of a server's data directory
 	if got := strings.Count(output(t, "promtool", "tsdb", "dump", blocks), "\n"); got != len(want) {
 		t.Errorf("got %d samples in the blocks from the export, want %d", got, len(want))
 	}
 }
 
-func TestAlertmanagerKeepsAnAlertThroughAKilledLeader(t *testing.T) {
+func TestAlertmanagerKeepsAlertAfterLeaderKill(t *testing.T) {
 	nodes := leaderFirst(t, startCluster(t))
-	manager := &node{HTTP: freeAddrs(t, 1)[0]}
-	startProgram(t, "prometheus-alertmanager", "--web.listen-address", manager.HTTP, "--cluster.listen-address=", "--storage.path", t.TempDir(),
+	alertmanager := &node{HTTP: freeAddrs(t, 1)[0]}
+	startProgram(t, "prometheus-alertmanager", "--web.listen-address", alertmanager.HTTP, "--cluster.listen-address=", "--storage.path", t.TempDir(),
 		"--config.file", writeFile(t, "route: {receiver: none}\nreceivers: [{name: none}]"))
 
 	rules := `groups: [{name: g, interval: 1s, rules: [{alert: Hot, expr: "heat > 5", for: 2s, annotations: {summary: "{{ $value }} degrees"}}]}]`
-	must(t, nodes[1].call(http.MethodPut, "/api/v1/metric-receivers/pager", map[string]string{"kind": "alertmanager", "url": "http://" + manager.HTTP}, new(any)))
+	must(t, nodes[1].call(http.MethodPut, "/api/v1/metric-receivers/pager", map[string]string{"kind": "alertmanager", "url": "http://" + alertmanager.HTTP}, new(any)))
 	must(t, nodes[1].call(http.MethodPut, "/api/v1/metric-rules/heat", map[string]string{"yaml": rules}, new(any)))
 
 	setHeat := func(degrees int) {
 		eventually(t, "push", func() error {
 			_, err := nodes[1].push(fmt.Sprintln("heat", degrees))
-			return errors.Join(err, nodes[1].hasValue("heat", float64(degrees)))
+			return errors.Join(err, nodes[1].checkValue("heat", float64(degrees)))
 		})
 	}
 
@@ -178,7 +185,7 @@ func TestAlertmanagerKeepsAnAlertThroughAKilledLeader(t *testing.T) {
 
 	awaitAlerts := func(want int) {
 		eventually(t, "ask Alertmanager", func() error {
-			if err := manager.call(http.MethodGet, "/api/v2/alerts", nil, &alerts); err != nil || len(alerts) == want {
+			if err := alertmanager.call(http.MethodGet, "/api/v2/alerts", nil, &alerts); err != nil || len(alerts) == want {
 				return err
 			}
 			return fmt.Errorf("got %+v, want %d alerts", alerts, want)
@@ -199,14 +206,14 @@ func TestAlertmanagerKeepsAnAlertThroughAKilledLeader(t *testing.T) {
 	})
 
 	if !alerts[0].StartsAt.Equal(began) || alerts[0].Annotations["summary"] != "7 degrees" {
-		t.Errorf("got %+v, want the start %v and 7 degrees", alerts[0], began)
+		t.Errorf("alert after failover = %+v, want start time %v and summary \"7 degrees\"", alerts[0], began)
 	}
 
 	setHeat(1)
 	awaitAlerts(0)
 }
 
-func TestSendersOfSamples(t *testing.T) {
+func TestMetricsIngestClients(t *testing.T) {
 	nodes := startCluster(t)
 	t.Run("remote write 2.0", func(t *testing.T) {
 		api, err := remote.NewAPI("http://" + nodes[0].HTTP)
@@ -224,7 +231,7 @@ func TestSendersOfSamples(t *testing.T) {
 			t.Fatalf("got %+v and the error %v, want one sample", stats, err)
 		}
 
-		must(t, nodes[1].hasValue(`orders_total{shop="north"}`, 7))
+		must(t, nodes[1].checkValue(`orders_total{shop="north"}`, 7))
 	})
 
 	t.Run("OpenTelemetry", func(t *testing.T) { sendWithOpenTelemetry(t, nodes) })
@@ -246,7 +253,7 @@ func TestSendersOfSamples(t *testing.T) {
 				})
 			}
 			senders.Wait()
-			must(t, nodes[0].hasValue("sum(wide)", float64(1000*round)))
+			must(t, nodes[0].checkValue("sum(wide)", float64(1000*round)))
 		}
 	})
 }
@@ -281,6 +288,6 @@ func sendWithOpenTelemetry(t *testing.T, nodes []*node) {
 		`http_duration_seconds_bucket{le="10"}`: 2, `http_duration_seconds_sum`: 710,
 		`histogram_count(cart_size)`: 3, `round(histogram_quantile(0.5, cart_size))`: 7,
 	} {
-		must(t, nodes[2].hasValue(expr, want))
+		must(t, nodes[2].checkValue(expr, want))
 	}
 }

@@ -12,10 +12,11 @@ import (
 	"github.com/VictoriaMetrics/metricsql"
 )
 
-// exported has the values of each label of each series name.
-type exported map[string]map[string][]string
+// seriesLabels maps a series name and a label name to the label's values.
+type seriesLabels map[string]map[string][]string
 
-// query is a PromQL expression, and a legend or summary that refers to labels of its result.
+// query is a PromQL expression from an alert or a dashboard. source says where it comes from, and text is a legend or summary that
+// may refer to labels of the result.
 type query struct{ source, expr, text string }
 
 var (
@@ -25,7 +26,7 @@ var (
 
 // check returns an error if a query uses a metric or a label that does not exist, or requires a label to equal a value that
 // it never has.
-func (x exported) check(q query) error {
+func (x seriesLabels) check(q query) error {
 	e, err := metricsql.Parse(grafanaVariables.Replace(q.expr))
 	if err != nil {
 		return err
@@ -48,12 +49,12 @@ func needLabels(have []string, want ...string) error {
 }
 
 // labelsOf returns the labels of the result of an expression.
-func (x exported) labelsOf(e metricsql.Expr) ([]string, error) {
+func (x seriesLabels) labelsOf(e metricsql.Expr) ([]string, error) {
 	switch e := e.(type) {
 	case *metricsql.NumberExpr:
 		return nil, nil
 	case *metricsql.MetricExpr:
-		return x.selected(e.LabelFilterss[0])
+		return x.selectorLabels(e.LabelFilterss[0])
 	case *metricsql.RollupExpr:
 		return x.labelsOf(e.Expr)
 	case *metricsql.FuncExpr:
@@ -89,7 +90,7 @@ func (x exported) labelsOf(e metricsql.Expr) ([]string, error) {
 	return nil, fmt.Errorf("this test cannot check %s", e.AppendString(nil))
 }
 
-func (x exported) labelsOfAll(args []metricsql.Expr) (all []string, err error) {
+func (x seriesLabels) labelsOfAll(args []metricsql.Expr) (all []string, err error) {
 	for _, arg := range args {
 		labels, argErr := x.labelsOf(arg)
 		all, err = append(all, labels...), errors.Join(err, argErr)
@@ -97,8 +98,8 @@ func (x exported) labelsOfAll(args []metricsql.Expr) (all []string, err error) {
 	return all, err
 }
 
-// selected returns the labels of a selector. Its first filter is the name.
-func (x exported) selected(filters []metricsql.LabelFilter) ([]string, error) {
+// selectorLabels returns the labels of the series that a selector matches. The first filter must be the metric name.
+func (x seriesLabels) selectorLabels(filters []metricsql.LabelFilter) ([]string, error) {
 	name := filters[0].Value
 	if x[name] == nil {
 		return nil, fmt.Errorf("no metric %s", name)
@@ -113,7 +114,7 @@ func (x exported) selected(filters []metricsql.LabelFilter) ([]string, error) {
 }
 
 func TestMonitoringFindsStaleQueries(t *testing.T) {
-	x := exported{"a": {"k": {"v"}, "l": {"v"}}, "b": {"k": {"v"}}}
+	x := seriesLabels{"a": {"k": {"v"}, "l": {"v"}}, "b": {"k": {"v"}}}
 	must(t, x.check(query{expr: `sum by (k) (rate(a{l="v"}[1m])) / b`, text: "{{k}}"}))
 
 	for _, q := range []query{

@@ -19,13 +19,13 @@ import (
 
 const selector = "flagSetId=shop/prod"
 
-// answer is an evaluation result: a value in JSON and OpenFeature's error code.
-type answer struct{ Value, Code string }
+// evalResult is the result of a flag evaluation: a value in JSON and an OpenFeature error code.
+type evalResult struct{ Value, Code string }
 
-// client is an OpenFeature SDK with a provider. It requests the type of fallback, which is the application's default value.
+// client is an OpenFeature SDK with a provider. fallback is the application's default value, and its Go type selects the flag type.
 type client struct {
-	name string
-	ask  func(flag, user string, fallback any) answer
+	name     string
+	evaluate func(flag, user string, fallback any) evalResult
 }
 
 func portOf(addr string) uint16 { return netip.MustParseAddrPort(addr).Port() }
@@ -51,29 +51,29 @@ func goClient(t *testing.T, mode string, at *node, provider openfeature.FeatureP
 	t.Cleanup(openfeature.Shutdown)
 
 	c := openfeature.NewClient(domain)
-	return client{"Go " + mode, func(flag, user string, fallback any) answer {
+	return client{"Go " + mode, func(flag, user string, fallback any) evalResult {
 		ctx := t.Context()
-		who := openfeature.NewEvaluationContext(user, nil)
+		evalCtx := openfeature.NewEvaluationContext(user, nil)
 		switch fallback := fallback.(type) {
 		case bool:
-			return answerOf(c.BooleanValueDetails(ctx, flag, fallback, who))
+			return evalResultOf(c.BooleanValueDetails(ctx, flag, fallback, evalCtx))
 		case string:
-			return answerOf(c.StringValueDetails(ctx, flag, fallback, who))
+			return evalResultOf(c.StringValueDetails(ctx, flag, fallback, evalCtx))
 		case int:
-			return answerOf(c.IntValueDetails(ctx, flag, int64(fallback), who))
+			return evalResultOf(c.IntValueDetails(ctx, flag, int64(fallback), evalCtx))
 		case float64:
-			return answerOf(c.FloatValueDetails(ctx, flag, fallback, who))
+			return evalResultOf(c.FloatValueDetails(ctx, flag, fallback, evalCtx))
 		}
-		return answerOf(c.ObjectValueDetails(ctx, flag, fallback, who))
+		return evalResultOf(c.ObjectValueDetails(ctx, flag, fallback, evalCtx))
 	}}
 }
 
-func answerOf[T any](details openfeature.GenericEvaluationDetails[T], err error) answer {
+func evalResultOf[T any](details openfeature.GenericEvaluationDetails[T], err error) evalResult {
 	if err != nil && details.ErrorCode == "" {
-		return answer{Code: err.Error()}
+		return evalResult{Code: err.Error()}
 	}
 	text, _ := json.Marshal(details.Value)
-	return answer{string(text), string(details.ErrorCode)}
+	return evalResult{string(text), string(details.ErrorCode)}
 }
 
 // installNode installs the packages of the lock file, and returns their directory. Without Node.js, it returns "".
@@ -90,6 +90,7 @@ func installNode(t *testing.T) (dir string) {
 	return dir
 }
 
+// nodeClients starts the Node.js providers, connected to the node at. It returns nil if they are not installed.
 func nodeClients(t *testing.T, dir string, at *node) (clients []client) {
 	if dir == "" {
 		return nil
@@ -112,13 +113,13 @@ func nodeClients(t *testing.T, dir string, at *node) (clients []client) {
 	}
 
 	t.Cleanup(func() { _ = cmd.Wait() }) // canceling the context has killed the process
-	questions := json.NewEncoder(in)
-	answers := json.NewDecoder(out)
+	requests := json.NewEncoder(in)
+	responses := json.NewDecoder(out)
 	for _, mode := range []string{"ofrep", "rpc", "in-process"} {
-		clients = append(clients, client{"Node " + mode, func(flag, user string, fallback any) (a answer) {
-			err := questions.Encode(map[string]any{"mode": mode, "flag": flag, "user": user, "fallback": fallback})
+		clients = append(clients, client{"Node " + mode, func(flag, user string, fallback any) (a evalResult) {
+			err := requests.Encode(map[string]any{"mode": mode, "flag": flag, "user": user, "fallback": fallback})
 			if err == nil {
-				err = answers.Decode(&a)
+				err = responses.Decode(&a)
 			}
 			if err != nil {
 				a.Code = fmt.Sprintf("no answer from Node.js: %v", err)

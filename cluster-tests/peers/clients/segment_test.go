@@ -66,21 +66,22 @@ func leaderFirst(t *testing.T, nodes []*node) []*node {
 	return slices.Concat(nodes[i:], nodes[:i])
 }
 
-// startLoser starts a load balancer and returns its URL. The balancer uses the first node until that node has stored the third
-// request. It then kills the node and drops the response.
-func startLoser(t *testing.T, nodes []*node) (url string, hasKilled func() bool) {
-	const fatal = 3
+// startLeaderKillingProxy starts a reverse proxy and returns its URL. The proxy forwards to nodes[0] until three writes have
+// succeeded. It then kills that node, drops the third response, and switches to the other nodes. hasKilled reports whether a write
+// has succeeded since.
+func startLeaderKillingProxy(t *testing.T, nodes []*node) (url string, hasKilled func() bool) {
+	const killAfterWrites = 3
 	var stored atomic.Int32
 	server := httptest.NewServer(&httputil.ReverseProxy{
 		ErrorLog: log.New(io.Discard, "", 0),
 		Rewrite: func(r *httputil.ProxyRequest) {
 			r.Out.URL.Scheme, r.Out.URL.Host, r.Out.Host = "http", nodes[0].HTTP, r.In.Host
-			if n := stored.Load(); n >= fatal {
+			if n := stored.Load(); n >= killAfterWrites {
 				r.Out.URL.Host = nodes[1+n%2].HTTP
 			}
 		},
 		ModifyResponse: func(r *http.Response) error {
-			if r.Request.Method != http.MethodPost || r.StatusCode >= http.StatusMultipleChoices || stored.Add(1) != fatal {
+			if r.Request.Method != http.MethodPost || r.StatusCode >= http.StatusMultipleChoices || stored.Add(1) != killAfterWrites {
 				return nil
 			}
 			nodes[0].kill()
@@ -89,7 +90,7 @@ func startLoser(t *testing.T, nodes []*node) (url string, hasKilled func() bool)
 	})
 
 	t.Cleanup(server.Close)
-	return server.URL, func() bool { return stored.Load() > fatal }
+	return server.URL, func() bool { return stored.Load() > killAfterWrites }
 }
 
 func sendWithGo(t *testing.T, url, writeKey string, people int) {
@@ -109,10 +110,11 @@ func sendWithGo(t *testing.T, url, writeKey string, people int) {
 	}
 }
 
-// Each client sends an anonymous view, a login and an order for each person.
-func TestFourClientsLoseAndDoubleNothingThroughAKilledLeader(t *testing.T) {
+// Each of four Segment clients sends an anonymous page view, a login and an order for every person. Although the leader is killed
+// and a response is lost, every event must be stored exactly once.
+func TestSegmentClientsStoreExactlyOnceAfterLeaderKill(t *testing.T) {
 	const people = 100
-	dir := install(t, "testdata/segment")
+	dir := npmInstall(t, "testdata/segment")
 	page := httptest.NewServer(http.FileServer(http.Dir(dir)))
 	defer page.Close()
 
@@ -132,7 +134,7 @@ func TestFourClientsLoseAndDoubleNothingThroughAKilledLeader(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			nodes := leaderFirst(t, startCluster(t))
 			api, key := activityOf(t, nodes[1:]...)
-			url, hasKilled := startLoser(t, nodes)
+			url, hasKilled := startLeaderKillingProxy(t, nodes)
 			send(t, url, key, people)
 
 			want := fmt.Sprint(3*people, " events, ", people, " people, a sum of ", 2*people, ", and ", people, " logins with their plan")
@@ -146,12 +148,13 @@ func TestFourClientsLoseAndDoubleNothingThroughAKilledLeader(t *testing.T) {
 			_, err := api.Export(t.Context(), time.Time{}, time.Time{})
 			must(t, err)
 			if got := totals(t, api); got != want || !hasKilled() {
-				t.Errorf("after sealing: got %s, want %s; the leader was killed: %v", got, want, hasKilled())
+				t.Errorf("totals after flushing to Parquet = %s, want %s; leader killed: %v", got, want, hasKilled())
 			}
 		})
 	}
 }
 
+// totals summarizes the stored events in the format that the test expects.
 func totals(t *testing.T, api *activity.Activity) string {
 	all, err := api.Query(t.Context(), &activity.Query{Kind: activity.Trend, Sum: "total", IncludeBots: true})
 	must(t, err)

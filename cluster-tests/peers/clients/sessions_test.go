@@ -5,8 +5,8 @@ import (
 	"testing"
 )
 
-func TestTheStoreForExpressSessionAsATenant(t *testing.T) {
-	dir := install(t, "../../../examples/sessions")
+func TestExpressSessionStoreWithTenantKey(t *testing.T) {
+	dir := npmInstall(t, "../../../examples/sessions")
 	n := startNode(t, build(t), "n1", "--bootstrap", "--shards", "1")
 	var key struct{ Secret string }
 	eventually(t, "create a key", func() error {

@@ -24,7 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// useSQS points the AWS SDKs of this process and its children at some nodes, with a real access key.
+// useSQS creates an access key, points the AWS SDKs of this process and its children at the nodes, and returns a client.
 func useSQS(t *testing.T, nodes []*node) *sqs.Client {
 	var key struct {
 		ID     string `json:"access_key_id"`
@@ -41,7 +41,7 @@ func useSQS(t *testing.T, nodes []*node) *sqs.Client {
 		addresses = append(addresses, n.address(t, "sqs"))
 	}
 
-	endpoint := "http://" + balance(t, addresses...)
+	endpoint := "http://" + startBalancer(t, addresses...)
 	for name, value := range map[string]string{
 		"AWS_ENDPOINT_URL": endpoint, "AWS_ACCESS_KEY_ID": key.ID, "AWS_SECRET_ACCESS_KEY": key.Secret, "AWS_REGION": "eu-west-1",
 		"AWS_DEFAULT_REGION": "eu-west-1", "AWS_MAX_ATTEMPTS": "20", "no_proxy": "127.0.0.1", "PYTHONDONTWRITEBYTECODE": "1", "C_FORCE_ROOT": "1",
@@ -54,34 +54,34 @@ func useSQS(t *testing.T, nodes []*node) *sqs.Client {
 	return sqs.New(sqs.Options{BaseEndpoint: &endpoint, Region: "eu-west-1", Credentials: provider, Retryer: retries})
 }
 
-// useToolsBesideCelery prefers the Python and the Node.js that are installed with Celery. sqs-consumer needs Node.js 22.
-func useToolsBesideCelery(t *testing.T) {
+// useCeleryEnv puts Celery's directory first in PATH, to use the Python and Node.js installed there. sqs-consumer needs Node.js 22.
+func useCeleryEnv(t *testing.T) {
 	testenv.NeedProgram(t, "celery")
 	path, err := exec.LookPath("celery")
 	must(t, err)
 	t.Setenv("PATH", filepath.Dir(path)+string(os.PathListSeparator)+os.Getenv("PATH"))
 }
 
-// seen collects the lines that workers print.
-type seen struct {
+// workerOutput counts the lines that workers print.
+type workerOutput struct {
 	mu    sync.Mutex
 	lines map[string]int
 }
 
-func (s *seen) add(line string) {
+func (s *workerOutput) add(line string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.lines[line]++
 }
 
-func (s *seen) count(line string) int {
+func (s *workerOutput) count(line string) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.lines[line]
 }
 
-// watch runs a program until the test ends, and returns its input.
-func (s *seen) watch(t *testing.T, dir string, args ...string) io.Writer {
+// watch runs a program until the test ends, records its output lines, and returns its standard input.
+func (s *workerOutput) watch(t *testing.T, dir string, args ...string) io.Writer {
 	cmd := exec.CommandContext(t.Context(), args[0], args[1:]...)
 	cmd.Dir, cmd.Stderr = dir, t.Output()
 	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
@@ -104,9 +104,9 @@ func (s *seen) watch(t *testing.T, dir string, args ...string) io.Writer {
 	return in
 }
 
-// workInGo sends each line written to the returned writer, and records the messages it receives. The SDK verifies the body
-// digests.
-func (s *seen) workInGo(t *testing.T, client *sqs.Client) io.Writer {
+// workInGo runs a producer and a consumer that use the AWS SDK for Go. Each line written to the returned writer becomes a message,
+// and each received message is recorded. The SDK verifies the body digests.
+func (s *workerOutput) workInGo(t *testing.T, client *sqs.Client) io.Writer {
 	ctx := t.Context()
 	queue, err := client.CreateQueue(ctx, &sqs.CreateQueueInput{QueueName: aws.String("go"), Attributes: map[string]string{"VisibilityTimeout": "5"}})
 	must(t, err)
@@ -126,13 +126,13 @@ func (s *seen) workInGo(t *testing.T, client *sqs.Client) io.Writer {
 
 	work.Go(func() {
 		for ctx.Err() == nil {
-			r, err := client.ReceiveMessage(ctx, &sqs.ReceiveMessageInput{QueueUrl: queue.QueueUrl, MaxNumberOfMessages: 10, WaitTimeSeconds: 20})
-			if err != nil || len(r.Messages) == 0 {
+			resp, err := client.ReceiveMessage(ctx, &sqs.ReceiveMessageInput{QueueUrl: queue.QueueUrl, MaxNumberOfMessages: 10, WaitTimeSeconds: 20})
+			if err != nil || len(resp.Messages) == 0 {
 				continue
 			}
 
 			done := &sqs.DeleteMessageBatchInput{QueueUrl: queue.QueueUrl}
-			for _, m := range r.Messages {
+			for _, m := range resp.Messages {
 				s.add("done " + *m.Body)
 				done.Entries = append(done.Entries, types.DeleteMessageBatchRequestEntry{Id: m.MessageId, ReceiptHandle: m.ReceiptHandle})
 			}
@@ -143,15 +143,15 @@ func (s *seen) workInGo(t *testing.T, client *sqs.Client) io.Writer {
 	return in
 }
 
-func TestFourClientsOfSQSLoseNoTaskInARollingRestart(t *testing.T) {
+func TestSQSClientsLoseNoTasksDuringRollingRestart(t *testing.T) {
 	const tasks = 1000
-	useToolsBesideCelery(t)
-	dir := install(t, "../../../examples/queues/node")
+	useCeleryEnv(t)
+	dir := npmInstall(t, "../../../examples/queues/node")
 	must(t, os.CopyFS(dir, os.DirFS("testdata/sqs")))
 
 	nodes := startCluster(t, "--sqs", anyPort)
 	client := useSQS(t, nodes)
-	s := &seen{lines: map[string]int{}}
+	s := &workerOutput{lines: map[string]int{}}
 	s.watch(t, dir, "celery", "--quiet", "-A", "app", "worker", "--concurrency", "2", "--prefetch-multiplier", "10", "--without-gossip", "--without-mingle")
 
 	producers := map[string]io.Writer{
@@ -202,8 +202,8 @@ func TestFourClientsOfSQSLoseNoTaskInARollingRestart(t *testing.T) {
 			}
 
 			// Only a FIFO queue deduplicates a message that the SDK has resent.
-			isExact := q.Depth["completed"] == tasks || !strings.HasSuffix(queue, ".fifo")
-			if q.Depth["completed"] < tasks || !isExact || q.Depth["ready"]+q.Depth["running"]+q.Depth["dead"] > 0 {
+			noExtraFIFOTasks := q.Depth["completed"] == tasks || !strings.HasSuffix(queue, ".fifo")
+			if q.Depth["completed"] < tasks || !noExtraFIFOTasks || q.Depth["ready"]+q.Depth["running"]+q.Depth["dead"] > 0 {
 				return fmt.Errorf("got %v", q.Depth)
 			}
 			return nil
@@ -211,18 +211,20 @@ func TestFourClientsOfSQSLoseNoTaskInARollingRestart(t *testing.T) {
 	}
 }
 
-func TestTheExamplesForQueuesAndTheErrorsOfSQS(t *testing.T) {
-	useToolsBesideCelery(t)
-	scripts := install(t, "../../../examples/queues/node")
+func TestSQSExamplesAndErrorTypes(t *testing.T) {
+	useCeleryEnv(t)
+	scripts := npmInstall(t, "../../../examples/queues/node")
 	python := "../../../examples/queues/python"
 	client := useSQS(t, []*node{startNode(t, build(t), "n1", "--bootstrap", "--shards", "1", "--sqs", anyPort)})
-	s := &seen{lines: map[string]int{}}
+
+	s := &workerOutput{lines: map[string]int{}}
 	run(t, scripts, "node", "send.mjs", "ann")
 	run(t, python, "python", "send.py", "bob")
 	run(t, python, "python", "tasks.py", "eve")
 	s.watch(t, scripts, "node", "worker.mjs")
 	t.Setenv("PYTHONUNBUFFERED", "1")
 	s.watch(t, python, "celery", "--quiet", "-A", "tasks", "worker", "--concurrency", "1", "--", "worker.redirect_stdouts=false")
+
 	for _, name := range []string{"ann", "bob", "eve"} {
 		eventually(t, "welcome "+name, func() error {
 			if s.count("welcome, "+name) == 0 {
@@ -234,10 +236,10 @@ func TestTheExamplesForQueuesAndTheErrorsOfSQS(t *testing.T) {
 
 	_, err := client.GetQueueUrl(t.Context(), &sqs.GetQueueUrlInput{QueueName: aws.String("missing")})
 	if missing, ok := errors.AsType[*types.QueueDoesNotExist](err); !ok || missing.ErrorCode() != "AWS.SimpleQueueService.NonExistentQueue" {
-		t.Errorf("got %v, want a QueueDoesNotExist with its code", err)
+		t.Errorf("GetQueueUrl(missing) = %v, want QueueDoesNotExist with the legacy error code", err)
 	}
 	_, err = client.ListQueueTags(t.Context(), &sqs.ListQueueTagsInput{QueueUrl: aws.String("mail")})
 	if !errors.As(err, new(*types.UnsupportedOperation)) {
-		t.Errorf("got %v, want an UnsupportedOperation", err)
+		t.Errorf("ListQueueTags() = %v, want UnsupportedOperation", err)
 	}
 }

@@ -21,28 +21,28 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// processing is a node with a worker.
-type processing struct {
+// filePipeline uploads files to a node that has a file worker, and waits for their processing steps.
+type filePipeline struct {
 	t   *testing.T
 	api *files.Files
 }
 
-func startWorker(t *testing.T, space *files.Space, flags ...string) processing {
-	n := startAlone(t)
+func startWorker(t *testing.T, space *files.Space, flags ...string) filePipeline {
+	n := startSingleNode(t)
 	space.Space = "s"
-	p := processing{t, filesOf(t, space, n)}
+	p := filePipeline{t, filesOf(t, space, n)}
 	startProgram(t, build(t), append([]string{"file", "worker", "--addr", n.GRPC}, flags...)...)
 	return p
 }
 
-func (p processing) upload(data []byte) (id string) {
+func (p filePipeline) upload(data []byte) (id string) {
 	f, err := p.api.Upload(p.t.Context(), "s", bytes.NewReader(data), int64(len(data)), files.UploadOptions{})
 	must(p.t, err)
 	return f.FileId
 }
 
 // await returns a file once its processing steps have finished.
-func (p processing) await(id string) (f *files.File) {
+func (p filePipeline) await(id string) (f *files.File) {
 	p.t.Helper()
 	eventually(p.t, "the steps", func() (err error) {
 		if f, err = p.api.Get(p.t.Context(), id); f.GetState() == files.Processing {
@@ -53,26 +53,30 @@ func (p processing) await(id string) (f *files.File) {
 	return f
 }
 
-func (p processing) process(data []byte) *files.File { return p.await(p.upload(data)) }
+func (p filePipeline) process(data []byte) *files.File { return p.await(p.upload(data)) }
 
-func TestWhatClamdHasNotReadIsNeverClean(t *testing.T) {
+func TestUnscannedFileIsNeverReportedClean(t *testing.T) {
 	const marker = "a marker that stands for a virus"
 	dir := t.TempDir()
 	socket := filepath.Join(dir, "socket")
 	config := filepath.Join(dir, "clamd.conf")
 	must(t, os.WriteFile(filepath.Join(dir, "test.ndb"), fmt.Appendf(nil, "Test.Marker:0:*:%x\n", marker), 0o600))
+
 	must(t, os.WriteFile(config, fmt.Appendf(nil,
 		"Foreground yes\nLocalSocket %s\nDatabaseDirectory %s\nMaxFileSize 5M\nStreamMaxLength 20M\nAlertExceedsMax yes\n", socket, dir), 0o600))
 	p := startWorker(t, &files.Space{Steps: []string{"scan"}}, "--clamd", socket)
 
-	early := p.upload([]byte("harmless"))
-	if _, err := p.api.Open(t.Context(), early); !errors.Is(err, files.ErrWaiting) {
+	pendingID := p.upload([]byte("harmless"))
+	if _, err := p.api.Open(t.Context(), pendingID); !errors.Is(err, files.ErrWaiting) {
 		t.Errorf("without clamd: got %v, want ErrWaiting", err)
 	}
+
 	startProgram(t, "clamd", "--config-file", config)
-	if f := p.await(early); f.Scan != "clean" || string(download(t, p.api, early)) != "harmless" {
+	if f := p.await(pendingID); f.Scan != "clean" || string(download(t, p.api, pendingID)) != "harmless" {
 		t.Errorf("once clamd runs: got {%v}, want a clean file", f)
 	}
+
+	// A file that exceeds one of clamd's size limits must be reported as unscanned, never as clean.
 	for megabytes, want := range map[int]string{1: "infected", 8: "unscanned", 21: "unscanned", 26: "unscanned"} {
 		f := p.process(append(randomBytes(megabytes*1_000_000), marker...))
 		_, err := p.api.Open(t.Context(), f.FileId)
@@ -82,8 +86,8 @@ func TestWhatClamdHasNotReadIsNeverClean(t *testing.T) {
 	}
 }
 
-// sideways returns a photo of 400 × 200 pixels, white on the left, whose EXIF says that the left is the top.
-func sideways(t *testing.T) []byte {
+// rotatedJPEG returns a 400 × 200 JPEG whose left half is white. Its EXIF orientation says that the left edge is the top.
+func rotatedJPEG(t *testing.T) []byte {
 	picture := image.NewGray(image.Rect(0, 0, 400, 200))
 	for i := range picture.Pix {
 		if i%400 < 200 {
@@ -97,8 +101,8 @@ func sideways(t *testing.T) []byte {
 	return slices.Concat(out.Bytes()[:2], []byte(exif), out.Bytes()[2:])
 }
 
-// bomb returns a tiny PNG that claims 16,384 × 16,384 pixels.
-func bomb() []byte {
+// decompressionBomb returns a tiny PNG that claims to have 16,384 × 16,384 pixels.
+func decompressionBomb() []byte {
 	chunk := func(body string) []byte {
 		head := binary.BigEndian.AppendUint32(nil, uint32(len(body)-4))
 		return binary.BigEndian.AppendUint32(append(head, body...), crc32.ChecksumIEEE([]byte(body)))
@@ -106,9 +110,9 @@ func bomb() []byte {
 	return slices.Concat([]byte("\x89PNG\r\n\x1a\n"), chunk("IHDR\x00\x00\x40\x00\x00\x00\x40\x00\x08\x06\x00\x00\x00"), chunk("IDATx\x9c\x03\x00\x00\x00\x00\x01"), chunk("IEND"))
 }
 
-func TestImagesBecomeUprightThumbnailsAndBombsAreRefused(t *testing.T) {
+func TestImageStepRotatesThumbnailsAndRejectsBombs(t *testing.T) {
 	p := startWorker(t, &files.Space{Steps: []string{"image"}, Images: []*files.ImageSize{{Name: "narrow.png", Width: 50}}})
-	f := p.process(sideways(t))
+	f := p.process(rotatedJPEG(t))
 	if f.Metadata["width"] != "200" || f.Metadata["exif.Orientation"] != "6" {
 		t.Fatalf("got {%v}, want an upright width of 200", f)
 	}
@@ -125,16 +129,16 @@ func TestImagesBecomeUprightThumbnailsAndBombsAreRefused(t *testing.T) {
 	if narrow, err := png.DecodeConfig(bytes.NewReader(download(t, p.api, f.FileId, files.Derived("narrow.png")))); err != nil || narrow.Height != 100 {
 		t.Errorf("got %+v and %v, want a PNG of 50 × 100", narrow, err)
 	}
-	if f := p.process(bomb()); f.Size != 65 || len(f.Derived) > 0 || !strings.Contains(f.Steps[0].Reason, "50 megapixels") {
+	if f := p.process(decompressionBomb()); f.Size != 65 || len(f.Derived) > 0 || !strings.Contains(f.Steps[0].Reason, "50 megapixels") {
 		t.Errorf("got {%v}, want no thumbnail and a reason", f)
 	}
 
 	// The color profile claims four billion tags.
 	profile := slices.Concat(make([]byte, 36), []byte("acsp"), make([]byte, 88), []byte("\xff\xff\xff\xff"))
 	segment := slices.Concat([]byte{0xff, 0xe2, 0, byte(len(profile) + 16)}, []byte("ICC_PROFILE\x00\x01\x01"), profile)
-	p.process(slices.Concat(sideways(t)[:2], segment, sideways(t)[2:]))
-	if f := p.process(sideways(t)); len(f.Derived) != 2 {
-		t.Errorf("after a crafted image: got {%v}, want a worker that goes on", f)
+	p.process(slices.Concat(rotatedJPEG(t)[:2], segment, rotatedJPEG(t)[2:]))
+	if f := p.process(rotatedJPEG(t)); len(f.Derived) != 2 {
+		t.Errorf("after a crafted image: got {%v}, want 2 derived files from a worker that is still running", f)
 	}
 }
 
@@ -148,7 +152,7 @@ endstream endobj
 trailer <</Root 1 0 R>>
 `
 
-func TestVideosAreConvertedAndDocumentsAreFoundByTheirWords(t *testing.T) {
+func TestVideoTranscodingAndDocumentTextSearch(t *testing.T) {
 	testenv.NeedProgram(t, "ffmpeg")
 	testenv.NeedProgram(t, "pdftotext")
 	p := startWorker(t, &files.Space{Steps: []string{"video", "text"}})

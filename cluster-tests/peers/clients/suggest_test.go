@@ -19,41 +19,41 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-func TestAMillionRealPhrases(t *testing.T) {
+func TestSuggestRecallOnMillionRealPhrases(t *testing.T) {
 	testenv.NeedProgram(t, "npm")
 	testenv.NeedProgram(t, "codespell")
 	all, err := phrases.Million(t.Context(), "../../models/types/suggest/phrases/testdata")
 	must(t, err)
 
-	wrong, err := phrases.Misspellings(all)
+	misspellings, err := phrases.Misspellings(all)
 	must(t, err)
 
-	// Each has the smallest weight, or else the one of a word that few people know.
-	more := []*suggest.Phrase{{Text: "shortr", Weight: 1}, {Text: "shortround", Weight: 1}, {Text: "shortround92", Weight: 1}, {Text: "MacBook", Weight: 200}}
-	x := phrases.NewIndex(append(all, more...))
+	// Add phrases with low weights, which must be found although a million others compete with them.
+	extra := []*suggest.Phrase{{Text: "shortr", Weight: 1}, {Text: "shortround", Weight: 1}, {Text: "shortround92", Weight: 1}, {Text: "MacBook", Weight: 200}}
+	index := phrases.NewIndex(append(all, extra...))
 	for query, wanted := range map[string][]string{"shortr": {"shortr", "shortround", "shortround92"}, "macbok": {"MacBook"}, "samsing": {"Samsung"}} {
-		answer, isPartial := x.Complete(query)
+		suggestions, isPartial := index.Complete(query)
 		for _, want := range wanted {
-			if isPartial || !slices.ContainsFunc(answer, func(s *suggest.Suggestion) bool { return s.Text == want }) {
-				t.Errorf("%s: got %v, want %s among them", query, answer, want)
+			if isPartial || !slices.ContainsFunc(suggestions, func(s *suggest.Suggestion) bool { return s.Text == want }) {
+				t.Errorf("%s: got %v, want %s among them", query, suggestions, want)
 			}
 		}
 	}
 
-	recall := x.Recall(wrong)
-	t.Logf("%.1f %% of %d misspellings find their correction; the index has %d MB", 100*recall, len(wrong), x.Bytes/1e6)
-	if recall < 0.88 || len(wrong) < 30_000 {
-		t.Error("want at least 88 % of 30,000")
+	recall := index.Recall(misspellings)
+	t.Logf("%.1f %% of %d misspellings find their correction; the index has %d MB", 100*recall, len(misspellings), index.Bytes/1e6)
+	if recall < 0.88 || len(misspellings) < 30_000 {
+		t.Error("want a recall of at least 88 % on at least 30,000 misspellings")
 	}
 }
 
-// suggests returns an error unless a node has the wanted suggestions, joined by |.
-func (n *node) suggests(text, want string) error {
-	var answer struct{ Suggestions []struct{ Text string } }
-	err := n.call(http.MethodGet, "/api/v1/suggest/shop?q="+url.QueryEscape(text), nil, &answer)
+// checkSuggestions returns an error unless the node's suggestions for text, joined by "|", equal want.
+func (n *node) checkSuggestions(text, want string) error {
+	var resp struct{ Suggestions []struct{ Text string } }
+	err := n.call(http.MethodGet, "/api/v1/suggest/shop?q="+url.QueryEscape(text), nil, &resp)
 
 	var texts []string
-	for _, s := range answer.Suggestions {
+	for _, s := range resp.Suggestions {
 		texts = append(texts, s.Text)
 	}
 
@@ -63,8 +63,8 @@ func (n *node) suggests(text, want string) error {
 	return err
 }
 
-// typist drives the example page in a frame, and reports what it shows.
-const typist = `<!doctype html><iframe></iframe><script type="module">
+// driverPage loads the example page in an iframe, types a query, picks a suggestion, and posts the result to /report.
+const driverPage = `<!doctype html><iframe></iframe><script type="module">
 const frame = document.querySelector('iframe');
 frame.src = 'index.html' + location.hash;
 const find = async (selector, text = '') => {
@@ -80,6 +80,7 @@ input.dispatchEvent(new Event('input', {bubbles: true}));
 fetch('report', {method: 'POST', body: (await find('#result', 'searched')).textContent});
 </script>`
 
+// typeInChromium opens driverPage with settings as the URL fragment, and returns its report.
 func typeInChromium(t *testing.T, dir, settings string) string {
 	reports := make(chan string, 1)
 	mux := http.NewServeMux()
@@ -104,12 +105,13 @@ func typeInChromium(t *testing.T, dir, settings string) string {
 }
 
 func TestSuggestionsOnThreeNodes(t *testing.T) {
-	example := install(t, "../../../examples/suggest")
+	example := npmInstall(t, "../../../examples/suggest")
 	nodes := leaderFirst(t, startCluster(t))
 	run(t, example, "npm", "run", "build")
-	must(t, os.WriteFile(filepath.Join(example, "typist.html"), []byte(typist), 0o600))
-	call := func(method, path string, body, answer any) {
-		must(t, nodes[1].call(method, "/api/v1/suggest/shop"+path, body, answer))
+	must(t, os.WriteFile(filepath.Join(example, "typist.html"), []byte(driverPage), 0o600))
+
+	call := func(method, path string, body, result any) {
+		must(t, nodes[1].call(method, "/api/v1/suggest/shop"+path, body, result))
 	}
 	call(http.MethodPut, "/settings", map[string]any{"public": true}, new(any))
 	call(http.MethodPost, "/phrases", map[string]any{"phrases": []*suggest.Phrase{{Text: "MacBook"}, {Text: "Sussex", Weight: 3}, {Text: "sex shop", Weight: 2}, {Text: "sofa"}}}, new(any))
@@ -131,17 +133,20 @@ func TestSuggestionsOnThreeNodes(t *testing.T) {
 			t.Errorf("got the searches %q, want the one with the ticket", user.Recent)
 		}
 	})
-	onAll := func(nodes []*node, want string) (err error) {
+
+	checkAll := func(nodes []*node, want string) (err error) {
 		for _, n := range nodes {
-			err = errors.Join(err, n.suggests("s", want))
+			err = errors.Join(err, n.checkSuggestions("s", want))
 		}
 		return err
 	}
+
 	t.Run("a ban holds on all nodes when it returns", func(t *testing.T) {
-		must(t, onAll(nodes, "Sussex|sex shop|sofa"))
+		must(t, checkAll(nodes, "Sussex|sex shop|sofa"))
 		call(http.MethodPut, "/rules/rude", map[string]any{"action": "ban", "words": []string{"sex"}}, new(any))
-		must(t, onAll(nodes, "Sussex|sofa"))
+		must(t, checkAll(nodes, "Sussex|sofa"))
 	})
+
 	t.Run("a deletion names the node that is down", func(t *testing.T) {
 		nodes[0].kill()
 		var done struct{ Warnings []string }
@@ -150,9 +155,9 @@ func TestSuggestionsOnThreeNodes(t *testing.T) {
 		})
 
 		if !strings.Contains(fmt.Sprint(done.Warnings), "did not respond") {
-			t.Errorf("got the warnings %q", done.Warnings)
+			t.Errorf("warnings = %q, want one about the node that did not respond", done.Warnings)
 		}
 
-		eventually(t, "ask the others", func() error { return onAll(nodes[1:], "Sussex") })
+		eventually(t, "ask the others", func() error { return checkAll(nodes[1:], "Sussex") })
 	})
 }

@@ -28,6 +28,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
+// freePort returns a port that stays bound until t ends. Call it in a subtest to use the port afterwards.
 func freePort(t *testing.T) string {
 	l, err := net.Listen("tcp", anyPort)
 	must(t, err)
@@ -57,7 +58,7 @@ func startBucket(t *testing.T) []string {
 
 	args := []string{"server", "-s3", "-dir", t.TempDir(), "-ip", "127.0.0.1", "-master.volumeSizeLimitMB=1024", "-volume.max=100", "-s3.port.iceberg=0"}
 	ports := make(map[string]string)
-	t.Run("find ports", func(t *testing.T) { // they are held until the end of this function, so they differ
+	t.Run("find ports", func(t *testing.T) { // the ports stay bound until this subtest ends, so they are distinct
 		for _, part := range []string{"master", "volume", "filer", "s3"} {
 			ports[part] = freePort(t)
 			args = append(args, "-"+part+".port="+ports[part], "-"+part+".port.grpc="+freePort(t))
@@ -67,15 +68,15 @@ func startBucket(t *testing.T) []string {
 	startProgram(t, "weed", args...)
 	eventually(t, "start SeaweedFS", func() error {
 		// A folder below /buckets is a bucket. Writing a file there also waits for a volume.
-		q, err := http.NewRequest(http.MethodPut, "http://127.0.0.1:"+ports["filer"]+"/buckets/bytes/first", bytes.NewReader(randomBytes(1<<20)))
+		req, err := http.NewRequest(http.MethodPut, "http://127.0.0.1:"+ports["filer"]+"/buckets/bytes/first", bytes.NewReader(randomBytes(1<<20)))
 		must(t, err)
-		r, err := http.DefaultClient.Do(q)
+		resp, err := http.DefaultClient.Do(req)
 		if err != nil {
 			return err
 		}
 
-		if must(t, r.Body.Close()); r.StatusCode != http.StatusCreated {
-			return fmt.Errorf("got status %d", r.StatusCode)
+		if must(t, resp.Body.Close()); resp.StatusCode != http.StatusCreated {
+			return fmt.Errorf("got status %d", resp.StatusCode)
 		}
 
 		s3, err := net.Dial("tcp", "127.0.0.1:"+ports["s3"])
@@ -94,7 +95,7 @@ func randomBytes(size int) []byte {
 	return data
 }
 
-// filesOf connects to nodes and stores a space.
+// filesOf connects to the nodes and returns the files API. It also creates space, unless that is nil.
 func filesOf(t *testing.T, space *files.Space, nodes ...*node) *files.Files {
 	var addrs []string
 	for _, n := range nodes {
@@ -123,25 +124,26 @@ func download(t *testing.T, api *files.Files, id string, options ...files.OpenOp
 	return data
 }
 
-// killer is a load balancer that uses the first node, and kills it after a given number of bytes.
-type killer struct {
-	nodes  []*node
-	after  int64
-	passed atomic.Int64
-	kill   func()
+// killingProxy is a reverse proxy that forwards to nodes[0] until killAfterBytes of request bodies have passed. It then kills that
+// node and switches to the others.
+type killingProxy struct {
+	nodes          []*node
+	killAfterBytes int64
+	bytesForwarded atomic.Int64
+	kill           func()
 }
 
-func startKiller(t *testing.T, nodes []*node, after int) (_ *killer, url string) {
-	k := &killer{nodes: nodes, after: int64(after), kill: sync.OnceFunc(nodes[0].kill)}
+func startKillingProxy(t *testing.T, nodes []*node, after int) (_ *killingProxy, url string) {
+	k := &killingProxy{nodes: nodes, killAfterBytes: int64(after), kill: sync.OnceFunc(nodes[0].kill)}
 	server := httptest.NewServer(&httputil.ReverseProxy{Rewrite: k.rewrite, ErrorLog: log.New(io.Discard, "", 0)})
 	t.Cleanup(server.Close)
 	return k, server.URL
 }
 
-func (k *killer) rewrite(r *httputil.ProxyRequest) {
+func (k *killingProxy) rewrite(r *httputil.ProxyRequest) {
 	r.Out.URL.Scheme = "http"
 	r.Out.URL.Host = k.nodes[0].HTTP
-	if k.passed.Load() >= k.after {
+	if k.bytesForwarded.Load() >= k.killAfterBytes {
 		r.Out.URL.Host = k.nodes[1+rand.IntN(2)].HTTP
 	}
 	if r.Out.Body != nil {
@@ -149,14 +151,15 @@ func (k *killer) rewrite(r *httputil.ProxyRequest) {
 	}
 }
 
-func (k *killer) Write(p []byte) (int, error) {
-	if k.passed.Add(int64(len(p))) >= k.after {
+func (k *killingProxy) Write(p []byte) (int, error) {
+	if k.bytesForwarded.Add(int64(len(p))) >= k.killAfterBytes {
 		k.kill()
 	}
 	return len(p), nil
 }
 
-func install(t *testing.T, source string) (dir string) {
+// npmInstall copies source to a temporary directory, installs its npm dependencies there, and returns the directory.
+func npmInstall(t *testing.T, source string) (dir string) {
 	testenv.NeedProgram(t, "npm")
 	dir = t.TempDir()
 	must(t, os.CopyFS(dir, os.DirFS(source)))
@@ -164,7 +167,7 @@ func install(t *testing.T, source string) (dir string) {
 	return dir
 }
 
-// uploadInChromium returns what the page reports. The page has a different origin from the nodes.
+// uploadInChromium uploads a file with Uppy from a cross-origin page, and returns what the page reports.
 func uploadInChromium(t *testing.T, dir, base, ticket string) string {
 	reports := make(chan string, 1)
 	mux := http.NewServeMux()
@@ -190,12 +193,12 @@ func uploadInChromium(t *testing.T, dir, base, ticket string) string {
 	}
 }
 
-func TestClientsResumeThroughAKilledNode(t *testing.T) {
+func TestTusClientsResumeAfterNodeKill(t *testing.T) {
 	const size = 40 << 20
 	data := randomBytes(size)
 	digest := fmt.Sprintf("%x", sha256.Sum256(data))
-	script := install(t, "testdata/tus")
-	example := install(t, "../../../examples/files")
+	script := npmInstall(t, "testdata/tus")
+	example := npmInstall(t, "../../../examples/files")
 	run(t, example, "npm", "run", "build")
 
 	path := filepath.Join(example, "data.bin")
@@ -214,7 +217,7 @@ func TestClientsResumeThroughAKilledNode(t *testing.T) {
 				t.Errorf("with a wrong digest: got %q, want an error", got)
 			}
 			if !bytes.Equal(download(t, api, tusJS(base, "", 4)), data) {
-				t.Error("four parallel parts give other bytes")
+				t.Error("file uploaded in four parallel parts differs from the original")
 			}
 			return id
 		},
@@ -230,14 +233,15 @@ func TestClientsResumeThroughAKilledNode(t *testing.T) {
 			t.Run(name, func(t *testing.T) {
 				nodes := startCluster(t, flags...)
 				api := filesOf(t, &files.Space{Space: "s"}, nodes...)
-				k, base := startKiller(t, nodes, size*3/4)
+				k, base := startKillingProxy(t, nodes, size*3/4)
 				id := upload(t, api, base)
 				f, err := api.Get(t.Context(), id)
 				if err != nil || f.Sha256 != digest || !bytes.Equal(download(t, api, id), data) {
 					t.Fatalf("the client reports %q; got {%v} and %v, want the digest %s and the same bytes", id, f, err, digest)
 				}
 
-				if sent := k.passed.Load(); name == "Uppy" && (sent <= size || sent >= size*7/4) {
+				// A resumed upload resends a little. Restarting from zero would send 7/4 of the size.
+				if sent := k.bytesForwarded.Load(); name == "Uppy" && (sent <= size || sent >= size*7/4) {
 					t.Errorf("%d bytes were sent, want a few more than %d", sent, size)
 				}
 			})
@@ -245,18 +249,20 @@ func TestClientsResumeThroughAKilledNode(t *testing.T) {
 	})
 }
 
+// inBothStores runs test twice: with file contents stored in the cluster, and in an S3 bucket.
 func inBothStores(t *testing.T, test func(t *testing.T, flags []string)) {
 	t.Run("cluster", func(t *testing.T) { test(t, nil) })
 	t.Run("bucket", func(t *testing.T) { test(t, startBucket(t)) })
 }
 
-func startAlone(t *testing.T, flags ...string) *node {
+// startSingleNode starts a cluster of one node.
+func startSingleNode(t *testing.T, flags ...string) *node {
 	return startNode(t, build(t), "n1", append([]string{"--bootstrap", "--replicas", "1"}, flags...)...)
 }
 
-func TestAFileThatWasDeletedAfterABackupIsWholeAfterTheRestore(t *testing.T) {
+func TestRestoreRecoversFileDeletedAfterBackup(t *testing.T) {
 	inBothStores(t, func(t *testing.T, flags []string) {
-		old := startAlone(t, flags...)
+		old := startSingleNode(t, flags...)
 		data := randomBytes(9 << 20)
 		dir := t.TempDir()
 		api := filesOf(t, &files.Space{Space: "s"}, old)
@@ -265,18 +271,18 @@ func TestAFileThatWasDeletedAfterABackupIsWholeAfterTheRestore(t *testing.T) {
 		run(t, dir, build(t), "backup", "create", "backups", "--addr", old.GRPC)
 		must(t, api.Delete(t.Context(), f.FileId))
 
-		restored := startAlone(t, append(flags, "--shards", "3")...)
+		restored := startSingleNode(t, append(flags, "--shards", "3")...)
 		run(t, dir, build(t), "backup", "restore", "backups", "--addr", restored.GRPC)
 		if !bytes.Equal(download(t, filesOf(t, nil, restored), f.FileId), data) {
-			t.Error("the restored file has other bytes")
+			t.Error("restored file differs from the original")
 		}
 	})
 }
 
-// generated is a file of any size whose blocks all differ.
-type generated struct{ block []byte }
+// syntheticFile is an io.ReaderAt of unlimited size. It repeats block, altered each time so that misplaced blocks change the digest.
+type syntheticFile struct{ block []byte }
 
-func (g generated) ReadAt(p []byte, offset int64) (int, error) {
+func (g syntheticFile) ReadAt(p []byte, offset int64) (int, error) {
 	size := int64(len(g.block))
 	for i := range p {
 		at := offset + int64(i)
@@ -285,15 +291,15 @@ func (g generated) ReadAt(p []byte, offset int64) (int, error) {
 	return len(p), nil
 }
 
-// LARGE_FILE is the size in bytes.
-func TestALargeFileGoesThroughANodeWithLittleMemory(t *testing.T) {
+// The environment variable LARGE_FILE overrides the file size, in bytes.
+func TestLargeFileTransferUsesBoundedMemory(t *testing.T) {
 	size, err := strconv.ParseInt(cmp.Or(os.Getenv("LARGE_FILE"), "600000000"), 10, 64)
 	must(t, err)
 	t.Setenv("GOGC", "") // make sets it for the compiler, and the node would inherit it
 
-	n := startAlone(t, startBucket(t)...)
+	n := startSingleNode(t, startBucket(t)...)
 	api := filesOf(t, &files.Space{Space: "s"}, n)
-	content := generated{randomBytes(1<<20 + 7)}
+	content := syntheticFile{randomBytes(1<<20 + 7)}
 	sent := sha256.New()
 	received := sha256.New()
 	_, err = io.Copy(sent, io.NewSectionReader(content, 0, size))
@@ -301,11 +307,11 @@ func TestALargeFileGoesThroughANodeWithLittleMemory(t *testing.T) {
 
 	f, err := api.Upload(t.Context(), "s", content, size, files.UploadOptions{SHA256: fmt.Sprintf("%x", sent.Sum(nil))})
 	must(t, err)
-	back, err := api.Open(t.Context(), f.FileId)
+	reader, err := api.Open(t.Context(), f.FileId)
 	must(t, err)
-	defer back.Close()
+	defer reader.Close()
 
-	_, err = io.Copy(received, back)
+	_, err = io.Copy(received, reader)
 	if err != nil || f.State != files.Ready || !bytes.Equal(received.Sum(nil), sent.Sum(nil)) {
 		t.Errorf("got {%v}, %v and the digest %x, want %x", f, err, received.Sum(nil), sent.Sum(nil))
 	}
@@ -317,8 +323,8 @@ func TestALargeFileGoesThroughANodeWithLittleMemory(t *testing.T) {
 	peak, err := strconv.Atoi(strings.Fields(highWater)[0])
 	must(t, err)
 
-	const most = 400 << 10 // KiB
-	if t.Logf("%d bytes; the node used at most %d MiB", size, peak>>10); peak > most {
-		t.Errorf("the node used %d MiB, want at most %d", peak>>10, most>>10)
+	const maxKiB = 400 << 10 // KiB
+	if t.Logf("%d bytes; the node used at most %d MiB", size, peak>>10); peak > maxKiB {
+		t.Errorf("the node used %d MiB, want at most %d", peak>>10, maxKiB>>10)
 	}
 }

@@ -42,7 +42,7 @@ func loadFlagd(t testing.TB, document string) *evaluator.JSON {
 	return flagd
 }
 
-// plainStore gives flagd's evaluator flags without its schema validation, which is slow and only logs warnings.
+// plainStore supplies flags to flagd's evaluator. It bypasses flagd's schema validation, which is slow and only logs warnings.
 type plainStore struct {
 	store.IStore
 	Flags map[string]model.Flag
@@ -57,26 +57,27 @@ func (s *plainStore) load(t *testing.T, document string) {
 	check(t, json.Unmarshal([]byte(document), s))
 }
 
-type answer struct {
+// evalResult holds the parts of an evaluation that both evaluators must agree on.
+type evalResult struct {
 	variant, reason, code string
 	value                 any
 }
 
-// ask returns the results of both evaluators.
-func ask(t *testing.T, set *eval.Set, flagd *evaluator.JSON, key, contextJSON string) (ours, theirs answer) {
+// evaluateBoth evaluates a flag with Holdfast's evaluator and with flagd's.
+func evaluateBoth(t *testing.T, set *eval.Set, flagd *evaluator.JSON, key, contextJSON string) (ours, theirs evalResult) {
 	attributes, err := eval.ParseContext([]byte(contextJSON))
 	check(t, err)
 	r := set.Evaluate(key, attributes, time.Now())
 	v := flagd.ResolveAsAnyValue(t.Context(), "", key, attributes)
 
-	theirs = answer{v.Variant, v.Reason, "", v.Value}
+	theirs = evalResult{v.Variant, v.Reason, "", v.Value}
 	if v.Error != nil {
 		theirs.code = v.Error.Error()
 	}
 	if v.Reason == model.FallbackReason { // internal to flagd, whose servers send DEFAULT
 		theirs.reason = model.DefaultReason
 	}
-	return answer{r.Variant, r.Reason, r.ErrorCode, r.Value}, theirs
+	return evalResult{r.Variant, r.Reason, r.ErrorCode, r.Value}, theirs
 }
 
 func TestRandomFlagsAgreeWithFlagd(t *testing.T) {
@@ -84,7 +85,7 @@ func TestRandomFlagsAgreeWithFlagd(t *testing.T) {
 	g := generator{rand.New(rand.NewPCG(1, 2))}
 	flags := &plainStore{}
 	flagd := evaluator.NewJSON(logger.NewLogger(nil, false), flags)
-	base := loadHoldfast(t, `{"flags":{},"$evaluators":{"staff":`+staff+`}}`)
+	base := loadHoldfast(t, `{"flags":{},"$evaluators":{"staff":`+staffRule+`}}`)
 
 	reasons := map[string]int{}
 	failures := 0
@@ -99,9 +100,9 @@ func TestRandomFlagsAgreeWithFlagd(t *testing.T) {
 		definition := g.flag(`"targeting":` + targeting)
 		item, err := eval.Parse(eval.Name{Kind: eval.Flag, Key: key}, []byte(definition))
 		check(t, err)
-		flags.load(t, `{"flags":{"`+key+`":`+strings.ReplaceAll(definition, `{"$ref":"staff"}`, staff)+`}}`)
+		flags.load(t, `{"flags":{"`+key+`":`+strings.ReplaceAll(definition, `{"$ref":"staff"}`, staffRule)+`}}`)
 
-		got, want := ask(t, base.With(2, []*eval.Item{item}, nil), flagd, key, attributes)
+		got, want := evaluateBoth(t, base.With(2, []*eval.Item{item}, nil), flagd, key, attributes)
 		if got != want {
 			t.Errorf("%s: %s\ncontext %s\ngot %v, flagd %v", key, targeting, attributes, got, want)
 			if failures++; failures == 10 {
@@ -138,10 +139,10 @@ func (g generator) extendedDocument() string {
 	}
 
 	return fmt.Sprintf(`{"$evaluators":{"staff":%s},"$segments":{"listed":{"attribute":"x","keys":["a","1","1.5","true"],"rule":%s}},
-		"$killed":{"f%d":"a"},"flags":{%s}}`, staff, g.pick(`null`, `{"$ref":"staff"}`), g.IntN(10), strings.Join(flags, ","))
+		"$killed":{"f%d":"a"},"flags":{%s}}`, staffRule, g.pick(`null`, `{"$ref":"staff"}`), g.IntN(10), strings.Join(flags, ","))
 }
 
-func TestFlagdReturnsTheSameResultsForOurDocument(t *testing.T) {
+func TestExportedDocumentEvaluatesSameInFlagd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // flagd reads the clock itself
 		g := generator{rand.New(rand.NewPCG(3, 4))}
 		flags := &plainStore{}
@@ -153,6 +154,7 @@ func TestFlagdReturnsTheSameResultsForOurDocument(t *testing.T) {
 			set, flagd := loadHoldfast(t, g.extendedDocument()), unvalidated
 			document, leftOut := set.Flagd()
 			omitted += len(leftOut)
+			// flagd's real store is slow, so only the first rounds use it.
 			if flags.load(t, string(document)); round < 3 {
 				flagd = loadFlagd(t, string(document))
 			}
@@ -163,7 +165,7 @@ func TestFlagdReturnsTheSameResultsForOurDocument(t *testing.T) {
 						continue
 					}
 					attributes := g.context()
-					if got, want := ask(t, set, flagd, item.Key, attributes); got != want {
+					if got, want := evaluateBoth(t, set, flagd, item.Key, attributes); got != want {
 						t.Fatalf("%s\nas %s\ncontext %s\ngot %v, flagd %v", item.JSON, flags.Flags[item.Key].Targeting, attributes, got, want)
 					}
 				}

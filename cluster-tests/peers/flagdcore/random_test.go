@@ -7,8 +7,9 @@ import (
 	"strings"
 )
 
-// grammar produces JSON. A capital letter after @ is replaced by one of its productions. Attributes usually have the
-// type that their name suggests, but may have any. The grammar avoids the differences that docs/types/flag-rules.md lists.
+// grammar generates JSON. "@" followed by a capital letter is a symbol, which expands to one of its leaves or recursive rules.
+// Attributes usually have the type that their name suggests, but may have any. The grammar avoids the known differences from flagd,
+// which docs/types/flag-rules.md lists.
 var grammar = map[byte]struct{ leaves, rules []string }{
 	'T': {[]string{`{"if":[@B,@V,@V]}`}, []string{ // targeting
 		`{"if":[@B,@V,@V]}`, `{"if":[@B,"a",@B,"b"]}`, `{"?:":[@A,"a","b"]}`, `{"or":[@B]}`, `{"and":[@B,@V]}`,
@@ -59,8 +60,8 @@ var grammar = map[byte]struct{ leaves, rules []string }{
 	'J': {leaves: strings.Fields(`@P @P @M @O`)},
 }
 
-// staff is the shared rule that the grammar refers to.
-const staff = `{"ends_with":[{"var":"s"},"b"]}`
+// staffRule is the shared rule that the grammar refers to.
+const staffRule = `{"ends_with":[{"var":"s"},"b"]}`
 
 const variants = `{"a":"A","b":"B","c":"C","true":"T","false":"F","1":"one"}`
 
@@ -68,7 +69,7 @@ type generator struct{ *rand.Rand }
 
 func (g generator) pick(from ...string) string { return from[g.IntN(len(from))] }
 
-// expand replaces the symbols in a template, with rules of at most the given depth.
+// expand replaces the symbols in a template, nesting recursive rules at most depth levels deep.
 func (g generator) expand(template string, depth int) string {
 	before, rest, found := strings.Cut(template, "@")
 	if !found {
@@ -92,13 +93,14 @@ func (g generator) expand(template string, depth int) string {
 	return before + text + g.expand(rest[1:], depth)
 }
 
+// context returns a random evaluation context in JSON. Occasionally an attribute is missing or has an unexpected type.
 func (g generator) context() string {
 	var members []string
 	for _, member := range strings.Fields(`"targetingKey":@U "s":@X "n":@I "b":true "v":@Y "l":@M "o":@O "x":@J "$flagd":@J`) {
 		switch g.IntN(16) {
 		case 0:
 		case 1:
-			if !strings.HasPrefix(member, `"targetingKey"`) { // docs/types/flag-rules.md has the difference for other types
+			if !strings.HasPrefix(member, `"targetingKey"`) { // a non-string targetingKey is a known difference; see docs/types/flag-rules.md
 				members = append(members, member[:strings.Index(member, ":")]+":@J")
 			}
 		default:

@@ -51,8 +51,8 @@ func TestJsonLogicVectors(t *testing.T) {
 	}
 }
 
-// A module cannot link two versions of flagd, so this applies the older formula with the hash library that flagd uses.
-func TestOlderSplitHashesPlainText(t *testing.T) {
+// A module cannot link two versions of flagd, so this test computes flagd 0.15's fractional split itself, with flagd's hash library.
+func TestLegacySplitMatchesFlagd015(t *testing.T) {
 	for by, prefix := range map[string]string{
 		``: "f", `{"var":"absent"},`: "f", `{"var":"targetingKey"},`: "", `{"cat":["salt",{"var":"targetingKey"}]},`: "salt",
 	} {

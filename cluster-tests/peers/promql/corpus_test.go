@@ -26,14 +26,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-func TestTheCorpusPassesBeforeFolding(t *testing.T) { runCorpus(t, false) }
+func TestCorpusPassesBeforeCompaction(t *testing.T) { runCorpus(t, false) }
 
-func TestTheCorpusPassesAfterFolding(t *testing.T) { runCorpus(t, true) }
+func TestCorpusPassesAfterCompaction(t *testing.T) { runCorpus(t, true) }
 
-func runCorpus(t *testing.T, folds bool) {
+func runCorpus(t *testing.T, compact bool) {
 	c := startCluster(t)
 	count := 0
-	c.folds = folds
+	c.compactOnCommit = compact
 
 	engine := promqltest.NewTestEngine(t, false, 0, promqltest.DefaultMaxSamplesPerQuery)
 	promqltest.RunBuiltinTestsWithStorage(withoutStartTimes{t}, engine, func(t testing.TB) storage.Storage {
@@ -42,11 +42,11 @@ func runCorpus(t *testing.T, folds bool) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		return &shifted{cluster: c, ctx: t.Context(), database: d, zero: time.Now().UnixMilli()}
+		return &shiftedStorage{cluster: c, ctx: t.Context(), database: d, offsetMillis: time.Now().UnixMilli()}
 	})
 }
 
-// withoutStartTimes leaves out the one file that needs start times, which Holdfast does not store.
+// withoutStartTimes skips the test file for start timestamps, which Holdfast does not store.
 type withoutStartTimes struct{ *testing.T }
 
 func (t withoutStartTimes) Run(name string, f func(*testing.T)) bool {
@@ -55,11 +55,11 @@ func (t withoutStartTimes) Run(name string, f func(*testing.T)) bool {
 
 // cluster is an in-memory cluster, with the parts of the service that write and read samples.
 type cluster struct {
-	api       pb.MetricsClient
-	databases *database.Set
-	writer    *ingest.Writer
-	engine    *query.Engine
-	folds     bool
+	api             pb.MetricsClient
+	databases       *database.Set
+	writer          *ingest.Writer
+	engine          *query.Engine
+	compactOnCommit bool // compact the written metrics after every commit
 }
 
 func startCluster(t *testing.T) *cluster {
@@ -88,29 +88,30 @@ func startCluster(t *testing.T) *cluster {
 	return c
 }
 
-// shifted is a database that moves the times of the corpus from 1970 to the present. It has only the methods that the tests call.
-type shifted struct {
+// shiftedStorage adapts a Holdfast database to storage.Storage. The corpus uses timestamps near the Unix epoch, so the adapter
+// shifts them to the present on writes, and back on reads. It implements only the methods that the tests call.
+type shiftedStorage struct {
 	storage.Storage
 	*cluster
-	ctx      context.Context
-	database database.Database
-	zero     int64
+	ctx          context.Context
+	database     database.Database
+	offsetMillis int64 // the Unix time in milliseconds that corresponds to time 0 in the corpus
 }
 
-func (*shifted) Close() error { return nil }
+func (*shiftedStorage) Close() error { return nil }
 
-func (s *shifted) AppenderV2(context.Context) storage.AppenderV2 {
+func (s *shiftedStorage) AppenderV2(context.Context) storage.AppenderV2 {
 	return &appender{s, ingest.NewBatch(store.Unmetered), make(map[string]bool)}
 }
 
 type appender struct {
-	*shifted
+	*shiftedStorage
 	batch *ingest.Batch
 	names map[string]bool
 }
 
 func (a *appender) Append(_ storage.SeriesRef, all labels.Labels, _, t int64, v float64, _ *histogram.Histogram, h *histogram.FloatHistogram, _ storage.AppendV2Options) (storage.SeriesRef, error) {
-	s := sample.Sample{T: a.zero + t, F: v}
+	s := sample.Sample{T: a.offsetMillis + t, F: v}
 	if h != nil {
 		s.H = h.Copy()
 	}
@@ -126,60 +127,60 @@ func (*appender) Rollback() error { return nil }
 func (a *appender) Commit() error {
 	err := errors.Join(a.writer.Write(a.ctx, a.database, a.batch), a.batch.RejectionError())
 	for name := range a.names {
-		if a.folds && err == nil {
+		if a.compactOnCommit && err == nil {
 			_, err = a.api.Fold(a.ctx, &pb.MetricRequest{Database: a.database.Name, Metric: name})
 		}
 	}
 	return err
 }
 
-func (s *shifted) Querier(from, to int64) (storage.Querier, error) {
-	q, err := s.engine.Source(s.ctx, s.database).Querier(s.zero+from, s.zero+to)
-	return querier{q, s.zero}, err
+func (s *shiftedStorage) Querier(from, to int64) (storage.Querier, error) {
+	q, err := s.engine.Source(s.ctx, s.database).Querier(s.offsetMillis+from, s.offsetMillis+to)
+	return querier{q, s.offsetMillis}, err
 }
 
 type querier struct {
 	storage.Querier
-	zero int64
+	offsetMillis int64
 }
 
 func (q querier) Select(ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher) storage.SeriesSet {
 	moved := *hints
-	moved.Start = q.zero + hints.Start
-	moved.End = q.zero + hints.End
-	return seriesSet{q.Querier.Select(ctx, sorted, &moved, matchers...), q.zero}
+	moved.Start = q.offsetMillis + hints.Start
+	moved.End = q.offsetMillis + hints.End
+	return seriesSet{q.Querier.Select(ctx, sorted, &moved, matchers...), q.offsetMillis}
 }
 
 type seriesSet struct {
 	storage.SeriesSet
-	zero int64
+	offsetMillis int64
 }
 
 func (s seriesSet) At() storage.Series {
 	series := s.SeriesSet.At()
 	return &storage.SeriesEntry{Lset: series.Labels(), SampleIteratorFn: func(chunkenc.Iterator) chunkenc.Iterator {
-		return iterator{series.Iterator(nil), s.zero}
+		return iterator{series.Iterator(nil), s.offsetMillis}
 	}}
 }
 
 type iterator struct {
 	chunkenc.Iterator
-	zero int64
+	offsetMillis int64
 }
 
 // millis keeps go vet from mistaking Seek for the method of io.Seeker.
 type millis = int64
 
-func (it iterator) Seek(t millis) chunkenc.ValueType { return it.Iterator.Seek(it.zero + t) }
+func (it iterator) Seek(t millis) chunkenc.ValueType { return it.Iterator.Seek(it.offsetMillis + t) }
 
-func (it iterator) AtT() int64 { return it.Iterator.AtT() - it.zero }
+func (it iterator) AtT() int64 { return it.Iterator.AtT() - it.offsetMillis }
 
 func (it iterator) At() (int64, float64) {
 	t, v := it.Iterator.At()
-	return t - it.zero, v
+	return t - it.offsetMillis, v
 }
 
 func (it iterator) AtFloatHistogram(into *histogram.FloatHistogram) (int64, *histogram.FloatHistogram) {
 	t, h := it.Iterator.AtFloatHistogram(into)
-	return t - it.zero, h
+	return t - it.offsetMillis, h
 }

@@ -17,7 +17,8 @@ func sample(r *rand.Rand, rate float64) abtest.Sample {
 	return abtest.Sample{Units: n, Converted: distuv.Binomial{N: n, P: rate, Src: r}.Rand()}
 }
 
-// pearson returns the p-value of Pearson's chi-squared test, with one degree of freedom, that samples have a rate.
+// pearson returns the p-value of Pearson's chi-squared test with one degree of freedom. The null hypothesis is that the samples have
+// the given conversion rate.
 func pearson(rate float64, samples ...abtest.Sample) float64 {
 	var observed, expected []float64
 	for _, s := range samples {
@@ -29,7 +30,7 @@ func pearson(rate float64, samples ...abtest.Sample) float64 {
 
 func near(a, b, tolerance float64) bool { return math.Abs(a-b) < tolerance }
 
-func TestTheZTestAgreesWithTheChiSquaredTest(t *testing.T) {
+func TestZTestMatchesChiSquaredTest(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 1))
 	for range 10_000 {
 		rate := 0.05 + 0.9*r.Float64()
@@ -42,7 +43,7 @@ func TestTheZTestAgreesWithTheChiSquaredTest(t *testing.T) {
 	}
 }
 
-func TestTheIntervalOfARateEndsWhereTheChiSquaredTestRejects(t *testing.T) {
+func TestRateIntervalBoundsMatchChiSquaredTest(t *testing.T) {
 	r := rand.New(rand.NewPCG(2, 2))
 	for range 10_000 {
 		s := sample(r, 0.05+0.9*r.Float64())
@@ -54,7 +55,7 @@ func TestTheIntervalOfARateEndsWhereTheChiSquaredTestRejects(t *testing.T) {
 	}
 }
 
-func TestTheIntervalOfADifferenceHasItsConfidence(t *testing.T) {
+func TestDifferenceIntervalHasNominalCoverage(t *testing.T) {
 	const trials = 20_000
 	r := rand.New(rand.NewPCG(3, 3))
 	covered := 0.0
