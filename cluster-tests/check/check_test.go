@@ -14,8 +14,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// mixed returns a history of three keys with operations of all outcomes.
-func mixed(t *testing.T) *world {
+// mixedOutcomeWorld returns a history of three keys with operations of all outcomes.
+func mixedOutcomeWorld(t *testing.T) *world {
 	w := newWorld(t)
 	for range 7 {
 		for _, key := range []string{"a", "b", "c"} {
@@ -30,22 +30,25 @@ func mixed(t *testing.T) *world {
 	lost.Return = time.Hour
 	lost.Trace.Index = 0
 	lost.Trace.Time = time.Time{}
-	gone := w.begin(limits.KindCheck, "a") // it never reached the shard
-	gone.Outcome = history.Unknown
-	gone.Return = time.Hour
-	gone.Trace = client.Trace{Shard: theShard, Client: [16]byte{1}, Seq: 1000}
-	failed := gone
+
+	neverArrived := w.begin(limits.KindCheck, "a") // it never reached the shard
+	neverArrived.Outcome = history.Unknown
+	neverArrived.Return = time.Hour
+	neverArrived.Trace = client.Trace{Shard: testShard, Client: [16]byte{1}, Seq: 1000}
+
+	failed := neverArrived
 	failed.Outcome = history.Failed
 	failed.Trace.Seq = 1001
-	local := w.begin(limits.KindCheck, "a")
+
+	local := w.begin(limits.KindCheck, "a") // the SDK decided without a shard
 	local.Output = sdklimits.Decision{Allowed: true}
-	w.ops = append(w.ops, gone, failed, local)
+	w.ops = append(w.ops, neverArrived, failed, local)
 	return w
 }
 
-func TestAHistoryWithoutFaultsHasNoViolations(t *testing.T) {
-	w := mixed(t)
-	w.entry(fsm.Entry{Kind: fsm.Sweep})
+func TestReplayAcceptsCorrectHistory(t *testing.T) {
+	w := mixedOutcomeWorld(t)
+	w.applyEntry(fsm.Entry{Kind: fsm.Sweep})
 	w.log = append(w.log, Entry{Index: uint64(len(w.log) + 1), Term: 1, Type: raft.LogConfiguration, Data: []byte("of Raft")})
 
 	r := w.replay()
@@ -53,7 +56,7 @@ func TestAHistoryWithoutFaultsHasNoViolations(t *testing.T) {
 		t.Fatal(r.Violations)
 	}
 	if r.Definite != 29 || r.Unknown != 2 || r.Executed != 1 || r.Failed != 1 || r.Local != 1 || r.Checked != 28 || r.Queries != 7 || r.Unclear != 0 {
-		t.Errorf("%+v", r)
+		t.Errorf("Replay() = %+v, want 29 definite, 2 unknown (1 executed), 1 failed, 1 local, 28 checked, 7 queries, 0 unclear", r)
 	}
 }
 
@@ -61,7 +64,7 @@ func TestAHistoryWithoutFaultsHasNoViolations(t *testing.T) {
 func TestReplayFindsViolations(t *testing.T) {
 	for _, test := range []struct {
 		name, kind string
-		breaks     func(w *world)
+		corrupt    func(w *world)
 	}{
 		{"a check is allowed although no token is left", "result", func(w *world) {
 			d := w.ops[len(w.ops)-8].Output.(sdklimits.Decision)
@@ -98,51 +101,52 @@ func TestReplayFindsViolations(t *testing.T) {
 		{"a query answered from an entry that is not committed", "lost", func(w *world) { w.peek("b").Trace.Index = 10_000 }},
 		{"a query without a position", "lost", func(w *world) { w.peek("b").Trace.Index = 0 }},
 		{"an answer without a shard", "lost", func(w *world) {
-			w.limited()
+			w.markLimited()
 			w.ops[4].Trace = client.Trace{}
 			w.ops = w.ops[:len(w.ops)-1]
 		}},
 		{"an answer without the limit that applies", "result", func(w *world) {
 			w.ops[5].Output = sdklimits.Decision{Allowed: true, Remaining: sdklimits.Unlimited}
-			w.limited()
+			w.markLimited()
 		}},
-		{"an answer without a shard although a limit applies", "result", func(w *world) { w.limited() }},
+		{"an answer without a shard although a limit applies", "result", func(w *world) { w.markLimited() }},
 		{"a query answered without the limit that applies", "result", func(w *world) {
 			w.ops = w.ops[:len(w.ops)-1]
 			w.ops[3].Output = sdklimits.Decision{Allowed: true}
-			w.limited()
+			w.markLimited()
 		}},
 		{"a repeated frame that was executed again", "result", func(w *world) {
 			// Without its client's record, the frame is not recognized as a retry. It is counted again, and later responses include it.
 			f := fsm.Frame{Client: [16]byte{2}, Seq: 1, Deadline: w.now + 10_000, Calls: []fsm.Call{takeCall("d", 1)}}
-			w.entry(fsm.Entry{Frames: []fsm.Frame{f}})
+			w.applyEntry(fsm.Entry{Frames: []fsm.Frame{f}})
 			again := f
 			again.Client = [16]byte{}
-			w.entry(fsm.Entry{Frames: []fsm.Frame{again}})
+			w.applyEntry(fsm.Entry{Frames: []fsm.Frame{again}})
 			w.log[len(w.log)-1].Data = (&fsm.Entry{Time: w.now, Level: fsm.Level, Frames: []fsm.Frame{f}}).Append(nil)
 			w.check("d")
 		}},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			w := mixed(t)
-			test.breaks(w)
-			finds(t, w.replay().Violations, test.kind)
+			w := mixedOutcomeWorld(t)
+			test.corrupt(w)
+			requireViolations(t, w.replay().Violations, test.kind)
 		})
 	}
 }
 
-// A frame may have only a placeholder for an operation. Then the operation is found where it was executed.
-func TestOperationsExecutedInOtherFramesAreFound(t *testing.T) {
+// A client's frame may hold only a placeholder, because the node executed the operation in a separate frame. Replay must find
+// the operation in that frame.
+func TestReplayFindsOperationExecutedInAnotherFrame(t *testing.T) {
 	w := newWorld(t)
 	op := w.begin(limits.KindCheck, "a")
 	f := w.frame(fsm.Noop())
-	out := w.entry(fsm.Entry{Frames: []fsm.Frame{f}}).Frames[0]
+	out := w.applyEntry(fsm.Entry{Frames: []fsm.Frame{f}}).Frames[0]
 	op.Trace = trace(out.Index, out.Time)
 	op.Trace.Seq = f.Seq
 	elsewhere := fsm.Frame{
-		Client: serve.OperationClient(op.Trace.Client, theShard, f.Seq, 0), Seq: 1, Deadline: w.now + 10_000, Calls: []fsm.Call{takeCall("a", 1)},
+		Client: serve.OperationClient(op.Trace.Client, testShard, f.Seq, 0), Seq: 1, Deadline: w.now + 10_000, Calls: []fsm.Call{takeCall("a", 1)},
 	}
-	done := w.entry(fsm.Entry{Frames: []fsm.Frame{elsewhere}}).Frames[0]
+	done := w.applyEntry(fsm.Entry{Frames: []fsm.Frame{elsewhere}}).Frames[0]
 	op.Output = w.decision(done.Results[0], done.Time)
 
 	w.ops = append(w.ops, op)
@@ -151,5 +155,5 @@ func TestOperationsExecutedInOtherFramesAreFound(t *testing.T) {
 	}
 
 	w.log = w.log[:len(w.log)-1]
-	finds(t, w.replay().Violations, "result")
+	requireViolations(t, w.replay().Violations, "result")
 }

@@ -24,8 +24,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
-// policies has one policy for each algorithm, with a resource of its own. The last one counts by address, so its
-// counters are often in a different shard from the counters of the client.
+// policies has one policy for each algorithm, with a resource of its own. The last one counts by IP address, so
+// its counters are often in a different shard from the client's counters.
 var policies = []*limitspb.CreatePolicyRequest{
 	{Name: "token", Algorithm: "token_bucket", RateLimit: 50, TimeWindow: 1, BurstCapacity: 20},
 	{Name: "leaky", Algorithm: "leaky_bucket", RateLimit: 40, TimeWindow: 1, BurstCapacity: 10},
@@ -36,8 +36,8 @@ var policies = []*limitspb.CreatePolicyRequest{
 	{Name: "address", Algorithm: "token_bucket", RateLimit: 20, TimeWindow: 1, BurstCapacity: 20, Scope: "ip"},
 }
 
-// runOne starts a node, runs the load, stops the node and returns its logs.
-func runOne(t *testing.T, load func(ctx context.Context, c *client.Client)) map[uint32][]Entry {
+// runOnSingleNode starts a node, runs the workload, stops the node and returns its logs.
+func runOnSingleNode(t *testing.T, load func(ctx context.Context, c *client.Client)) map[uint32][]Entry {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
@@ -57,12 +57,12 @@ func runOne(t *testing.T, load func(ctx context.Context, c *client.Client)) map[
 	}
 
 	admin := limitspb.NewPoliciesClient(c.Conn())
-	for _, q := range policies {
-		q.Resource = q.Name
-		if _, err := admin.CreatePolicy(ctx, q); err != nil {
+	for _, req := range policies {
+		req.Resource = req.Name
+		if _, err := admin.CreatePolicy(ctx, req); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := admin.AssignClients(ctx, &limitspb.AssignClientsRequest{PolicyId: q.Name, ClientIds: []string{"*"}}); err != nil {
+		if _, err := admin.AssignClients(ctx, &limitspb.AssignClientsRequest{PolicyId: req.Name, ClientIds: []string{"*"}}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -78,6 +78,7 @@ func runOne(t *testing.T, load func(ctx context.Context, c *client.Client)) map[
 	return storedLogs(t, filepath.Join(dir, "raft"), 2)
 }
 
+// storedLogs reads the Raft logs of shards 1 to shards from a stopped node's directory.
 func storedLogs(t *testing.T, dir string, shards uint32) map[uint32][]Entry {
 	t.Helper()
 	store, err := raftlog.Open(raftlog.Options{Dir: dir, Logger: slog.New(slog.DiscardHandler)})
@@ -119,14 +120,14 @@ func storedLogs(t *testing.T, dir string, shards uint32) map[uint32][]Entry {
 	return logs
 }
 
-// caller does one operation after another and records them.
-type caller struct {
-	h    *history.History
-	c    *client.Client
-	name string
-	rng  *rand.Rand
-	open []*sdklimits.Reservation
-	held []heldSlot
+// limitsClient runs rate limit operations one at a time and records them in a history.
+type limitsClient struct {
+	history      *history.History
+	client       *client.Client
+	name         string
+	rng          *rand.Rand
+	reservations []*sdklimits.Reservation // reservations to commit or refund
+	held         []heldSlot               // concurrency slots to release
 }
 
 type heldSlot struct {
@@ -135,47 +136,47 @@ type heldSlot struct {
 }
 
 // do records one operation.
-func (c *caller) do(ctx context.Context, in limits.Op, call func(ctx context.Context) (any, error)) {
+func (c *limitsClient) do(ctx context.Context, in limits.Op, call func(ctx context.Context) (any, error)) {
 	var trace client.Trace
-	p := c.h.Begin(c.name, in)
+	p := c.history.Begin(c.name, in)
 	out, err := call(client.WithTrace(ctx, &trace))
 	p.End(out, trace, err)
 }
 
-func (c *caller) step(ctx context.Context) {
-	q := sdklimits.Request{
+func (c *limitsClient) step(ctx context.Context) {
+	req := sdklimits.Request{
 		Client: fmt.Sprint("client-", c.rng.IntN(3)), Resource: policies[c.rng.IntN(len(policies))].Name,
 		IP: fmt.Sprint("10.0.0.", c.rng.IntN(4)), Weight: uint32(1 + c.rng.IntN(3)),
 	}
 
-	l := c.c.Limits()
-	in := limits.Op{Kind: limits.KindCheck, Request: q, Limited: true}
+	l := c.client.Limits()
+	in := limits.Op{Kind: limits.KindCheck, Request: req, Limited: true}
 
 	switch n := c.rng.IntN(20); {
 	case n < 2:
 		in.Kind = limits.KindPeek
-		c.do(ctx, in, func(ctx context.Context) (any, error) { return l.Peek(ctx, q) })
+		c.do(ctx, in, func(ctx context.Context) (any, error) { return l.Peek(ctx, req) })
 	case n < 4:
 		in.Kind = limits.KindStatus
-		c.do(ctx, in, func(ctx context.Context) (any, error) { return l.Status(ctx, q) })
+		c.do(ctx, in, func(ctx context.Context) (any, error) { return l.Status(ctx, req) })
 	case n == 4:
 		in.Kind = limits.KindReset
-		c.do(ctx, in, func(ctx context.Context) (any, error) { return l.Reset(ctx, q) })
+		c.do(ctx, in, func(ctx context.Context) (any, error) { return l.Reset(ctx, req) })
 	case n < 8:
 		in.Kind = limits.KindReserve
 		c.do(ctx, in, func(ctx context.Context) (any, error) {
-			r, err := l.Reserve(ctx, q, time.Second)
+			r, err := l.Reserve(ctx, req, time.Second)
 			if err != nil {
 				return nil, err
 			}
 			if r.ID != "" {
-				c.open = append(c.open, r)
+				c.reservations = append(c.reservations, r)
 			}
 			return r.Decision, nil
 		})
-	case n < 10 && len(c.open) > 0:
-		r := c.open[0]
-		c.open = c.open[1:]
+	case n < 10 && len(c.reservations) > 0:
+		r := c.reservations[0]
+		c.reservations = c.reservations[1:]
 		if in.Kind = limits.KindRefund; n == 8 {
 			in.Kind = limits.KindCommit
 		}
@@ -193,12 +194,12 @@ func (c *caller) step(ctx context.Context) {
 		c.do(ctx, in, func(ctx context.Context) (any, error) { return nil, l.Release(ctx, s.request, s.token) })
 	case n == 12:
 		in.Kind = limits.KindLease
-		c.do(ctx, in, func(ctx context.Context) (any, error) { return l.Async(ctx, q) })
+		c.do(ctx, in, func(ctx context.Context) (any, error) { return l.Async(ctx, req) })
 	default:
 		c.do(ctx, in, func(ctx context.Context) (any, error) {
-			d, err := l.Check(ctx, q)
+			d, err := l.Check(ctx, req)
 			if d.ReleaseToken != "" {
-				c.held = append(c.held, heldSlot{q, d.ReleaseToken})
+				c.held = append(c.held, heldSlot{req, d.ReleaseToken})
 			}
 			return d, err
 		})
@@ -206,13 +207,13 @@ func (c *caller) step(ctx context.Context) {
 }
 
 // The history and the logs of a real node pass all checks, with every kind of operation and every algorithm.
-func TestARealNodePassesAllChecks(t *testing.T) {
+func TestReplayAcceptsRealNodeHistory(t *testing.T) {
 	h := history.New()
-	logs := runOne(t, func(ctx context.Context, c *client.Client) {
+	logs := runOnSingleNode(t, func(ctx context.Context, c *client.Client) {
 		var running sync.WaitGroup
 		for i := range 6 {
 			running.Go(func() {
-				w := &caller{h: h, c: c, name: fmt.Sprint("p", i), rng: rand.New(rand.NewPCG(1, uint64(i)))}
+				w := &limitsClient{history: h, client: c, name: fmt.Sprint("p", i), rng: rand.New(rand.NewPCG(1, uint64(i)))}
 				for range 400 {
 					w.step(ctx)
 				}

@@ -11,12 +11,12 @@ import (
 	fsmlimits "github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// A holder may spend the tokens that it was lent until the lease ends, except those that it returns.
-func TestHoldersMaySpendOnlyWhatTheyWereLent(t *testing.T) {
+// An SDK may spend the tokens of its lease until the lease expires, except those that it returns.
+func TestReplayDetectsOverspentLeases(t *testing.T) {
 	for _, test := range []struct {
-		name   string
-		does   func(w *world)
-		broken bool
+		name          string
+		act           func(w *world)
+		wantViolation bool
 	}{
 		{"all tokens of a lease", func(w *world) {
 			n := w.lease("a", 4).Granted
@@ -48,7 +48,7 @@ func TestHoldersMaySpendOnlyWhatTheyWereLent(t *testing.T) {
 			w.ops[len(w.ops)-1].Process = "q"
 			w.ops[len(w.ops)-1].Trace.Client = [16]byte{2}
 			w.ops[len(w.ops)-2].Process = "q"
-			w.ops = append(w.ops[:len(w.ops)-1:len(w.ops)-1], history.Op{Process: "q", Input: limits.Op{Kind: limits.KindCheck}, Trace: client.Trace{Shard: theShard, Client: [16]byte{2}, Seq: 1000}})
+			w.ops = append(w.ops[:len(w.ops)-1:len(w.ops)-1], history.Op{Process: "q", Input: limits.Op{Kind: limits.KindCheck}, Trace: client.Trace{Shard: testShard, Client: [16]byte{2}, Seq: 1000}})
 		}, true},
 		{"tokens of another limit", func(w *world) {
 			w.check("b")
@@ -59,15 +59,15 @@ func TestHoldersMaySpendOnlyWhatTheyWereLent(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			w := newWorld(t)
 			w.check("a") // shows the model which limit applies
-			test.does(w)
+			test.act(w)
 
-			r := Replay(all.Types(), map[uint32][]Entry{theShard: Stamped(w.log, time.UnixMilli(0))}, w.ops)
+			r := Replay(all.Types(), map[uint32][]Entry{testShard: Stamped(w.log, time.UnixMilli(0))}, w.ops)
 			if r.Lent == 0 {
 				t.Error("no decision from a lease was checked")
 			}
 
-			if test.broken {
-				finds(t, r.Violations, KindLease)
+			if test.wantViolation {
+				requireViolations(t, r.Violations, KindLease)
 			} else if len(r.Violations) > 0 {
 				t.Error(r.Violations)
 			}

@@ -26,8 +26,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// The smallest possible data type with protobuf messages: each shard has one number, which only grows. First comes the
-// state machine, then everything that its folder in models would have.
+// This file adds a minimal data type with protobuf messages: a register in each shard whose value can only increase. It defines
+// the state machine first, and then the model and workload that a real type would have under models/types.
 
 const (
 	registerID  = 200
@@ -35,7 +35,7 @@ const (
 	registerGet = 64
 )
 
-// number makes the message usable for package fsm.
+// number adds the Decode and Append methods that package fsm requires to a protobuf message.
 type number struct{ wrapperspb.UInt32Value }
 
 func (n *number) Decode(b []byte) error { return proto.Unmarshal(b, &n.UInt32Value) }
@@ -111,8 +111,8 @@ func (m *registerModel) get(at *models.Moment, _ *emptypb.Empty) (*wrapperspb.UI
 type registerLoad struct{}
 
 func (registerLoad) Callers() []models.Caller {
-	return []models.Caller{{Step: func(by *models.Process) error {
-		return models.Send(by, "register", registerSet, wrapperspb.UInt32(1+by.Rand.Uint32N(100)), setRegister)
+	return []models.Caller{{Step: func(proc *models.Process) error {
+		return models.Send(proc, "register", registerSet, wrapperspb.UInt32(1+proc.Rand.Uint32N(100)), setRegister)
 	}}}
 }
 
@@ -151,7 +151,7 @@ func withRegister() []models.Type {
 	return append(all.Types(), models.Type{Name: "register", ID: registerID, Model: newRegister, Sim: load, Chaos: load})
 }
 
-func TestAModelReturnsWhatItsStateMachineDoes(t *testing.T) {
+func TestRegisterModelMatchesStateMachine(t *testing.T) {
 	modelstest.Messages(t, registerMachine(), withRegister()[len(all.Types())], func(t *rapid.T) (uint8, proto.Message) {
 		if rapid.Bool().Draw(t, "reads") {
 			return registerGet, &emptypb.Empty{}
@@ -166,7 +166,7 @@ func (w *world) set(n uint32) {
 	op := w.begin("", "")
 	op.Input = models.Request{Type: "register", Op: registerSet, Message: wrapperspb.UInt32(n)}
 	f := w.frame(fsm.Call{Type: registerID, Op: registerSet, Body: (&number{wrapperspb.UInt32Value{Value: n}}).Append(nil)})
-	out := w.entry(fsm.Entry{Frames: []fsm.Frame{f}}).Frames[0]
+	out := w.applyEntry(fsm.Entry{Frames: []fsm.Frame{f}}).Frames[0]
 	op.Trace, op.Output = trace(out.Index, out.Time), w.response(out.Results[0])
 	op.Trace.Seq = f.Seq
 	w.ops = append(w.ops, op)
@@ -199,8 +199,8 @@ func (w *world) response(r fsm.Result) any {
 	return n
 }
 
-// both returns a history with operations of two data types in one log. The first and the last operation are rejected.
-func both(t *testing.T) *world {
+// twoTypeWorld returns a history with operations of two data types in one log. The first and the last operation are rejected.
+func twoTypeWorld(t *testing.T) *world {
 	w := newWorld(t, registerMachine())
 	w.get()
 
@@ -216,24 +216,24 @@ func both(t *testing.T) *world {
 }
 
 // All checks work for a new data type as soon as it is in the list, without changes in any other package.
-func TestAllChecksWorkForANewDataType(t *testing.T) {
-	w := both(t)
+func TestChecksSupportNewDataType(t *testing.T) {
+	w := twoTypeWorld(t)
 	sequences := registerLoad{}.Sequences()
 
-	r := Replay(withRegister(), map[uint32][]Entry{theShard: w.log}, w.ops)
-	if len(r.Violations) > 0 || r.Checked != 18 || r.Queries != 9 || r.Unclear != 0 || r.Rows[theShard][registerID] != 1 {
-		t.Errorf("%+v", r)
+	r := Replay(withRegister(), map[uint32][]Entry{testShard: w.log}, w.ops)
+	if len(r.Violations) > 0 || r.Checked != 18 || r.Queries != 9 || r.Unclear != 0 || r.Rows[testShard][registerID] != 1 {
+		t.Errorf("Replay() = %+v, want no violations, 18 checked, 9 queries, 0 unclear and 1 register row", r)
 	}
 
 	s := Porcupine(w.ops, Sampling{Sequences: sequences})
 	if len(s.Violations) > 0 || s.Operations != 10 || s.Keys != 1 {
-		t.Errorf("%+v", s)
+		t.Errorf("Porcupine() = %+v, want no violations, 10 operations and 1 key", s)
 	}
 
 	for _, test := range []struct {
-		name, kind string
-		breaks     func(w *world)
-		sequence   bool // porcupine finds it too
+		name, kind     string
+		corrupt        func(w *world)
+		porcupineFinds bool // porcupine finds it too
 	}{
 		{"a stale answer", KindResult, func(w *world) { w.ops[11].Output = wrapperspb.UInt32(1) }, true},
 		{"a query refused wrongly", KindResult, func(w *world) { w.ops[11].Output = models.Rejection{Code: fsm.NotFound} }, true},
@@ -245,28 +245,28 @@ func TestAllChecksWorkForANewDataType(t *testing.T) {
 		{"an order that contradicts real time", KindOrder, func(w *world) { w.ops[9].Return = w.ops[5].Call - 1; w.ops[9].Call = w.ops[5].Call - 2 }, true},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			w := both(t)
-			test.breaks(w)
-			finds(t, Replay(withRegister(), map[uint32][]Entry{theShard: w.log}, w.ops).Violations, test.kind)
-			if s := Porcupine(w.ops, Sampling{Sequences: sequences}); (len(s.Violations) > 0) != test.sequence {
-				t.Errorf("porcupine: %v", s.Violations)
+			w := twoTypeWorld(t)
+			test.corrupt(w)
+			requireViolations(t, Replay(withRegister(), map[uint32][]Entry{testShard: w.log}, w.ops).Violations, test.kind)
+			if s := Porcupine(w.ops, Sampling{Sequences: sequences}); (len(s.Violations) > 0) != test.porcupineFinds {
+				t.Errorf("Porcupine() violations = %v, want the opposite verdict", s.Violations)
 			}
 		})
 	}
 }
 
 // Operations of a type that is not in the list are reported, not ignored.
-func TestAnUnlistedDataTypeIsReported(t *testing.T) {
+func TestReplayReportsUnknownDataType(t *testing.T) {
 	w := newWorld(t)
 	w.check("a")
 	op := w.begin("", "")
 	op.Input = models.Request{Type: "register"}
 	w.ops = append(w.ops, op)
-	finds(t, w.replay().Violations, KindLog)
+	requireViolations(t, w.replay().Violations, KindLog)
 }
 
 // A history can have operations of any data type, and saves the name of the type.
-func TestAHistoryHasOperationsOfAnyDataType(t *testing.T) {
+func TestHistoryRecordsAndSavesNewDataType(t *testing.T) {
 	h := history.New()
 	dir := t.TempDir()
 	if err := (registerLoad{}).Callers()[0].Step(&models.Process{Name: "p", Rand: rand.New(rand.NewPCG(1, 1)), History: h}); err != nil {
@@ -278,19 +278,19 @@ func TestAHistoryHasOperationsOfAnyDataType(t *testing.T) {
 		return n, ctx.Err()
 	}
 	if err := models.Send(impatient, "register", registerSet, wrapperspb.UInt32(1), send); !errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("a caller that does not wait got %v, want %v", err, context.DeadlineExceeded)
+		t.Errorf("Send() with a zero timeout = %v, want %v", err, context.DeadlineExceeded)
 	}
 
 	rejected := func(context.Context, *wrapperspb.UInt32Value) (*wrapperspb.UInt32Value, error) {
 		return nil, fmt.Errorf("it is 7: %w", client.ErrConflict)
 	}
 	if err := models.Send(impatient, "register", registerSet, wrapperspb.UInt32(1), rejected); err != nil {
-		t.Errorf("got %v for a rejection, want a response", err)
+		t.Errorf("Send() of a rejected request = %v, want nil", err)
 	}
 
 	ops := h.Ops()
 	if len(ops) != 3 || ops[0].Outcome != history.Definite || ops[1].Outcome != history.Failed || ops[2].Output != (models.Rejection{Code: fsm.Conflict}) {
-		t.Errorf("%+v", ops)
+		t.Errorf("Ops() = %+v, want a success, a failure and a recorded Conflict rejection", ops)
 	}
 
 	if err := history.Save(dir, ops); err != nil {
@@ -303,6 +303,6 @@ func TestAHistoryHasOperationsOfAnyDataType(t *testing.T) {
 	}
 
 	if want := `"type":"register","input":{"op":1,"message":{"value":`; strings.Count(string(text), "\n") != 3 || !strings.Contains(string(text), want) {
-		t.Errorf("no %s in %s", want, text)
+		t.Errorf("saved history should have 3 lines and contain %s, got %s", want, text)
 	}
 }

@@ -21,8 +21,8 @@ import (
 	fsmlimits "github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
-// byClient samples the counters of single clients.
-func byClient(rules fsmlimits.Params) Sampling {
+// samplingByClient configures porcupine to check each client's counter as a separate key.
+func samplingByClient(rules fsmlimits.Params) Sampling {
 	return Sampling{Sequences: models.Sequences{
 		Key: func(op *history.Op) (string, bool) {
 			in, ok := op.Input.(limits.Op)
@@ -34,23 +34,23 @@ func byClient(rules fsmlimits.Params) Sampling {
 	}}
 }
 
-func TestPorcupineAcceptsAHistoryWithoutFaults(t *testing.T) {
-	w := mixed(t)
-	r := Porcupine(w.ops[:len(w.ops)-1], byClient(rules))
+func TestPorcupineAcceptsCorrectHistory(t *testing.T) {
+	w := mixedOutcomeWorld(t)
+	r := Porcupine(w.ops[:len(w.ops)-1], samplingByClient(testLimit))
 	if len(r.Violations) > 0 || r.Keys != 3 || r.Operations != len(w.ops)-1 || r.Skipped != 0 {
-		t.Errorf("%+v", r)
+		t.Errorf("Porcupine() = %+v, want no violations, 3 keys and every operation checked", r)
 	}
 
-	// One operation has no shard, so its key is not supported.
-	if r := Porcupine(w.ops, byClient(rules)); r.Skipped != 1 || len(r.Violations) > 0 {
-		t.Errorf("%+v", r)
+	// The last operation was decided without a shard, so its key cannot be checked.
+	if r := Porcupine(w.ops, samplingByClient(testLimit)); r.Skipped != 1 || len(r.Violations) > 0 {
+		t.Errorf("Porcupine() = %+v, want 1 skipped key and no violations", r)
 	}
 }
 
 // If a counter's first operations have an unknown outcome, their time is unknown too. They count toward the window of the
 // first response.
-func TestOperationsOfUnknownOutcomeMayComeFirst(t *testing.T) {
-	w := mixed(t)
+func TestPorcupineAllowsLeadingUnknownOutcomes(t *testing.T) {
+	w := mixedOutcomeWorld(t)
 	lost := []*history.Op{w.check("new"), w.check("new")}
 	w.check("new")
 
@@ -61,19 +61,19 @@ func TestOperationsOfUnknownOutcomeMayComeFirst(t *testing.T) {
 	}
 
 	ops := w.ops[len(w.ops)-3:]
-	if r := Porcupine(ops, byClient(rules)); len(r.Violations) > 0 || r.Operations != 3 {
-		t.Errorf("%+v", r)
+	if r := Porcupine(ops, samplingByClient(testLimit)); len(r.Violations) > 0 || r.Operations != 3 {
+		t.Errorf("Porcupine() = %+v, want 3 operations and no violations", r)
 	}
 
 	// The count cannot exceed the number of operations.
-	if r := Porcupine(ops[1:], byClient(rules)); len(r.Violations) != 1 {
-		t.Errorf("%+v", r)
+	if r := Porcupine(ops[1:], samplingByClient(testLimit)); len(r.Violations) != 1 {
+		t.Errorf("Porcupine() = %+v, want 1 violation", r)
 	}
 }
 
-// Porcupine ignores the positions in responses. What clients saw is enough.
+// Porcupine must find violations from the results alone, so the test overwrites the log positions in the traces.
 func TestPorcupineFindsViolations(t *testing.T) {
-	for name, breaks := range map[string]func(w *world){
+	for name, corrupt := range map[string]func(w *world){
 		"a token granted twice": func(w *world) { w.ops[5].Output = w.ops[1].Output },
 		"a stale answer":        func(w *world) { w.ops[11].Output = w.ops[3].Output },
 		"time that goes back":   func(w *world) { w.ops[5].Trace.Time = w.ops[5].Trace.Time.Add(-time.Second) },
@@ -87,73 +87,73 @@ func TestPorcupineFindsViolations(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			w := mixed(t)
-			breaks(w)
+			w := mixedOutcomeWorld(t)
+			corrupt(w)
 
 			for i := range w.ops {
 				w.ops[i].Trace.Index = uint64(i)
 			}
 
-			s := byClient(rules)
+			s := samplingByClient(testLimit)
 			s.Dir = filepath.Join(t.TempDir(), "artefacts")
-			finds(t, Porcupine(w.ops, s).Violations, "linearizability")
-			if drawn, err := filepath.Glob(filepath.Join(s.Dir, "*.html")); err != nil || len(drawn) != 1 {
-				t.Errorf("drawn: %v, %v", drawn, err)
+			requireViolations(t, Porcupine(w.ops, s).Violations, "linearizability")
+			if files, err := filepath.Glob(filepath.Join(s.Dir, "*.html")); err != nil || len(files) != 1 {
+				t.Errorf("visualizations = %v, %v; want 1 file", files, err)
 			}
 		})
 	}
 }
 
 // Operations after one that prevents further checking are skipped and counted, as are the operations that overlap it.
-func TestOperationsThatAreLeftOutAreCounted(t *testing.T) {
-	w := mixed(t)
+func TestPorcupineCountsUncheckedOperations(t *testing.T) {
+	w := mixedOutcomeWorld(t)
 	ops := w.ops[:len(w.ops)-1]
-	s := byClient(rules)
+	s := samplingByClient(testLimit)
 	if r := Porcupine(ops, s); r.Left != 0 || r.Enough() != nil {
-		t.Errorf("%+v, %v", r, r.Enough())
+		t.Errorf("Porcupine() = %+v, coverage error %v; want every operation checked", r, r.Enough())
 	}
 
 	s.Until = func(op *history.Op) bool { return op == &ops[9] } // the fifth operation on b
 	r := Porcupine(ops, s)
 	if judged := len(ops) - r.Left; r.Operations != judged || r.Enough() == nil || len(r.Violations) > 0 {
-		t.Errorf("%+v, %v", r, r.Enough())
+		t.Errorf("Porcupine() with Until = %+v, coverage error %v; want the rest counted as unchecked, an error and no violations", r, r.Enough())
 	}
 
-	var keys []*history.Op
+	var keyOps []*history.Op
 	for i := range ops {
 		if k, _ := s.Key(&ops[i]); k == "b" {
-			keys = append(keys, &ops[i])
+			keyOps = append(keyOps, &ops[i])
 		}
 	}
 
-	at := slices.Index(keys, &ops[9])
-	if part := prefixBefore(keys, s.Until); len(part) != at {
-		t.Errorf("%d operations come before number %d", len(part), at)
+	at := slices.Index(keyOps, &ops[9])
+	if part := prefixBefore(keyOps, s.Until); len(part) != at {
+		t.Errorf("prefixBefore() returned %d operations, want %d", len(part), at)
 	}
 
-	keys[at-1].Return = ops[9].Call // still running when ops[9] begins
-	if part := prefixBefore(keys, s.Until); len(part) != at-1 {
-		t.Errorf("%d operations surely come before number %d", len(part), at)
+	keyOps[at-1].Return = ops[9].Call // still running when ops[9] begins
+	if part := prefixBefore(keyOps, s.Until); len(part) != at-1 {
+		t.Errorf("prefixBefore() with an overlapping operation returned %d operations, want %d - 1", len(part), at)
 	}
 }
 
 // A response without the limit that applies is wrong in any order.
-func TestPorcupineFindsAResponseWithoutALimit(t *testing.T) {
-	w := mixed(t)
+func TestPorcupineDetectsResponseThatIgnoresLimit(t *testing.T) {
+	w := mixedOutcomeWorld(t)
 	w.ops = w.ops[:len(w.ops)-1]
 	w.ops[4].Output = sdklimits.Decision{Allowed: true}
-	if r := Porcupine(w.ops, byClient(rules)); r.Skipped != 1 || r.Left == 0 {
-		t.Errorf("the limit is not known yet: %+v", r)
+	if r := Porcupine(w.ops, samplingByClient(testLimit)); r.Skipped != 1 || r.Left == 0 {
+		t.Errorf("Porcupine() = %+v, want 1 skipped key while it is unknown whether a limit applies", r)
 	}
 
-	w.limited()
-	finds(t, Porcupine(w.ops, byClient(rules)).Violations, KindSequence)
+	w.markLimited()
+	requireViolations(t, Porcupine(w.ops, samplingByClient(testLimit)).Violations, KindSequence)
 }
 
 // A check that does not finish is a violation, not a success.
-func TestAnUndecidedHistoryIsAViolation(t *testing.T) {
-	w := mixed(t)
-	s := byClient(rules)
+func TestPorcupineReportsTimeoutAsViolation(t *testing.T) {
+	w := mixedOutcomeWorld(t)
+	s := samplingByClient(testLimit)
 	s.Timeout = time.Millisecond
 
 	model := s.Model
@@ -167,18 +167,18 @@ func TestAnUndecidedHistoryIsAViolation(t *testing.T) {
 		return m, ok
 	}
 
-	finds(t, Porcupine(w.ops, s).Violations, "linearizability")
+	requireViolations(t, Porcupine(w.ops, s).Violations, "linearizability")
 }
 
-func TestHistoriesAreDrawnOnRequest(t *testing.T) {
-	w := mixed(t)
-	s := byClient(rules)
+func TestPorcupineWritesVisualizationOnRequest(t *testing.T) {
+	w := mixedOutcomeWorld(t)
+	s := samplingByClient(testLimit)
 	s.Dir = t.TempDir()
 	s.Draw = true
-
 	s.Keys = 2
+
 	if r := Porcupine(w.ops[:len(w.ops)-1], s); r.Keys != 2 || len(r.Violations) > 0 {
-		t.Errorf("%+v", r)
+		t.Errorf("Porcupine() = %+v, want 2 keys and no violations", r)
 	}
 
 	if _, err := os.Stat(filepath.Join(s.Dir, "linearizability-b.html")); err != nil {
@@ -186,8 +186,8 @@ func TestHistoriesAreDrawnOnRequest(t *testing.T) {
 	}
 }
 
-// Operations that overlap those that were cut off may have seen their effects.
-func TestALongHistoryIsCutSafely(t *testing.T) {
+// An operation that overlaps a truncated one may have seen its effect, so its outcome must be treated as unknown.
+func TestTruncateOpsMarksOverlappingOperationsUnknown(t *testing.T) {
 	var ops []history.Op
 	for i := range maxKeyOps + 5 {
 		at := time.Duration(i) * time.Millisecond
@@ -201,37 +201,37 @@ func TestALongHistoryIsCutSafely(t *testing.T) {
 
 	part, last := truncateOps(all)
 	if len(part) != maxKeyOps || part[0].Output != 0 || last != ops[len(ops)-1].Return {
-		t.Fatalf("%d operations from %v to %s", len(part), part[0].Output, last)
+		t.Fatalf("truncateOps() = %d operations, first output %v, last return %s; want maxKeyOps, 0 and the history's last return", len(part), part[0].Output, last)
 	}
 
 	for i, op := range part {
 		if want := i >= maxKeyOps-1; (op.Outcome == history.Unknown) != want {
-			t.Errorf("operation %d is %s", i, op.Outcome)
+			t.Errorf("operation %d has outcome %s, want unknown only for the last one", i, op.Outcome)
 		}
 	}
 
 	if ops[maxKeyOps-1].Outcome != history.Definite {
-		t.Error("the history itself was changed")
+		t.Error("truncateOps() modified the original history")
 	}
 }
 
 // The responses of a real node are linearizable, for two algorithms.
-func TestARealNodeIsLinearizable(t *testing.T) {
+func TestRealNodeIsLinearizable(t *testing.T) {
 	h := history.New()
-	runOne(t, func(ctx context.Context, c *client.Client) {
+	runOnSingleNode(t, func(ctx context.Context, c *client.Client) {
 		var running sync.WaitGroup
 		for i := range 6 {
 			running.Go(func() {
-				w := &caller{h: h, c: c, name: fmt.Sprint("p", i), rng: rand.New(rand.NewPCG(2, uint64(i)))}
+				w := &limitsClient{history: h, client: c, name: fmt.Sprint("p", i), rng: rand.New(rand.NewPCG(2, uint64(i)))}
 				for range 250 {
-					q := sdklimits.Request{Client: fmt.Sprint("client-", w.rng.IntN(5)), Resource: []string{"token", "fixed"}[w.rng.IntN(2)]}
-					in := limits.Op{Kind: limits.KindCheck, Request: q}
+					req := sdklimits.Request{Client: fmt.Sprint("client-", w.rng.IntN(5)), Resource: []string{"token", "fixed"}[w.rng.IntN(2)]}
+					in := limits.Op{Kind: limits.KindCheck, Request: req}
 					if w.rng.IntN(4) == 0 {
 						in.Kind = limits.KindPeek
-						w.do(ctx, in, func(ctx context.Context) (any, error) { return c.Limits().Peek(ctx, q) })
+						w.do(ctx, in, func(ctx context.Context) (any, error) { return c.Limits().Peek(ctx, req) })
 						continue
 					}
-					w.do(ctx, in, func(ctx context.Context) (any, error) { return c.Limits().Check(ctx, q) })
+					w.do(ctx, in, func(ctx context.Context) (any, error) { return c.Limits().Check(ctx, req) })
 				}
 			})
 		}
@@ -242,7 +242,7 @@ func TestARealNodeIsLinearizable(t *testing.T) {
 		"token": {Algorithm: fsmlimits.TokenBucket, Rate: 50, Window: 1000, Burst: 20},
 		"fixed": {Algorithm: fsmlimits.FixedWindow, Rate: 500, Window: fsmlimits.Year.Window(), Calendar: fsmlimits.Year},
 	} {
-		s := byClient(rules)
+		s := samplingByClient(rules)
 		key := s.Key
 		s.Key = func(op *history.Op) (string, bool) {
 			k, ok := key(op)
@@ -251,7 +251,7 @@ func TestARealNodeIsLinearizable(t *testing.T) {
 
 		r := Porcupine(h.Ops(), s)
 		if len(r.Violations) > 0 || r.Keys != 5 || r.Operations < 500 {
-			t.Errorf("%s: %+v", resource, r)
+			t.Errorf("%s: Porcupine() = %+v, want no violations, 5 keys and at least 500 operations", resource, r)
 		}
 	}
 }

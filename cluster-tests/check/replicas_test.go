@@ -11,8 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// The replicas of a real cluster compare their states through the real network, and agree.
-func TestTheReplicasOfARealClusterAgree(t *testing.T) {
+// The replicas of a real cluster exchange checksums of their states over the network, and the checksums match.
+func TestRealClusterReplicaChecksumsMatch(t *testing.T) {
 	c := holdfasttest.Start(t, 3)
 	cl := c.Client()
 
@@ -37,13 +37,13 @@ func TestTheReplicasOfARealClusterAgree(t *testing.T) {
 		applied[s.Group] = s.Applied
 	}
 
-	for end := time.Now().Add(time.Minute); ; time.Sleep(50 * time.Millisecond) {
+	for deadline := time.Now().Add(time.Minute); ; time.Sleep(50 * time.Millisecond) {
 		equal := 0
 		sums := make(map[uint32]fsm.Sum)
 		for i := range 3 {
 			for _, s := range c.Node(i).Node.LocalStatus().Groups {
 				if s.Diverged != 0 {
-					t.Fatalf("node %d, group %d: %d differ", i+1, s.Group, s.Diverged)
+					t.Fatalf("node %d, group %d: Diverged = %d, want 0", i+1, s.Group, s.Diverged)
 				}
 
 				if first, seen := sums[s.Group]; !seen {
@@ -57,14 +57,14 @@ func TestTheReplicasOfARealClusterAgree(t *testing.T) {
 		if equal == 2*len(applied) && len(applied) == 5 {
 			return
 		}
-		if time.Now().After(end) {
-			t.Fatalf("%d of %d sums are equal: %+v", equal, 2*len(applied), sums)
+		if time.Now().After(deadline) {
+			t.Fatalf("timed out with %d of %d checksums matching: %+v", equal, 2*len(applied), sums)
 		}
 	}
 }
 
 // Every node sees every change of a policy, once and in order.
-func TestTheNodesOfARealClusterSeeEveryChange(t *testing.T) {
+func TestRealClusterNodesSeeEveryPolicyChange(t *testing.T) {
 	c := holdfasttest.Start(t, 3)
 	policies := limitspb.NewPoliciesClient(c.Client().Conn())
 
@@ -82,8 +82,8 @@ func TestTheNodesOfARealClusterSeeEveryChange(t *testing.T) {
 	}
 
 	for i := range uint32(10) {
-		q := &limitspb.CreatePolicyRequest{Name: fmt.Sprint("policy-", i), Algorithm: "fixed_window", RateLimit: i + 1, TimeWindow: 60}
-		if _, err := policies.CreatePolicy(t.Context(), q); err != nil {
+		req := &limitspb.CreatePolicyRequest{Name: fmt.Sprint("policy-", i), Algorithm: "fixed_window", RateLimit: i + 1, TimeWindow: 60}
+		if _, err := policies.CreatePolicy(t.Context(), req); err != nil {
 			t.Fatal(err)
 		}
 		if i%3 == 0 {
@@ -92,26 +92,26 @@ func TestTheNodesOfARealClusterSeeEveryChange(t *testing.T) {
 	}
 
 	seen := make(map[string][]Change)
-	for end := time.Now().Add(time.Minute); ; time.Sleep(10 * time.Millisecond) {
+	for deadline := time.Now().Add(time.Minute); ; time.Sleep(10 * time.Millisecond) {
 		read()
-		least := uint64(1 << 63)
+		minRevision := uint64(1 << 63)
 		for i := range followers {
 			seen[fmt.Sprint("n", i+1)] = followers[i].Seen()
-			least = min(least, followers[i].at)
+			minRevision = min(minRevision, followers[i].at)
 		}
 
-		if least >= 10 {
+		if minRevision >= 10 {
 			break
 		}
-		if time.Now().After(end) {
-			t.Fatalf("a node is still at revision %d", least)
+		if time.Now().After(deadline) {
+			t.Fatalf("timed out with a node at revision %d, want at least 10", minRevision)
 		}
 	}
 
-	if broken := Watches(seen); len(broken) > 0 {
-		t.Error(broken)
+	if violations := Watches(seen); len(violations) > 0 {
+		t.Error(violations)
 	}
 	if len(seen["n1"]) < 10 || seen["n1"][0].Value == nil {
-		t.Errorf("%+v", seen["n1"])
+		t.Errorf("changes seen by n1 = %+v, want at least 10, starting with a value", seen["n1"])
 	}
 }

@@ -18,69 +18,70 @@ var eventKinds = map[fsmsessions.EventKind]sdksessions.EventKind{
 	fsmsessions.EventMarked: sdksessions.EventSuspicious,
 }
 
-var signTexts = map[fsmsessions.RiskSignal]string{fsmsessions.Burst: "validation_burst"}
+var signalTexts = map[fsmsessions.RiskSignal]string{fsmsessions.Burst: "validation_burst"}
 
-// followed returns a watch that received every event of the state machine.
-func (v *visits) followed() []sessions.WatchedEvent {
-	told := []sessions.WatchedEvent{{Shard: theShard, Event: sessions.Event{Kind: sdksessions.EventFollowed}}}
-	for _, out := range v.outcomes {
+// allEvents returns the events of a watch that missed nothing.
+func (w *sessionWorld) allEvents() []sessions.WatchedEvent {
+	events := []sessions.WatchedEvent{{Shard: testShard, Event: sessions.Event{Kind: sdksessions.EventFollowed}}}
+	for _, out := range w.outcomes {
 		for _, emitted := range out.Events {
 			e, err := fsmsessions.DecodeEvent(emitted.Body)
 			if err != nil {
-				v.t.Fatal(err)
+				w.t.Fatal(err)
 			}
 
 			one := sessions.Event{
-				Kind: eventKinds[e.Kind], Session: (&visit{key: e.Session}).id().String(), Reason: e.Reason.String() + signTexts[e.Mark],
+				Kind: eventKinds[e.Kind], Session: (&testSession{key: e.Session}).id().String(), Reason: e.Reason.String() + signalTexts[e.Mark],
 				At: int64(out.Time), Index: out.Index,
 			}
-			told = append(told, sessions.WatchedEvent{Shard: theShard, Event: one})
+			events = append(events, sessions.WatchedEvent{Shard: testShard, Event: one})
 		}
 	}
 
-	return told
+	return events
 }
 
-// watch adds a watch to the history and checks it against the log.
-func (v *visits) watch(told []sessions.WatchedEvent) *Report {
-	ops := append(slices.Clone(v.ops), history.Op{
-		Process: "watcher", Outcome: history.Definite, Input: sessions.Op{Kind: sessions.KindWatch}, Output: told,
+// replayWithWatch adds a watch to the history and checks it against the log.
+func (w *sessionWorld) replayWithWatch(events []sessions.WatchedEvent) *Report {
+	ops := append(slices.Clone(w.ops), history.Op{
+		Process: "watcher", Outcome: history.Definite, Input: sessions.Op{Kind: sessions.KindWatch}, Output: events,
 	})
-	return Replay(all.Types(), map[uint32][]Entry{theShard: Stamped(v.log, time.UnixMilli(0))}, ops)
+	return Replay(all.Types(), map[uint32][]Entry{testShard: Stamped(w.log, time.UnixMilli(0))}, ops)
 }
 
 // The model has the same events as the state machine, in the same order.
-func TestTheModelOfSessionsHasAllEvents(t *testing.T) {
+func TestSessionModelEmitsSameEventsAsStateMachine(t *testing.T) {
 	for seed := range uint64(8) {
-		v := visited(t, seed, 500)
-		told := v.followed()
+		w := randomSessionWorld(t, seed, 500)
+		events := w.allEvents()
 		kinds := make(map[sdksessions.EventKind]int)
-		for _, e := range told {
+		for _, e := range events {
 			kinds[e.Kind]++
 		}
 
-		if len(kinds) != 5 || len(told) < 100 {
-			t.Errorf("seed %d: %v", seed, kinds)
+		if len(kinds) != 5 || len(events) < 100 {
+			t.Errorf("seed %d: events by kind = %v, want 5 kinds and at least 100 events", seed, kinds)
 		}
-		if r := v.watch(told); len(r.Violations) > 0 {
+		if r := w.replayWithWatch(events); len(r.Violations) > 0 {
 			t.Fatalf("seed %d: %d violations, the first: %s", seed, len(r.Violations), r.Violations[0])
 		}
 	}
 }
 
-func TestWrongEventsOfAWatchAreFound(t *testing.T) {
-	v := visited(t, 1, 500)
-	told := v.followed()
+func TestReplayDetectsWrongWatchEvents(t *testing.T) {
+	w := randomSessionWorld(t, 1, 500)
+	events := w.allEvents()
 
-	// at returns the first event of a kind that is alone in its entry, as are the next four. It skips the first events.
-	at := func(kind sdksessions.EventKind) int {
+	// isolatedEvent returns the position of an event of the given kind such that it and the next four events all come from
+	// different entries. It skips the first 10 events, so that test cases can cut the list before that position.
+	isolatedEvent := func(kind sdksessions.EventKind) int {
 		const after = 4
-		for i := 10; i < len(told)-after; i++ {
+		for i := 10; i < len(events)-after; i++ {
 			alone := true
 			for j := i; j <= i+after; j++ {
-				alone = alone && told[j-1].Index != told[j].Index
+				alone = alone && events[j-1].Index != events[j].Index
 			}
-			if told[i].Kind == kind && alone {
+			if events[i].Kind == kind && alone {
 				return i
 			}
 		}
@@ -89,50 +90,50 @@ func TestWrongEventsOfAWatchAreFound(t *testing.T) {
 		return 0
 	}
 
-	ended := at(sdksessions.EventEnded)
-	pair := slices.IndexFunc(told[1:], func(e sessions.WatchedEvent) bool { return e.Kind == sdksessions.EventSuspicious }) + 1 // the event after it is from the same entry
+	ended := isolatedEvent(sdksessions.EventEnded)
+	firstOfPair := slices.IndexFunc(events[1:], func(e sessions.WatchedEvent) bool { return e.Kind == sdksessions.EventSuspicious }) + 1 // the event after it is from the same entry
 
 	gap := func(kinds ...sdksessions.EventKind) (list []sessions.WatchedEvent) {
 		for _, kind := range kinds {
-			list = append(list, sessions.WatchedEvent{Shard: theShard, Event: sessions.Event{Kind: kind}})
+			list = append(list, sessions.WatchedEvent{Shard: testShard, Event: sessions.Event{Kind: kind}})
 		}
 		return list
 	}
 
 	changed := func(i int, change func(e *sessions.WatchedEvent)) []sessions.WatchedEvent {
-		list := slices.Clone(told)
+		list := slices.Clone(events)
 		change(&list[i])
 		return list
 	}
 
 	for _, test := range []struct {
-		name   string
-		told   []sessions.WatchedEvent
-		broken bool
+		name          string
+		events        []sessions.WatchedEvent
+		wantViolation bool
 	}{
-		{"no events", told[:1], false},
-		{"all events", told, false},
-		{"from a later entry on", append(gap(sdksessions.EventFollowed), told[ended:]...), false},
-		{"up to an entry", told[:ended], false},
-		{"a gap", slices.Concat(told[:ended], gap(sdksessions.EventLost, sdksessions.EventFollowed), told[ended+3:]), false},
-		{"a gap with one event in it", slices.Concat(told[:ended], gap(sdksessions.EventLost), told[ended+1:ended+2], gap(sdksessions.EventFollowed), told[ended+4:]), false},
+		{"no events", events[:1], false},
+		{"all events", events, false},
+		{"from a later entry on", append(gap(sdksessions.EventFollowed), events[ended:]...), false},
+		{"up to an entry", events[:ended], false},
+		{"a gap", slices.Concat(events[:ended], gap(sdksessions.EventLost, sdksessions.EventFollowed), events[ended+3:]), false},
+		{"a gap with one event in it", slices.Concat(events[:ended], gap(sdksessions.EventLost), events[ended+1:ended+2], gap(sdksessions.EventFollowed), events[ended+4:]), false},
 		{"an event of another shard", changed(ended, func(e *sessions.WatchedEvent) { e.Shard++ }), true},
-		{"one is missing", slices.Delete(slices.Clone(told), ended, ended+1), true},
-		{"one is missing of the first entry", append(gap(sdksessions.EventFollowed), told[pair+1:]...), true},
-		{"one is missing of the last entry before a gap", slices.Concat(told[:pair+1], gap(sdksessions.EventLost)), true},
-		{"one comes twice", slices.Insert(slices.Clone(told), ended, told[ended]), true},
-		{"one comes again after a gap", slices.Concat(told[:ended+1], gap(sdksessions.EventLost, sdksessions.EventFollowed), told[ended:]), true},
-		{"two have changed places", slices.Concat(told[:ended], told[ended+1:ended+2], told[ended:ended+1], told[ended+2:]), true},
+		{"one is missing", slices.Delete(slices.Clone(events), ended, ended+1), true},
+		{"one is missing of the first entry", append(gap(sdksessions.EventFollowed), events[firstOfPair+1:]...), true},
+		{"one is missing of the last entry before a gap", slices.Concat(events[:firstOfPair+1], gap(sdksessions.EventLost)), true},
+		{"one comes twice", slices.Insert(slices.Clone(events), ended, events[ended]), true},
+		{"one comes again after a gap", slices.Concat(events[:ended+1], gap(sdksessions.EventLost, sdksessions.EventFollowed), events[ended:]), true},
+		{"two have changed places", slices.Concat(events[:ended], events[ended+1:ended+2], events[ended:ended+1], events[ended+2:]), true},
 		{"another reason", changed(ended, func(e *sessions.WatchedEvent) { e.Reason = "x" }), true},
 		{"another time", changed(ended, func(e *sessions.WatchedEvent) { e.At++ }), true},
 		{"another session", changed(ended, func(e *sessions.WatchedEvent) { e.Session = "x" }), true},
 		{"another entry", changed(ended, func(e *sessions.WatchedEvent) { e.Index = fsm.MaxOps }), true},
-		{"another kind", changed(at(sdksessions.EventCreated), func(e *sessions.WatchedEvent) { e.Kind = sdksessions.EventChanged }), true},
+		{"another kind", changed(isolatedEvent(sdksessions.EventCreated), func(e *sessions.WatchedEvent) { e.Kind = sdksessions.EventChanged }), true},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			r := v.watch(test.told)
-			if test.broken {
-				finds(t, r.Violations, KindWatch)
+			r := w.replayWithWatch(test.events)
+			if test.wantViolation {
+				requireViolations(t, r.Violations, KindWatch)
 			} else if len(r.Violations) > 0 {
 				t.Error(r.Violations)
 			}

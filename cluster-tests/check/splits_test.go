@@ -14,15 +14,15 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-func TestReplayFindsACommandThatTwoShardsExecuted(t *testing.T) {
+func TestReplayDetectsCommandExecutedInTwoShards(t *testing.T) {
 	const other, child = 2, 3 // other has never split, so it accepts every slot
 	sdk := [16]byte{1}
 
-	forward := serve.ForwardClient(sdk, theShard, 1, 0)
-	step := serve.OperationClient(sdk, theShard, 1, 0)
+	forward := serve.ForwardClient(sdk, testShard, 1, 0)
+	step := serve.OperationClient(sdk, testShard, 1, 0)
 	for name, test := range map[string]struct {
 		moved   bool                // the frame reaches the parent after the split
-		senders map[uint32][16]byte // of the command's copies, by shard
+		senders map[uint32][16]byte // the client ID of each copy of the command, by shard
 		want    string
 	}{
 		"forwarded once":  {true, map[uint32][16]byte{child: forward}, ""},
@@ -31,17 +31,17 @@ func TestReplayFindsACommandThatTwoShardsExecuted(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t)
-			q := fsmlimits.TakeRequest{Weight: 1, Limits: limitsOf("a")}
-			q.Limits[0].Home = fsmlimits.Home{Slot: 70, Known: true}
-			f := w.frame(fsm.Call{Type: fsmlimits.TypeID, Op: fsmlimits.OpTake, Body: q.Append(nil)})
+			req := fsmlimits.TakeRequest{Weight: 1, Limits: limitsOf("a")}
+			req.Limits[0].Home = fsmlimits.Home{Slot: 70, Known: true}
+			f := w.frame(fsm.Call{Type: fsmlimits.TypeID, Op: fsmlimits.OpTake, Body: req.Append(nil)})
 			if !test.moved {
-				w.entry(fsm.Entry{Frames: []fsm.Frame{f}})
+				w.applyEntry(fsm.Entry{Frames: []fsm.Frame{f}})
 			}
-			w.entry(fsm.Entry{Kind: fsm.Split, Division: fsm.Division{Child: child, Whole: fsm.Slots{Last: 99}, At: 50}})
+			w.applyEntry(fsm.Entry{Kind: fsm.Split, Division: fsm.Division{Child: child, Whole: fsm.Slots{Last: 99}, At: 50}})
 			next := map[uint32]uint64{other: 1, child: uint64(len(w.log) + 1)}
-			w.entry(fsm.Entry{Frames: []fsm.Frame{f}})
+			w.applyEntry(fsm.Entry{Frames: []fsm.Frame{f}})
 
-			logs := map[uint32][]Entry{theShard: w.log}
+			logs := map[uint32][]Entry{testShard: w.log}
 			for shard, sender := range test.senders {
 				f.Client = sender
 				e := fsm.Entry{Time: w.now, Level: fsm.Level, Frames: []fsm.Frame{f}}
@@ -49,21 +49,23 @@ func TestReplayFindsACommandThatTwoShardsExecuted(t *testing.T) {
 			}
 			op := w.begin(limits.KindCheck, "a")
 			op.Outcome = history.Unknown
-			op.Trace.Shard = theShard
+			op.Trace.Shard = testShard
 			op.Trace.Client = sdk
 			op.Trace.Seq = 1
 			got := Replay(all.Types(), logs, []history.Op{op}).Violations
 			if (len(got) == 0) != (test.want == "") || !strings.Contains(fmt.Sprint(got), test.want) {
-				t.Errorf("got %v, want %q", got, test.want)
+				t.Errorf("Replay() violations = %v, want %q", got, test.want)
 			}
 		})
 	}
 }
 
-func TestOnlyTheMarkOfASingleReservationMayFollowTheResponse(t *testing.T) {
+// A command of an operation may be executed after the response only if it is the mark of a reservation with a single limit;
+// see models.Marker.
+func TestReplayAllowsLateMarkOnlyForSingleLimitReservation(t *testing.T) {
 	reserve := func(all ...fsmlimits.Limit) fsm.Call {
-		q := fsmlimits.ReserveRequest{ID: 7, TTL: 60_000, TakeRequest: fsmlimits.TakeRequest{Weight: 1, Limits: all}}
-		return fsm.Call{Type: fsmlimits.TypeID, Op: fsmlimits.OpReserve, Body: q.Append(nil)}
+		req := fsmlimits.ReserveRequest{ID: 7, TTL: 60_000, TakeRequest: fsmlimits.TakeRequest{Weight: 1, Limits: all}}
+		return fsm.Call{Type: fsmlimits.TypeID, Op: fsmlimits.OpReserve, Body: req.Append(nil)}
 	}
 
 	a, c := limitsOf("a")[0], limitsOf("c")[0]
@@ -85,13 +87,13 @@ func TestOnlyTheMarkOfASingleReservationMayFollowTheResponse(t *testing.T) {
 			w := newWorld(t)
 			op := w.begin(limits.KindReserve, "a")
 			f := w.frame(fsm.Noop())
-			out := w.entry(fsm.Entry{Frames: []fsm.Frame{f}}).Frames[0]
+			out := w.applyEntry(fsm.Entry{Frames: []fsm.Frame{f}}).Frames[0]
 
 			op.Trace = trace(out.Index, out.Time)
 			op.Trace.Seq = f.Seq
 			step := func(seq uint64, call fsm.Call) fsm.FrameOutcome {
-				sender := serve.OperationClient(op.Trace.Client, theShard, f.Seq, 0)
-				return w.entry(fsm.Entry{Frames: []fsm.Frame{{Client: sender, Seq: seq, Deadline: w.now + 10_000, Calls: []fsm.Call{call}}}}).Frames[0]
+				sender := serve.OperationClient(op.Trace.Client, testShard, f.Seq, 0)
+				return w.applyEntry(fsm.Entry{Frames: []fsm.Frame{{Client: sender, Seq: seq, Deadline: w.now + 10_000, Calls: []fsm.Call{call}}}}).Frames[0]
 			}
 
 			done := step(1, test.first)
@@ -104,7 +106,7 @@ func TestOnlyTheMarkOfASingleReservationMayFollowTheResponse(t *testing.T) {
 			late := fsmlimits.SettleRequest{ID: test.hold, Mode: test.mode, Keys: []fsmlimits.Key{a.Key}}
 			step(2, fsm.Call{Type: fsmlimits.TypeID, Op: fsmlimits.OpSettle, Body: late.Append(nil)})
 			if got := w.replay().Violations; !test.accepted {
-				finds(t, got, KindOrder)
+				requireViolations(t, got, KindOrder)
 			} else if len(got) > 0 {
 				t.Errorf("got %v, want no violation", got)
 			}

@@ -26,14 +26,15 @@ type world struct {
 	ops     []history.Op
 	// outcomes are the results of the log's entries.
 	outcomes []fsm.Outcome
-	now      fsm.Time
-	clock    time.Duration
-	seq      uint64
+	now      fsm.Time      // shard time of the last entry
+	clock    time.Duration // call time of the last operation in the history
+	seq      uint64        // sequence number of the last frame
 }
 
-const theShard = 1
+const testShard = 1
 
-var rules = fsmlimits.Params{Algorithm: fsmlimits.FixedWindow, Rate: 5, Window: 360 * 24 * 3600 * 1000}
+// testLimit allows 5 requests in a window that is long enough not to reset during a test.
+var testLimit = fsmlimits.Params{Algorithm: fsmlimits.FixedWindow, Rate: 5, Window: 360 * 24 * 3600 * 1000}
 
 func newWorld(t *testing.T, others ...fsm.Type) *world {
 	t.Helper()
@@ -48,11 +49,12 @@ func newWorld(t *testing.T, others ...fsm.Type) *world {
 		t.Fatal(err)
 	}
 
-	w.entry(fsm.Entry{Kind: fsm.TermStart})
+	w.applyEntry(fsm.Entry{Kind: fsm.TermStart})
 	return w
 }
 
-func (w *world) entry(e fsm.Entry) fsm.Outcome {
+// applyEntry appends an entry to the log, 10 ms after the previous one, and applies it to the state machine.
+func (w *world) applyEntry(e fsm.Entry) fsm.Outcome {
 	w.t.Helper()
 	w.now += 10
 	e.Time = w.now
@@ -75,8 +77,9 @@ func (w *world) entry(e fsm.Entry) fsm.Outcome {
 	return outs[0]
 }
 
+// limitsOf returns testLimit for a key, which is padded to the fixed key length.
 func limitsOf(key string) []fsmlimits.Limit {
-	return []fsmlimits.Limit{{Key: fsmlimits.Key([]byte(key + "............")[:12]), Policy: 1, Params: rules}}
+	return []fsmlimits.Limit{{Key: fsmlimits.Key([]byte(key + "............")[:12]), Policy: 1, Params: testLimit}}
 }
 
 // frame returns the next frame of the only client.
@@ -86,8 +89,8 @@ func (w *world) frame(calls ...fsm.Call) fsm.Frame {
 }
 
 func takeCall(key string, weight uint32) fsm.Call {
-	q := fsmlimits.TakeRequest{Weight: weight, Limits: limitsOf(key)}
-	return fsm.Call{Type: fsmlimits.TypeID, Op: fsmlimits.OpTake, Body: q.Append(nil)}
+	req := fsmlimits.TakeRequest{Weight: weight, Limits: limitsOf(key)}
+	return fsm.Call{Type: fsmlimits.TypeID, Op: fsmlimits.OpTake, Body: req.Append(nil)}
 }
 
 // begin returns an operation that is called now and returns a millisecond later.
@@ -99,12 +102,12 @@ func (w *world) begin(kind, key string) history.Op {
 	}
 }
 
-// check does a check and returns its operation, which the test can change.
+// check records a rate limit check and returns its operation, which the test may corrupt.
 func (w *world) check(key string) *history.Op {
 	w.t.Helper()
 	op := w.begin(limits.KindCheck, key)
 	f := w.frame(takeCall(key, 1))
-	out := w.entry(fsm.Entry{Frames: []fsm.Frame{f}}).Frames[0]
+	out := w.applyEntry(fsm.Entry{Frames: []fsm.Frame{f}}).Frames[0]
 	op.Trace = trace(out.Index, out.Time)
 	op.Trace.Seq = f.Seq
 	op.Output = w.decision(out.Results[0], out.Time)
@@ -112,8 +115,8 @@ func (w *world) check(key string) *history.Op {
 	return &w.ops[len(w.ops)-1]
 }
 
-// limited sets Limited in all operations: a limit applies to each request.
-func (w *world) limited() {
+// markLimited sets Limited in all operations: a limit applies to each request.
+func (w *world) markLimited() {
 	for i := range w.ops {
 		in := w.ops[i].Input.(limits.Op)
 		in.Limited = true
@@ -124,9 +127,9 @@ func (w *world) limited() {
 // lease requests a lease, in an entry of its own, and returns the result.
 func (w *world) lease(key string, want uint32, returns ...fsmlimits.LeaseReturn) fsmlimits.LeaseResult {
 	w.t.Helper()
-	q := fsmlimits.LeaseRequest{Want: want, TTL: 1000, Returns: returns, Limits: limitsOf(key)}
-	f := w.frame(fsm.Call{Type: fsmlimits.TypeID, Op: fsmlimits.OpLease, Body: q.Append(nil)})
-	out := w.entry(fsm.Entry{Frames: []fsm.Frame{f}}).Frames[0]
+	req := fsmlimits.LeaseRequest{Want: want, TTL: 1000, Returns: returns, Limits: limitsOf(key)}
+	f := w.frame(fsm.Call{Type: fsmlimits.TypeID, Op: fsmlimits.OpLease, Body: req.Append(nil)})
+	out := w.applyEntry(fsm.Entry{Frames: []fsm.Frame{f}}).Frames[0]
 	r, err := fsmlimits.DecodeLeaseResult(out.Results[0].Body)
 	if err != nil {
 		w.t.Fatal(err)
@@ -134,7 +137,7 @@ func (w *world) lease(key string, want uint32, returns ...fsmlimits.LeaseReturn)
 	return r
 }
 
-// spend adds a decision that a holder makes from its lease, at a time after the last entry.
+// spend records a decision that the SDK made locally from its lease, at the given delay after the last entry.
 func (w *world) spend(key string, weight uint32, after time.Duration) {
 	op := w.begin(limits.KindLease, key)
 	in := op.Input.(limits.Op)
@@ -146,12 +149,12 @@ func (w *world) spend(key string, weight uint32, after time.Duration) {
 	w.ops = append(w.ops, op)
 }
 
-// peek does a query in the current state.
+// peek records a query of the current state and returns its operation.
 func (w *world) peek(key string) *history.Op {
 	w.t.Helper()
 	op := w.begin(limits.KindPeek, key)
-	q := fsmlimits.TakeRequest{Weight: 1, Limits: limitsOf(key)}
-	results, at, err := w.reg.Query(w.store.View(), []fsm.Call{{Type: fsmlimits.TypeID, Op: fsmlimits.OpPeek, Body: q.Append(nil)}})
+	req := fsmlimits.TakeRequest{Weight: 1, Limits: limitsOf(key)}
+	results, at, err := w.reg.Query(w.store.View(), []fsm.Call{{Type: fsmlimits.TypeID, Op: fsmlimits.OpPeek, Body: req.Append(nil)}})
 	if err != nil {
 		w.t.Fatal(err)
 	}
@@ -164,10 +167,10 @@ func (w *world) peek(key string) *history.Op {
 }
 
 func trace(index uint64, at fsm.Time) client.Trace {
-	return client.Trace{Shard: theShard, Client: [16]byte{1}, Index: index, Time: time.UnixMilli(int64(at))}
+	return client.Trace{Shard: testShard, Client: [16]byte{1}, Index: index, Time: time.UnixMilli(int64(at))}
 }
 
-// decision returns what the SDK makes of a result.
+// decision converts a state machine result to the SDK's Decision.
 func (w *world) decision(r fsm.Result, now fsm.Time) sdklimits.Decision {
 	w.t.Helper()
 	t, err := fsmlimits.DecodeTakeResult(r.Body)
@@ -177,7 +180,7 @@ func (w *world) decision(r fsm.Result, now fsm.Time) sdklimits.Decision {
 
 	l := t.Limits[0]
 	row := sdklimits.State{
-		PolicyID: catalog.PolicyID(l.Policy), Limit: rules.Rate, Window: time.Duration(rules.Window) * time.Millisecond,
+		PolicyID: catalog.PolicyID(l.Policy), Limit: testLimit.Rate, Window: time.Duration(testLimit.Window) * time.Millisecond,
 		Remaining: l.Remaining, Used: l.Used, Denied: l.Denied, ResetAt: time.UnixMilli(int64(now) + l.ResetIn),
 		RetryAfter: time.Duration(l.RetryIn) * time.Millisecond,
 	}
@@ -185,11 +188,11 @@ func (w *world) decision(r fsm.Result, now fsm.Time) sdklimits.Decision {
 }
 
 func (w *world) replay() *Report {
-	return Replay(all.Types(), map[uint32][]Entry{theShard: w.log}, w.ops)
+	return Replay(all.Types(), map[uint32][]Entry{testShard: w.log}, w.ops)
 }
 
-// finds checks that violations are reported, and only of the given kind.
-func finds(t *testing.T, violations []Violation, kind string) {
+// requireViolations checks that violations are reported, and only of the given kind.
+func requireViolations(t *testing.T, violations []Violation, kind string) {
 	t.Helper()
 	if len(violations) == 0 {
 		t.Errorf("got no violations, want %s", kind)
@@ -197,7 +200,7 @@ func finds(t *testing.T, violations []Violation, kind string) {
 
 	for _, v := range violations {
 		if v.Kind != kind {
-			t.Errorf("got another violation than %s: %s", kind, v)
+			t.Errorf("want only violations of kind %s, got %s", kind, v)
 		}
 	}
 }

@@ -14,15 +14,15 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 )
 
-// ask is an operation of a data type that only these tests have.
-type ask struct {
+// testInput is the input of a data type that exists only in these tests.
+type testInput struct {
 	Weight int `json:"weight"`
 }
 
-func (ask) DataType() string { return "asks" }
-func (ask) Describe() string { return "ask" }
+func (testInput) DataType() string { return "asks" }
+func (testInput) Describe() string { return "ask" }
 
-func TestTheErrorDecidesTheOutcome(t *testing.T) {
+func TestEndDerivesOutcomeFromError(t *testing.T) {
 	h := New()
 	for _, test := range []struct {
 		err  error
@@ -33,23 +33,23 @@ func TestTheErrorDecidesTheOutcome(t *testing.T) {
 		{fmt.Errorf("%w: no leader", client.ErrUnavailable), Failed},
 		{errors.New("anything else"), Failed},
 	} {
-		h.Begin("p", ask{1}).End("out", client.Trace{Index: 3}, test.err)
+		h.Begin("p", testInput{1}).End("out", client.Trace{Index: 3}, test.err)
 		ops := h.Ops()
 		op := ops[len(ops)-1]
-		if op.Outcome != test.want || (op.Output != nil) != (test.err == nil) || op.Trace.Index != 3 || op.Input != (ask{1}) {
-			t.Errorf("%v: %+v", test.err, op)
+		if op.Outcome != test.want || (op.Output != nil) != (test.err == nil) || op.Trace.Index != 3 || op.Input != (testInput{1}) {
+			t.Errorf("End() with error %v recorded the wrong operation: %+v", test.err, op)
 		}
 	}
 }
 
 // An operation that has not returned may take effect until the end of the history.
-func TestUnknownOutcomesLastUntilTheEnd(t *testing.T) {
+func TestUnknownOutcomeExtendsToEndOfHistory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := New()
 		time.Sleep(time.Second)
-		quick := h.Begin("a", ask{1})
-		lost := h.Begin("b", ask{2})
-		h.Begin("c", ask{3})
+		quick := h.Begin("a", testInput{1})
+		lost := h.Begin("b", testInput{2})
+		h.Begin("c", testInput{3})
 		time.Sleep(time.Second)
 		quick.End(1, client.Trace{}, nil)
 		lost.End(nil, client.Trace{}, client.ErrOutcomeUnknown)
@@ -68,10 +68,10 @@ func TestUnknownOutcomesLastUntilTheEnd(t *testing.T) {
 	})
 }
 
-func TestSaveWritesALineForEachOperation(t *testing.T) {
+func TestSaveWritesOneLinePerOperation(t *testing.T) {
 	h := New()
-	h.Begin("p", ask{2}).End(true, client.Trace{Shard: 1, Client: [16]byte{0xab}, Seq: 4, Op: 5, Index: 6, Time: time.UnixMilli(7).UTC()}, nil)
-	h.Begin("q", ask{3})
+	h.Begin("p", testInput{2}).End(true, client.Trace{Shard: 1, Client: [16]byte{0xab}, Seq: 4, Op: 5, Index: 6, Time: time.UnixMilli(7).UTC()}, nil)
+	h.Begin("q", testInput{3})
 
 	dir := t.TempDir()
 	if err := Save(dir, h.Ops()); err != nil {
@@ -85,7 +85,7 @@ func TestSaveWritesALineForEachOperation(t *testing.T) {
 
 	lines := bytes.Split(bytes.TrimSpace(text), []byte("\n"))
 	if len(lines) != 2 {
-		t.Fatalf("%s", text)
+		t.Fatalf("saved history = %s, want 2 lines", text)
 	}
 
 	var first map[string]any
@@ -95,7 +95,7 @@ func TestSaveWritesALineForEachOperation(t *testing.T) {
 
 	for key, want := range map[string]any{"client": "ab000000000000000000000000000000", "seq": 4.0, "op": 5.0, "index": 6.0, "time": "1970-01-01T00:00:00.007Z", "outcome": "definite", "type": "asks", "output": true} {
 		if first[key] != want {
-			t.Errorf("%s: %v, want %v", key, first[key], want)
+			t.Errorf("JSON field %s = %v, want %v", key, first[key], want)
 		}
 	}
 }

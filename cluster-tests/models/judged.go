@@ -8,11 +8,10 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 )
 
-// Judged is the result of a check. Looked counts the items that the check examined, by description. A count of 0 means
-// that the check was vacuous.
+// Judged is the result of a check.
 type Judged struct {
 	Violations []Violation
-	Looked     map[string]int
+	Looked     map[string]int // number of items examined, by description; a count of 0 means that the check was vacuous
 }
 
 // Add merges in the result of another check.
@@ -27,7 +26,7 @@ func (j *Judged) Add(other Judged) {
 	}
 }
 
-// Idle returns the descriptions whose count is 0.
+// Idle returns the sorted descriptions of the checks that examined nothing.
 func (j *Judged) Idle() (what []string) {
 	for _, name := range slices.Sorted(maps.Keys(j.Looked)) {
 		if j.Looked[name] == 0 {
@@ -39,9 +38,9 @@ func (j *Judged) Idle() (what []string) {
 
 // Violation describes a violated guarantee.
 type Violation struct {
-	Kind   string // see package check
+	Kind   string // a Broken constant, or a kind defined by package check or by a data type
 	Detail string
-	Op     *history.Op // nil if it is about more than one operation
+	Op     *history.Op // nil if the violation involves more than one operation
 }
 
 func (v Violation) String() string {
@@ -52,15 +51,15 @@ func (v Violation) String() string {
 		v.Kind, v.Detail, v.Op.Process, v.Op.Call, v.Op.Outcome, v.Op.Input, v.Op.Output, v.Op.Trace)
 }
 
-// The kinds of violations that loads report. Package check defines the others.
+// The kinds of violations that workloads report. Package check defines the others.
 const (
 	BrokenSum     = "sum"     // a counter does not match the acknowledged operations
 	BrokenPromise = "promise" // a limit admitted more than it guarantees
 	BrokenPolicy  = "policy"  // an acknowledged change of a policy is missing
 	BrokenSession = "session" // a revoked or expired session is accepted, or a valid one is rejected
 	BrokenLink    = "link"    // a link is lost or stale, has two codes, or shares its code
-	BrokenFlag    = "flag"    // the flags of an SDK or node differ from the writes up to their revision, or go back
-	BrokenLease   = "lease"   // a holder spent tokens that it did not have, or no longer had
+	BrokenFlag    = "flag"    // the flags of an SDK or node differ from the writes up to their revision, or the revision decreases
+	BrokenLease   = "lease"   // an SDK served a result that its lease or cache did not cover
 	BrokenWatch   = "watch"   // a watcher missed an event, or got a wrong one
 )
 

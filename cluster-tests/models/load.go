@@ -24,21 +24,21 @@ type Load interface {
 	Callers() []Caller
 }
 
-// RealCallers is the number of clients that a workload needs against real processes. Each step then waits for real disks,
-// and fewer clients could not keep up with the other workloads.
+// RealCallers is the number of clients that a workload needs against real processes. There, every step waits for a real
+// disk, so a workload with fewer clients would not reach its share of the operations.
 const RealCallers = 4
 
 // Caller is a test client that runs one step at a time.
 type Caller struct {
 	// Reads is set if the client is read-only.
 	Reads bool
-	// Step does one operation, or several that belong together, and returns the error of the last one.
-	Step func(by *Process) error
+	// Step runs one operation, or several related ones, and returns the error of the last one.
+	Step func(proc *Process) error
 }
 
 // Preparer is implemented by workloads that must set something up, such as policies, before their clients start.
 type Preparer interface {
-	Prepare(ctx context.Context, by *Process) error
+	Prepare(ctx context.Context, proc *Process) error
 }
 
 // FailureAllower is implemented by workloads whose operations may fail even though a quorum is available and the client
@@ -49,25 +49,27 @@ type FailureAllower interface {
 
 // Overloader is implemented by workloads that can overload a shard.
 type Overloader interface {
-	// Press runs one operation on a hot key of the shard, which all callers of Press share. The operation is not recorded in
-	// the history.
+	// Press runs one operation on a hot key in the given shard. All concurrent calls use the same key. The operation is not
+	// recorded in the history.
 	Press(ctx context.Context, cl *client.Client, shard uint32)
 }
 
 // Finisher is implemented by workloads that compare the cluster's final state, such as counter totals, with the history.
 type Finisher interface {
 	// Finish is called once the cluster is healthy again and all clients have stopped.
-	Finish(ctx context.Context, by *Process) Judged
+	Finish(ctx context.Context, proc *Process) Judged
 }
 
 // Judge is implemented by workloads whose responses can be checked from the history alone, without the logs.
 type Judge interface {
+	// Judge checks the completed history against the data type's guarantees.
 	Judge(ops []history.Op, at ShardTimes) Judged
 }
 
 // Excuser is implemented by workloads whose model cannot evaluate every query; see Model.Query.
 type Excuser interface {
-	// Unclear returns how many of the queries in unclear the model should have been able to evaluate.
+	// Unclear receives the queries that no model could evaluate, and returns how many of them this workload's model was expected
+	// to evaluate.
 	Unclear(ops []history.Op, unclear []*history.Op) int
 }
 
@@ -76,8 +78,8 @@ type Sequencer interface {
 	Sequences() Sequences
 }
 
-// ShardTimes returns the earliest and the latest possible shard time at a moment of the history. It is nil if they are
-// unknown.
+// ShardTimes returns the earliest and the latest possible shard time at an offset from the start of the history. A nil
+// ShardTimes means that these bounds are unknown.
 type ShardTimes func(time.Duration) (earliest, latest fsm.Time)
 
 // Sequences describes how porcupine checks the operations on single keys, using only what clients saw.
@@ -86,7 +88,7 @@ type Sequences struct {
 	Key func(op *history.Op) (key string, ok bool)
 	// Model returns a model whose inputs are the operations of the key. It returns false if they cannot be checked.
 	Model func(key string, ops []*history.Op) (m porcupine.Model, ok bool)
-	// Until reports whether an operation makes all later ones on its key impossible to check. It may be nil.
+	// Until reports whether op makes all later operations on its key impossible to check. If Until is nil, no operation does.
 	Until func(op *history.Op) bool
 }
 
@@ -98,14 +100,15 @@ type Process struct {
 	History *history.History
 	// Patience returns a random timeout for a call. If it is nil, the SDK's default applies.
 	Patience func(*rand.Rand) time.Duration
-	// OldRules means that the cluster begins below fsm.RulesLevel. Checks without the log must then allow the rules of both levels.
+	// OldRules means that the cluster starts at a feature level below fsm.RulesLevel. Checks that do not read the log must
+	// then accept the behaviour of both levels.
 	OldRules bool
 
 	// Serve starts an HTTP server that the nodes can reach and that runs until the history ends. It is set only during
 	// Prepare.
 	Serve func(http.Handler) (url string, _ error)
 
-	helpers []*Process // see Together
+	children []*Process // child processes that Together reuses across calls
 }
 
 // Do calls the cluster and records the operation in the history.
@@ -125,19 +128,19 @@ func (p *Process) Do(in history.Input, call func(ctx context.Context) (any, erro
 	return err
 }
 
-// Together calls step n times concurrently, each with a process of its own, and returns the first error. The SDK packs
-// their operations into few frames.
-func (p *Process) Together(n int, step func(by *Process, i int) error) error {
-	for i := len(p.helpers); i < n; i++ {
+// Together calls step n times concurrently, each time with a separate child process, and returns the first error. Concurrent
+// calls make the SDK batch several operations into one frame.
+func (p *Process) Together(n int, step func(proc *Process, i int) error) error {
+	for i := len(p.children); i < n; i++ {
 		helper := *p
-		helper.Name, helper.Rand, helper.helpers = fmt.Sprint(p.Name, ".", i), rand.New(rand.NewPCG(p.Rand.Uint64(), 0)), nil
-		p.helpers = append(p.helpers, &helper)
+		helper.Name, helper.Rand, helper.children = fmt.Sprint(p.Name, ".", i), rand.New(rand.NewPCG(p.Rand.Uint64(), 0)), nil
+		p.children = append(p.children, &helper)
 	}
 
 	errs := make([]error, n)
 	var working sync.WaitGroup
 	for i := range n {
-		working.Go(func() { errs[i] = step(p.helpers[i], i) })
+		working.Go(func() { errs[i] = step(p.children[i], i) })
 	}
 	working.Wait()
 	return cmp.Or(errs...)

@@ -16,8 +16,8 @@ type typedLoad struct {
 	dataType Type
 }
 
-// Start adds the load that newLoad returns and prepares the cluster for it. It does nothing if newLoad is nil.
-func (l *Loads) Start(ctx context.Context, by *Process, t Type, newLoad func() Load) error {
+// Start adds the workload that newLoad returns and prepares the cluster for it. It does nothing if newLoad is nil.
+func (l *Loads) Start(ctx context.Context, proc *Process, t Type, newLoad func() Load) error {
 	if newLoad == nil {
 		return nil
 	}
@@ -26,7 +26,7 @@ func (l *Loads) Start(ctx context.Context, by *Process, t Type, newLoad func() L
 	*l = append(*l, typedLoad{load, t})
 
 	if p, ok := load.(Preparer); ok {
-		if err := p.Prepare(ctx, by); err != nil {
+		if err := p.Prepare(ctx, proc); err != nil {
 			return fmt.Errorf("prepare the cluster for %s: %w", t.Name, err)
 		}
 	}
@@ -35,16 +35,16 @@ func (l *Loads) Start(ctx context.Context, by *Process, t Type, newLoad func() L
 
 // MayFail reports whether any workload allows the operation to fail.
 func (l Loads) MayFail(op *history.Op) bool {
-	return slices.ContainsFunc(l, func(one typedLoad) bool {
-		r, ok := one.Load.(FailureAllower)
-		return ok && r.MayFail(op)
+	return slices.ContainsFunc(l, func(entry typedLoad) bool {
+		allower, ok := entry.Load.(FailureAllower)
+		return ok && allower.MayFail(op)
 	})
 }
 
-// Overloaders returns the loads that can overload a shard.
+// Overloaders returns the workloads that can overload a shard.
 func (l Loads) Overloaders() (all []Overloader) {
-	for _, one := range l {
-		if p, ok := one.Load.(Overloader); ok {
+	for _, entry := range l {
+		if p, ok := entry.Load.(Overloader); ok {
 			all = append(all, p)
 		}
 	}
@@ -52,35 +52,35 @@ func (l Loads) Overloaders() (all []Overloader) {
 }
 
 // Finish implements Finisher.
-func (l Loads) Finish(ctx context.Context, by *Process) (j Judged) {
-	for _, one := range l {
-		if f, ok := one.Load.(Finisher); ok {
-			j.Add(f.Finish(ctx, by))
+func (l Loads) Finish(ctx context.Context, proc *Process) (result Judged) {
+	for _, entry := range l {
+		if f, ok := entry.Load.(Finisher); ok {
+			result.Add(f.Finish(ctx, proc))
 		}
 	}
-	return j
+	return result
 }
 
 // Judge implements the interface Judge.
-func (l Loads) Judge(ops []history.Op, at ShardTimes) (j Judged) {
-	for _, one := range l {
-		if judge, ok := one.Load.(Judge); ok {
-			j.Add(judge.Judge(ops, at))
+func (l Loads) Judge(ops []history.Op, at ShardTimes) (result Judged) {
+	for _, entry := range l {
+		if judge, ok := entry.Load.(Judge); ok {
+			result.Add(judge.Judge(ops, at))
 		}
 	}
-	return j
+	return result
 }
 
 // Unclear implements Excuser. If a workload is not an Excuser, its model is expected to evaluate every query.
 func (l Loads) Unclear(ops []history.Op, unclear []*history.Op) (n int) {
-	for _, one := range l {
-		if e, ok := one.Load.(Excuser); ok {
+	for _, entry := range l {
+		if e, ok := entry.Load.(Excuser); ok {
 			n += e.Unclear(ops, unclear)
 			continue
 		}
 
 		for _, op := range unclear {
-			if op.Input.DataType() == one.dataType.Name {
+			if op.Input.DataType() == entry.dataType.Name {
 				n++
 			}
 		}
@@ -88,22 +88,22 @@ func (l Loads) Unclear(ops []history.Op, unclear []*history.Op) (n int) {
 	return n
 }
 
-// Sequences returns the sequences of all loads.
+// Sequences returns the porcupine configuration of every workload that has one.
 func (l Loads) Sequences() (all []Sequences) {
-	for _, one := range l {
-		if s, ok := one.Load.(Sequencer); ok {
+	for _, entry := range l {
+		if s, ok := entry.Load.(Sequencer); ok {
 			all = append(all, s.Sequences())
 		}
 	}
 	return all
 }
 
-// Unchecked returns the types that have a model but for which no response was compared with it. checked counts the
-// compared responses by type.
+// Unchecked returns the names of the data types whose model was never compared with a response. checked holds the number of
+// compared responses by type name.
 func (l Loads) Unchecked(checked map[string]int) (names []string) {
-	for _, one := range l {
-		if one.dataType.Model != nil && checked[one.dataType.Name] == 0 {
-			names = append(names, one.dataType.Name)
+	for _, entry := range l {
+		if entry.dataType.Model != nil && checked[entry.dataType.Name] == 0 {
+			names = append(names, entry.dataType.Name)
 		}
 	}
 	return names

@@ -45,7 +45,7 @@ func On[Q any, PQ Message[Q], R proto.Message](execute func(m *Moment, req PQ) (
 func encode(m proto.Message) []byte {
 	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
 	if err != nil {
-		panic(fmt.Sprintf("encode %T: %v", m, err)) // a text is not valid UTF-8
+		panic(fmt.Sprintf("encode %T: %v", m, err)) // only if a string field is not valid UTF-8
 	}
 	return b
 }
@@ -99,8 +99,8 @@ func (Messages) Compare(op *history.Op, done []Execution) error {
 
 // Request is the Input of operations whose requests are protobuf messages. The Output is the response, or a Rejection.
 type Request struct {
-	Type    string        `json:"-"` // see Type.Name
-	Op      uint8         `json:"op"`
+	Type    string        `json:"-"`  // see Type.Name
+	Op      uint8         `json:"op"` // operation number within the data type
 	Message proto.Message `json:"message"`
 }
 

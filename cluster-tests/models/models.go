@@ -22,7 +22,8 @@ type Type struct {
 	// workload checks the responses.
 	ID    uint8
 	Model func() Model
-	// Machine is required for a type that has an ID but no model. It is only used to tell which commands a split has moved.
+	// Machine creates the real state machine, and is required for a type that has an ID but no model. It is used only to tell
+	// which commands touch slots that a split has moved.
 	// Retries of those commands take up positions in an entry, which changes the IDs that other types generate.
 	Machine func() fsm.Type
 	// Sim and Chaos create the workload for simulated clusters and for real processes; nil means none. They may be the same.
@@ -31,7 +32,8 @@ type Type struct {
 	Sim, Chaos func() Load
 }
 
-// Round is the number of consecutive seeds over which Pick uses every workload. A round starts at a multiple of Round.
+// Round is the number of consecutive seeds that Pick needs to select every workload once. A round starts at a seed that is a
+// multiple of Round.
 const Round = 3
 
 // Pick returns the types for a seed's run. Running every workload would leave too few operations for each, so only some
@@ -62,7 +64,7 @@ func Only(types []Type, names []string) []Type {
 	return kept
 }
 
-// namesWithLoad returns the names of the types that have a load.
+// namesWithLoad returns the names of the types that have a workload, without duplicates.
 func namesWithLoad(types []Type) (names []string) {
 	for _, t := range types {
 		hasLoad := t.Sim != nil || t.Chaos != nil
@@ -81,7 +83,8 @@ type Model interface {
 	// Query evaluates a read-only operation against the current state. It returns false if the model lacks information, such
 	// as which limits the server applied.
 	Query(now fsm.Time, op *history.Op) (fsm.Result, bool)
-	// Compare returns an error if a client's response does not follow from the results of its commands, or of its query.
+	// Compare returns an error if the response in op does not match the model's results. done holds the operation's executed
+	// commands, or its query.
 	Compare(op *history.Op, done []Execution) error
 	// Rows returns how many rows the shard stores.
 	Rows() int
@@ -96,7 +99,7 @@ type Sweeper interface {
 // Observer is implemented by models whose commands contain more than the client's request, such as the limits that apply to
 // it.
 type Observer interface {
-	// Observe gets the commands that an operation caused, in the order of the log.
+	// Observe receives the commands that an operation caused, in log order.
 	Observe(op *history.Op, done []Execution)
 }
 
@@ -106,11 +109,11 @@ type Stepper interface {
 	Decisive(op *history.Op, steps []Execution) []Execution
 }
 
-// Marker is implemented by models with marks, which are commands that only consume a step number. An abandoned attempt may
-// send a mark after a retry has already returned.
+// Marker is implemented by models whose multi-step operations use marks. A mark is a command that changes no row and only
+// consumes a step number. An abandoned attempt may send its mark after a retry has already returned to the client.
 type Marker interface {
-	// EndsWithOptionalMark reports whether the last command of an operation is a mark that changed no row and that the
-	// response does not wait for. Its order is not checked.
+	// EndsWithOptionalMark reports whether the last command of an operation is a mark that the response does not wait for. Such
+	// a command is exempt from the real-time order check.
 	EndsWithOptionalMark(done []Execution) bool
 }
 
@@ -124,9 +127,9 @@ type ResponseChecker interface {
 type LocalJudge interface {
 	// IsLocal reports whether the SDK may have served this result without contacting a shard. All other results must be in a log.
 	IsLocal(op *history.Op) bool
-	// JudgeLocal checks the locally served results at the end of a shard's log and returns how many it could check. holder
+	// JudgeLocal checks the locally served results at the end of a shard's log and returns how many it could check. clientOf
 	// returns the SDK client that issued an operation, or false if the client is unknown.
-	JudgeLocal(shard uint32, ops []*history.Op, holder func(op *history.Op) (client [16]byte, ok bool)) (judged int, broken []Violation)
+	JudgeLocal(shard uint32, ops []*history.Op, clientOf func(op *history.Op) (client [16]byte, ok bool)) (judged int, violations []Violation)
 }
 
 // InvariantChecker is implemented by models with guarantees beyond correct responses, such as never admitting more than a
@@ -139,16 +142,16 @@ type InvariantChecker interface {
 // Moment is the time and the position in the log at which a command is executed.
 type Moment struct {
 	Index  uint64
-	Op     int // position in the entry
+	Op     int // position among the commands that the entry executes
 	Now    fsm.Time
-	Client [16]byte      // the sender
-	Told   time.Duration // when the entry was committed, on the clock of the history
+	Client [16]byte      // the client that originally sent the command
+	Told   time.Duration // when the entry was committed, as an offset from the start of the history
 	// OldRules is set if the entry was written at a feature level below fsm.RulesLevel.
 	OldRules bool
 	expire   func(key string, at fsm.Time)
 }
 
-// ID returns a number that no other command of the shard has.
+// ID returns an identifier for the command that is unique within the shard.
 func (m *Moment) ID() uint64 { return m.Index*fsm.MaxOps + uint64(m.Op) }
 
 // Expire schedules a call of Sweeper.Sweep for key, at or after at.
@@ -159,7 +162,7 @@ type Execution struct {
 	Shard  uint32
 	Slots  fsm.Slots // the slots that the command touches; known only in shards that took part in a split
 	Index  uint64
-	Place  int // position among all commands of the entry, repeated frames included
+	Place  int // position among all commands of the entry, including those of duplicate frames
 	Time   fsm.Time
 	Call   fsm.Call
 	Result fsm.Result

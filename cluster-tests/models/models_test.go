@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-func TestEachRoundHasEveryLoadOnceAndTheFirstInEveryRun(t *testing.T) {
+func TestPickSelectsEachWorkloadOncePerRound(t *testing.T) {
 	load := func() Load { return nil }
 	types := []Type{{Name: "first", Sim: load}, {Name: "without a load"}}
 	want := map[string]int{"first": Round}
@@ -17,35 +17,35 @@ func TestEachRoundHasEveryLoadOnceAndTheFirstInEveryRun(t *testing.T) {
 		want[fmt.Sprint("type ", i)] = 1
 	}
 
-	met := make(map[[2]string]bool)
+	ranTogether := make(map[[2]string]bool)
 	for round := range uint64(100) {
 		seen := make(map[string]int)
 		for seed := round * Round; seed < (round+1)*Round; seed++ {
 			got := Pick(types, seed)
 			names := namesWithLoad(got)
 			if len(got) != len(types) || len(names) < 4 || len(names) > 5 {
-				t.Fatalf("seed %d: got %d types and the loads %q, want %d types and 4 or 5 loads", seed, len(got), names, len(types))
+				t.Fatalf("seed %d: got %d types and workloads %q, want %d types and 4 or 5 workloads", seed, len(got), names, len(types))
 			}
 
 			for i, name := range names {
 				seen[name]++
 				for _, other := range names[:i] {
-					met[[2]string{other, name}] = true
+					ranTogether[[2]string{other, name}] = true
 				}
 			}
 		}
 
 		if !maps.Equal(seen, want) {
-			t.Fatalf("round %d: got %v, want %v", round, seen, want)
+			t.Fatalf("round %d: runs per workload = %v, want %v", round, seen, want)
 		}
 	}
 
-	if pairs := len(want) * (len(want) - 1) / 2; len(met) != pairs {
-		t.Errorf("%d pairs of loads have met, want all %d", len(met), pairs)
+	if pairs := len(want) * (len(want) - 1) / 2; len(ranTogether) != pairs {
+		t.Errorf("%d pairs of workloads ran together, want all %d", len(ranTogether), pairs)
 	}
 }
 
-func TestRowsExpire(t *testing.T) {
+func TestTableExpiresRows(t *testing.T) {
 	due := make(map[string]fsm.Time)
 	at := func(now fsm.Time) *Moment {
 		return &Moment{Now: now, expire: func(key string, at fsm.Time) { due[key] = at }}
@@ -54,8 +54,8 @@ func TestRowsExpire(t *testing.T) {
 	table := Table[fsm.Time]{Until: func(row fsm.Time) fsm.Time { return row }}
 	table.Put(at(1), "short", 5)
 	table.Put(at(1), "long", 9)
-
 	table.Put(at(1), "ever", 0)
+
 	if len(due) != 2 || due["short"] != 5 || due["long"] != 9 {
 		t.Errorf("got sweeps %v, want short at 5 and long at 9", due)
 	}
@@ -66,7 +66,7 @@ func TestRowsExpire(t *testing.T) {
 		want bool
 	}{{"short", 4, true}, {"short", 5, false}, {"ever", 1000, true}, {"none", 1, false}} {
 		if _, got := table.Get(at(test.now), test.key); got != test.want {
-			t.Errorf("%s at %d: got %v, want %v", test.key, test.now, got, test.want)
+			t.Errorf("Get(%s) at time %d: found = %v, want %v", test.key, test.now, got, test.want)
 		}
 	}
 

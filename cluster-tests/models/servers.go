@@ -7,12 +7,12 @@ import (
 	"sync"
 )
 
-// Servers are the HTTP servers of the loads of one history.
+// Servers runs the HTTP servers that the workloads of one history start, such as webhook receivers.
 type Servers struct {
 	// Listen opens a port that the nodes can reach.
 	Listen func() (net.Listener, error)
 
-	all     []*http.Server
+	servers []*http.Server
 	serving sync.WaitGroup
 }
 
@@ -24,14 +24,14 @@ func (s *Servers) Serve(h http.Handler) (url string, _ error) {
 	}
 
 	server := &http.Server{Handler: h}
-	s.all = append(s.all, server)
-	s.serving.Go(func() { _ = server.Serve(l) }) // it ends with Close
+	s.servers = append(s.servers, server)
+	s.serving.Go(func() { _ = server.Serve(l) }) // Serve always returns an error, after Close
 	return "http://" + l.Addr().String(), nil
 }
 
 // Close stops all servers.
 func (s *Servers) Close() (err error) {
-	for _, server := range s.all {
+	for _, server := range s.servers {
 		err = errors.Join(err, server.Close())
 	}
 	s.serving.Wait()

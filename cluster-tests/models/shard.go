@@ -18,11 +18,11 @@ type Shard struct {
 	modelsByName map[string]Model // by the name of the data type
 	unmodeled    [256]*fsm.Type   // by type ID: state machines of types without a model, whose commands are skipped
 
-	Index uint64
-	Now   fsm.Time
+	Index uint64   // index of the last applied entry
+	Now   fsm.Time // shard time
 	// OldRules is set if the last entry was written at a feature level below fsm.RulesLevel.
 	OldRules bool
-	// Told is when the next entry was committed, on the clock of the history.
+	// Told is the commit time of the next entry, as an offset from the start of the history. Set it before calling Apply.
 	Told time.Duration
 
 	// Parent is the shard that this one was split from, at log index Born. It is nil for the initial shards.
@@ -32,18 +32,18 @@ type Shard struct {
 	// OneShots holds the executed commands of each one-shot client (see fsm.OneShot), excluding placeholders and moved
 	// commands.
 	OneShots map[[16]byte][]Execution
-	// Moved has the positions of the commands in each frame that were rejected as moved.
+	// Moved holds, for each frame, the positions of the commands that were rejected because a split had moved their slots.
 	Moved map[FrameID][]int
 	// Senders maps the client ID of a forwarded frame to the client that originally sent it.
 	Senders map[[16]byte][16]byte
 
-	types     []Type
-	slots     fsm.Slots
-	clients   map[[16]byte]*window
-	due       dueRows
-	scheduled map[dueRow]bool // the set of rows in due
-	done      map[FrameID][]Execution
-	broken    []string
+	types          []Type
+	slots          fsm.Slots
+	clients        map[[16]byte]*window    // idempotency records, by client ID
+	sweepQueue     dueRows                 // keys that are scheduled for an expiry sweep
+	scheduled      map[dueRow]bool         // the set of rows in sweepQueue
+	executedFrames map[FrameID][]Execution // the executed commands of each frame
+	violations     []string                // violations of exactly-once execution
 }
 
 // FrameID identifies a frame.
@@ -59,7 +59,7 @@ type window [fsm.MaxWindow]fsm.Frame
 func NewShard(types []Type, id uint32) *Shard {
 	s := &Shard{
 		ID: id, Models: make(map[uint8]Model), modelsByName: make(map[string]Model), clients: make(map[[16]byte]*window), scheduled: make(map[dueRow]bool),
-		done: make(map[FrameID][]Execution), OneShots: make(map[[16]byte][]Execution), Moved: make(map[FrameID][]int),
+		executedFrames: make(map[FrameID][]Execution), OneShots: make(map[[16]byte][]Execution), Moved: make(map[FrameID][]int),
 		types: types, slots: AllSlots(),
 	}
 
@@ -78,7 +78,7 @@ func NewShard(types []Type, id uint32) *Shard {
 func (s *Shard) Of(op *history.Op) Model { return s.modelsByName[op.Input.DataType()] }
 
 // Done returns the executed commands of a frame, or nil if the frame was not executed.
-func (s *Shard) Done(id FrameID) []Execution { return s.done[id] }
+func (s *Shard) Done(id FrameID) []Execution { return s.executedFrames[id] }
 
 // Rows returns the number of rows by data type.
 func (s *Shard) Rows() map[uint8]int {
@@ -89,17 +89,17 @@ func (s *Shard) Rows() map[uint8]int {
 	return rows
 }
 
-// Overdue returns for how long the oldest expired row has waited for a sweep.
+// Overdue returns how long the oldest expired row has waited for a sweep.
 func (s *Shard) Overdue() time.Duration {
-	if len(s.due) == 0 {
+	if len(s.sweepQueue) == 0 {
 		return 0
 	}
-	return time.Duration(max(s.Now-s.due[0].at, 0)) * time.Millisecond
+	return time.Duration(max(s.Now-s.sweepQueue[0].at, 0)) * time.Millisecond
 }
 
-// Broken lists the broken invariants of the shard and its models.
+// Broken describes the invariant violations of the shard and its models.
 func (s *Shard) Broken() []string {
-	all := s.broken
+	all := s.violations
 	for _, m := range s.Models {
 		if checker, ok := m.(InvariantChecker); ok {
 			all = append(all, checker.BrokenInvariants()...)
@@ -136,23 +136,25 @@ func (s *Shard) Apply(index uint64, data []byte) error {
 	}
 
 	executed := 0
-	place := 0
+	offset := 0
 	for i := range e.Frames {
 		f := &e.Frames[i]
 		if s.admit(f) {
-			if err := s.execute(f, executed, place); err != nil {
+			if err := s.execute(f, executed, offset); err != nil {
 				return fmt.Errorf("entry %d: %w", index, err)
 			}
 			executed += len(f.Calls)
 		}
-		place += len(f.Calls)
+		offset += len(f.Calls)
 	}
 
 	return nil
 }
 
-// admit reports whether a frame should be executed. If not, the frame is rejected or served from the stored results.
+// admit reports whether a frame should be executed. Otherwise the real shard rejects the frame, or responds with the results
+// that it stored when it first executed the frame.
 func (s *Shard) admit(f *fsm.Frame) bool {
+	// A frame without a client ID is not deduplicated.
 	if f.Client == [16]byte{} {
 		return f.Deadline == 0 || s.Now <= f.Deadline
 	}
@@ -167,23 +169,24 @@ func (s *Shard) admit(f *fsm.Frame) bool {
 		acked = max(acked, w[i].AckUpTo)
 	}
 
+	// The frame must be new, within its deadline, and must not evict a frame that the client may still retry.
 	evictedSeq := w[f.Seq%fsm.MaxWindow].Seq // the frame that f replaces in the window
 	return f.Seq > acked && evictedSeq < f.Seq && s.Now <= f.Deadline && evictedSeq <= max(acked, f.AckUpTo)
 }
 
-// execute runs the commands of an admitted frame. first is the number of commands that the entry has executed so far, and
-// place is the frame's offset among all commands of the entry, including those of frames that were not admitted.
-func (s *Shard) execute(f *fsm.Frame, first, place int) error {
+// execute runs the commands of an admitted frame. executedBefore is the number of commands that the entry has executed so far,
+// and offset is the frame's offset among all commands of the entry, including those of frames that were not admitted.
+func (s *Shard) execute(f *fsm.Frame, executedBefore, offset int) error {
 	id := FrameID{f.Client, f.Seq}
-	if f.Client != [16]byte{} && f.Retain == 0 && s.executed(id) {
-		s.broken = append(s.broken, fmt.Sprintf("shard %d: frame %d of client %x is executed again at entry %d", s.ID, f.Seq, f.Client, s.Index))
+	if f.Client != [16]byte{} && f.Retain == 0 && s.hasExecuted(id) {
+		s.violations = append(s.violations, fmt.Sprintf("shard %d: frame %d of client %x is executed again at entry %d", s.ID, f.Seq, f.Client, s.Index))
 	}
 
 	sender := cmp.Or(s.Senders[f.Client], f.Client)
 	done := make([]Execution, 0, len(f.Calls))
 	var moved []int
 	for i, call := range f.Calls {
-		x := Execution{Shard: s.ID, Index: s.Index, Place: place + i, Time: s.Now, Call: call, Result: fsm.Result{Code: fsm.Skipped}}
+		x := Execution{Shard: s.ID, Index: s.Index, Place: offset + i, Time: s.Now, Call: call, Result: fsm.Result{Code: fsm.Skipped}}
 		if machine := s.unmodeled[call.Type]; machine != nil {
 			if s.hasMoved(machine, call) {
 				moved = append(moved, i)
@@ -198,7 +201,7 @@ func (s *Shard) execute(f *fsm.Frame, first, place int) error {
 			if !s.mayExecute(&x) {
 				x.Result.Code = fsm.Moved
 				moved = append(moved, i)
-			} else if x.Result, err = m.Apply(s.moment(call.Type, first+i, sender), call); err != nil {
+			} else if x.Result, err = m.Apply(s.moment(call.Type, executedBefore+i, sender), call); err != nil {
 				return err
 			}
 		}
@@ -214,7 +217,7 @@ func (s *Shard) execute(f *fsm.Frame, first, place int) error {
 
 	if isOneShot(f.Client) {
 		if len(done) == 1 && len(moved) == 1 {
-			return nil // the sequence number can be reused
+			return nil // nothing was executed, so the sequence number can be reused
 		}
 
 		for _, x := range done {
@@ -224,7 +227,7 @@ func (s *Shard) execute(f *fsm.Frame, first, place int) error {
 		}
 	}
 
-	s.done[id] = done
+	s.executedFrames[id] = done
 	w, known := s.clients[f.Client]
 	if !known {
 		w = &window{}
@@ -233,7 +236,7 @@ func (s *Shard) execute(f *fsm.Frame, first, place int) error {
 
 	w[f.Seq%fsm.MaxWindow] = fsm.Frame{Seq: f.Seq, AckUpTo: f.AckUpTo, Deadline: f.Deadline, Retain: f.Retain}
 	if !known {
-		s.expire(0, string(f.Client[:]), w.expiresAt())
+		s.scheduleSweep(0, string(f.Client[:]), w.expiresAt())
 	}
 	return nil
 }
@@ -252,33 +255,36 @@ func (w *window) expiresAt() (at fsm.Time) {
 	return at
 }
 
+// moment returns the execution context for the command at position op of the current entry.
 func (s *Shard) moment(typeID uint8, op int, client [16]byte) *Moment {
 	return &Moment{
 		Index: s.Index, Op: op, Now: s.Now, Client: client, Told: s.Told, OldRules: s.OldRules,
-		expire: func(key string, at fsm.Time) { s.expire(typeID, key, at) },
+		expire: func(key string, at fsm.Time) { s.scheduleSweep(typeID, key, at) },
 	}
 }
 
-// dueRow schedules a key for the expiry sweep.
+// dueRow is a key that is scheduled for an expiry sweep. A typeID of 0 means that key is the client ID of an idempotency
+// record.
 type dueRow struct {
 	at     fsm.Time
 	typeID uint8
 	key    string
 }
 
-func (s *Shard) expire(typeID uint8, key string, at fsm.Time) {
+// scheduleSweep schedules a sweep of key at or after at. Scheduling the same key for the same time again has no effect.
+func (s *Shard) scheduleSweep(typeID uint8, key string, at fsm.Time) {
 	row := dueRow{max(at, s.Now), typeID, key}
 	if !s.scheduled[row] {
 		s.scheduled[row] = true
-		heap.Push(&s.due, row)
+		heap.Push(&s.sweepQueue, row)
 	}
 }
 
 // sweep expires the keys that are due, earliest first, up to fsm.MaxSweep per entry.
 func (s *Shard) sweep() {
 	var rows []dueRow
-	for len(rows) < fsm.MaxSweep && len(s.due) > 0 && s.due[0].at <= s.Now {
-		row := heap.Pop(&s.due).(dueRow)
+	for len(rows) < fsm.MaxSweep && len(s.sweepQueue) > 0 && s.sweepQueue[0].at <= s.Now {
+		row := heap.Pop(&s.sweepQueue).(dueRow)
 		delete(s.scheduled, row)
 		rows = append(rows, row)
 	}
@@ -294,7 +300,7 @@ func (s *Shard) sweep() {
 		if w := s.clients[id]; w == nil {
 			continue
 		} else if at := w.expiresAt(); at > s.Now {
-			s.expire(0, row.key, at)
+			s.scheduleSweep(0, row.key, at)
 		} else {
 			delete(s.clients, id)
 		}

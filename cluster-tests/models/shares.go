@@ -50,21 +50,24 @@ func (s Shares) Table() string {
 	return b.String()
 }
 
-// Pace shortens or lengthens a wait by at most these factors. Even a type that is ahead must keep running during faults.
+// maxSpeedup and maxSlowdown bound the factor by which Pace shortens or lengthens a wait. The slowdown is bounded so that a
+// type that is ahead still runs operations during faults.
 const maxSpeedup, maxSlowdown = 32, 64
 
-// Pace returns how long a workload's client should wait between steps so that all data types get about the same number of
-// operations. A type with the average count so far waits for think; one that is 10% ahead waits about twice as long.
-func (l Loads) Pace(load int, sofar Shares, think time.Duration) time.Duration {
+// Pace returns how long a client of workload l[load] should wait between steps so that all data types get about the same
+// number of operations. If the type's count is average, the wait is thinkTime; if it is 10% above average, the wait is about
+// twice as long.
+func (l Loads) Pace(load int, counts Shares, thinkTime time.Duration) time.Duration {
 	// Pad every count so that the first few operations do not skew the ratio.
-	const headStart = 20
+	const padding = 20
 	sum := 0
-	for _, one := range l {
-		sum += sofar[one.dataType.Name] + headStart
+	for _, entry := range l {
+		sum += counts[entry.dataType.Name] + padding
 	}
 
 	average := float64(sum) / float64(len(l))
-	lead := float64(sofar[l[load].dataType.Name]+headStart) / average
-	factor := min(max(math.Pow(lead, 8), 1.0/maxSpeedup), maxSlowdown)
-	return time.Duration(factor * float64(think))
+	ratio := float64(counts[l[load].dataType.Name]+padding) / average
+	// The exponent sets how sharply the wait reacts: 1.1^8 is about 2.
+	factor := min(max(math.Pow(ratio, 8), 1.0/maxSpeedup), maxSlowdown)
+	return time.Duration(factor * float64(thinkTime))
 }

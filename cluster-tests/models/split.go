@@ -26,7 +26,7 @@ type Divider interface {
 // AllSlots returns the slots that a shard accepts before its first split.
 func AllSlots() fsm.Slots { return fsm.Slots{Last: math.MaxUint16} }
 
-// Extract removes the pairs for which moves is true from a map, and returns them.
+// Extract removes the map entries for which moves returns true, and returns them in a new map.
 func Extract[K comparable, V any](from map[K]V, moves func(K, V) bool) map[K]V {
 	to := make(map[K]V)
 	for k, v := range from {
@@ -38,7 +38,7 @@ func Extract[K comparable, V any](from map[K]V, moves func(K, V) bool) map[K]V {
 	return to
 }
 
-// split executes a Split entry. A repeated one has no effect.
+// split executes a Split entry. A duplicate entry has no effect, because the shard no longer covers the range.
 func (s *Shard) split(d fsm.Division) error {
 	if !s.slots.Covers(d.Whole) {
 		return nil
@@ -52,7 +52,7 @@ func (s *Shard) split(d fsm.Division) error {
 	s.slots, child.slots = fsm.Slots{First: d.Whole.First, Last: d.At - 1}, fsm.Slots{First: d.At, Last: d.Whole.Last}
 
 	for id, w := range s.clients {
-		if isOneShot(id) { // other clients number their frames per shard, and retry them on the same shard
+		if isOneShot(id) { // only one-shot clients may retry a frame on the child
 			child.clients[id] = new(*w)
 		}
 	}
@@ -72,7 +72,8 @@ func (s *Shard) split(d fsm.Division) error {
 		child.modelsByName[t.Name] = child.Models[t.ID]
 	}
 
-	for _, row := range s.due {
+	// Scheduled sweeps follow their rows. Idempotency records of one-shot clients now exist in both shards.
+	for _, row := range s.sweepQueue {
 		switch {
 		case row.typeID == 0 && isOneShot([16]byte([]byte(row.key))):
 			child.scheduled[row] = true
@@ -83,8 +84,8 @@ func (s *Shard) split(d fsm.Division) error {
 	}
 
 	for _, half := range []*Shard{s, child} {
-		half.due = slices.Collect(maps.Keys(half.scheduled))
-		heap.Init(&half.due)
+		half.sweepQueue = slices.Collect(maps.Keys(half.scheduled))
+		heap.Init(&half.sweepQueue)
 	}
 
 	s.Children = append(s.Children, child)
@@ -96,7 +97,7 @@ func (s *Shard) CanServe(op *history.Op) bool {
 	return s.slots == AllSlots() || s.ownsSlots(s.Of(op).(Divider).QuerySlots(op))
 }
 
-// mayExecute sets the slots of a command, and reports whether the shard has them.
+// mayExecute fills in x.Slots and reports whether the shard owns those slots.
 func (s *Shard) mayExecute(x *Execution) bool {
 	if s.slots == AllSlots() {
 		return true
@@ -125,7 +126,7 @@ func (s *Shard) ownsSlots(slots []uint16) bool {
 
 func isOneShot(client [16]byte) bool { return client == fsm.OneShot(client) }
 
-// Continues reports whether an execution is in the shard's log, or in an ancestor's before the split.
+// Continues reports whether the shard's state includes x: x is in the shard's own log, or in an ancestor's log before the split.
 func (s *Shard) Continues(x Execution) bool {
 	for until := s.Index; s != nil; s, until = s.Parent, s.Born {
 		if s.ID == x.Shard {
@@ -135,12 +136,12 @@ func (s *Shard) Continues(x Execution) bool {
 	return false
 }
 
-// executed reports whether the shard has executed a frame, or has inherited its effects.
-func (s *Shard) executed(id FrameID) bool {
+// hasExecuted reports whether the shard has executed a frame, or has inherited its effects.
+func (s *Shard) hasExecuted(id FrameID) bool {
 	for p := s.Parent; p != nil && isOneShot(id.Client); p = p.Parent {
-		if slices.ContainsFunc(p.done[id], s.Continues) {
+		if slices.ContainsFunc(p.executedFrames[id], s.Continues) {
 			return true
 		}
 	}
-	return s.done[id] != nil
+	return s.executedFrames[id] != nil
 }

@@ -7,23 +7,23 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-func TestAMovedCommandWithoutAModelLeavesItsNumberUnused(t *testing.T) {
+func TestMovedUnmodeledCommandDoesNotConsumeSequenceNumber(t *testing.T) {
 	const typeID, op = 9, 1
 	type slot = catalog.Body[uint16]
 
 	machine := func() fsm.Type {
 		return fsm.Type{
 			ID:      typeID,
-			Ops:     []fsm.Op{fsm.Command(op, "touch", func(_ *fsm.Tx, q *slot) (slot, error) { return *q, nil })},
-			Touches: func(_ uint8, q any) (fsm.Slots, bool) { return fsm.OneSlot(q.(*slot).V), true },
+			Ops:     []fsm.Op{fsm.Command(op, "touch", func(_ *fsm.Tx, req *slot) (slot, error) { return *req, nil })},
+			Touches: func(_ uint8, req any) (fsm.Slots, bool) { return fsm.OneSlot(req.(*slot).V), true },
 		}
 	}
 
 	for _, c := range []struct {
-		name   string
-		client [16]byte
-		slot   string
-		unused bool
+		name         string
+		client       [16]byte
+		slot         string
+		wantAdmitted bool
 	}{
 		{"moved", fsm.OneShot([16]byte{15: 1}), "100", true},
 		{"kept", fsm.OneShot([16]byte{15: 1}), "99", false},
@@ -40,8 +40,8 @@ func TestAMovedCommandWithoutAModelLeavesItsNumberUnused(t *testing.T) {
 			}
 		}
 
-		if got := s.admit(&frame); got != c.unused {
-			t.Errorf("%s: a repetition is admitted: %v, want %v", c.name, got, c.unused)
+		if got := s.admit(&frame); got != c.wantAdmitted {
+			t.Errorf("%s: admit(retried frame) = %v, want %v", c.name, got, c.wantAdmitted)
 		}
 	}
 }

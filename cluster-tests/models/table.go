@@ -11,30 +11,30 @@ type Table[R any] struct {
 	rows map[string]R
 }
 
-func (t *Table[R]) until(row R) fsm.Time {
+func (t *Table[R]) expiresAt(row R) fsm.Time {
 	if t.Until == nil {
 		return 0
 	}
 	return t.Until(row)
 }
 
-// Get returns the row of a key, and false if there is none or it has expired.
+// Get returns the row stored under key. ok is false if the row is absent or has expired.
 func (t *Table[R]) Get(m *Moment, key string) (row R, ok bool) {
 	if row, ok = t.rows[key]; !ok {
 		return row, false
 	}
-	at := t.until(row)
+	at := t.expiresAt(row)
 	return row, at == 0 || at > m.Now
 }
 
-// Put stores a row.
+// Put stores a row and, if the row expires, schedules its sweep.
 func (t *Table[R]) Put(m *Moment, key string, row R) {
 	if t.rows == nil {
 		t.rows = make(map[string]R)
 	}
 
 	t.rows[key] = row
-	if at := t.until(row); at != 0 {
+	if at := t.expiresAt(row); at != 0 {
 		m.Expire(key, at)
 	}
 }
@@ -42,7 +42,7 @@ func (t *Table[R]) Put(m *Moment, key string, row R) {
 // Delete removes a row.
 func (t *Table[R]) Delete(key string) { delete(t.rows, key) }
 
-// MoveTo moves the rows for whose keys moves is true to an empty table, for Divider.Divide.
+// MoveTo moves the rows whose keys satisfy moves into child, which must be empty. It helps to implement Divider.Divide.
 func (t *Table[R]) MoveTo(child *Table[R], moves func(key string) bool) {
 	child.rows = Extract(t.rows, func(key string, _ R) bool { return moves(key) })
 }
@@ -57,7 +57,7 @@ func (t *Table[R]) Sweep(m *Moment, key string) {
 		return
 	}
 
-	switch at := t.until(row); {
+	switch at := t.expiresAt(row); {
 	case at == 0:
 	case at > m.Now:
 		m.Expire(key, at)

@@ -33,44 +33,44 @@ import (
 type scenario struct {
 	name   string
 	faults []string
-	// trailing is how many entries the logs keep after a snapshot.
+	// trailing is how many log entries are retained after a snapshot.
 	trailing uint64
 	seeds    []uint64
-	checksum time.Duration
+	checksum time.Duration // interval between comparisons of the replicas' states; 0 for the default
 }
 
 var (
 	// retries: responses are lost and replicas restart.
 	retries = scenario{"retries", []string{"connections reset on a slow network", "kill"}, 4096, []uint64{1, 2, 3, 4}, 0}
-	// queued: the same, while clients use task queues.
+	// queued: the faults of retries, while clients use task queues.
 	queued = scenario{"queued", retries.faults, 4096, retries.seeds, time.Minute}
-	// notified: the same, while clients send notifications.
+	// notified: the faults of retries, while clients send notifications.
 	notified = scenario{"notified", retries.faults, 4096, retries.seeds, time.Minute}
-	// uploaded: the same, while clients upload files.
+	// uploaded: the faults of retries, while clients upload files.
 	uploaded = scenario{"uploaded", retries.faults, 4096, []uint64{1, 2}, time.Minute}
-	// tracked: the same, while clients send activity events and erase users.
+	// tracked: the faults of retries, while clients send activity events and erase users.
 	tracked = scenario{"tracked", retries.faults, 4096, []uint64{1, 2}, time.Minute}
-	// measured: the same, while clients send and query samples.
+	// measured: the faults of retries, while clients send and query samples.
 	measured = scenario{"measured", retries.faults, 4096, []uint64{1, 2}, time.Minute}
-	// typed: the same, while clients import, ban and delete phrases, and report searches.
+	// typed: the faults of retries, while clients import, ban and delete phrases, and report searches.
 	typed = scenario{"typed", retries.faults, 4096, []uint64{1, 2}, time.Minute}
 	// unanswered: clients of limits and task queues retry many frames that were already executed. The retries scenario has
 	// only a few such frames.
 	unanswered = scenario{"unanswered", []string{"answers lost"}, 4096, []uint64{1, 2}, time.Minute}
 	// deposed: leaders are replaced without noticing.
 	deposed = scenario{"deposed", []string{"leader replaced without noticing"}, 4096, []uint64{1, 2, 3, 4, 5, 6}, 0}
-	// divided: leaders are cut off from the others.
+	// divided: leaders are partitioned from their followers.
 	divided = scenario{"divided", []string{"partition", "leader replaced without noticing"}, 4096, []uint64{1, 2, 3, 4}, 0}
-	// flagged: the same, while clients also use feature flags.
+	// flagged: the faults of divided, while clients also use feature flags.
 	flagged = scenario{"flagged", divided.faults, 4096, divided.seeds, 0}
 	// moved: leaders become followers that lag behind.
 	moved = scenario{"moved", []string{"leadership transfers on a slow network"}, 4096, []uint64{1, 2, 3}, 0}
-	// hurried: the same, with many calls on few keys. Porcupine sees a stale read only right after a write of the same key.
+	// hurried: the faults of moved, with many calls on few keys. Porcupine sees a stale read only right after a write of the same key.
 	hurried = scenario{"hurried", moved.faults, 4096, moved.seeds, 0}
-	// behind: replicas restart after the log has lost old entries. States are rarely compared, because a comparison
-	// writes them to disk.
+	// behind: replicas restart after the log was compacted. Checksums are rare, because computing one flushes the
+	// state to disk, which would hide the bug.
 	behind = scenario{"behind", []string{"kill"}, 16, []uint64{2, 3, 4, 5, 6, 7, 8}, time.Minute}
-	// outrun: replicas fall so far behind that they need a snapshot. States are written often, and each write compacts the log.
+	// outrun: replicas fall so far behind that they need a snapshot. The state is flushed often, and each flush compacts the log.
 	outrun = scenario{"outrun", []string{"kill"}, 16, []uint64{2, 3, 4}, 2 * time.Second}
 	// cuts: the power fails right after a write.
 	cuts = scenario{"cuts", []string{"power cut at an entry", "power cut at a vote"}, 4096, []uint64{1, 2}, 0}
@@ -85,7 +85,7 @@ var (
 var bugs = []struct {
 	bug    inject.Bug
 	name   string
-	by     scenario
+	by     scenario // the scenario that exposes the bug
 	checks []string
 }{
 	{inject.SkipDedup, "skip dedup", retries, []string{check.KindSum, check.KindResult}},
@@ -195,7 +195,7 @@ func (by scenario) options(seed uint64) sim.Options {
 		opts.Think = time.Second
 		opts.Duration = time.Minute
 	case uploaded.name:
-		opts.Types = []models.Type{limits.Type(), limits.Policies(), {ID: queues.Type().ID, Machine: queues.Type().Machine}, files.Type()} // steps are tasks
+		opts.Types = []models.Type{limits.Type(), limits.Policies(), {ID: queues.Type().ID, Machine: queues.Type().Machine}, files.Type()} // a file's processing steps are queue tasks
 		opts.Think = time.Second
 		opts.Duration = time.Minute
 	case tracked.name:
@@ -218,7 +218,7 @@ func (by scenario) options(seed uint64) sim.Options {
 	return opts
 }
 
-// run simulates a seed.
+// run runs one simulation and then the linearizability check. If SIM_LOG is set, the nodes log to that file.
 func run(t *testing.T, opts sim.Options) (*sim.Report, error) {
 	if name := os.Getenv("SIM_LOG"); name != "" {
 		f, err := os.Create(name)
@@ -293,6 +293,7 @@ func TestEveryInjectedBugIsFound(t *testing.T) {
 	}
 }
 
+// first describes the first violation of the given kind, or returns "" if there is none.
 func first(r *sim.Report, kind string) string {
 	for _, v := range r.Violations {
 		if v.Kind == kind {
@@ -302,6 +303,7 @@ func first(r *sim.Report, kind string) string {
 	return ""
 }
 
+// counts formats the number of violations of each kind.
 func counts(found map[string]int) string {
 	var list []string
 	for _, kind := range slices.Sorted(maps.Keys(found)) {
@@ -310,13 +312,13 @@ func counts(found map[string]int) string {
 	return strings.Join(list, ", ")
 }
 
-// Without a bug, the same seeds find nothing.
+// Without an injected bug, the same scenarios and seeds must report no violation.
 func TestNothingIsFoundWithoutABug(t *testing.T) {
 	requireInjection(t)
 	for _, by := range []scenario{retries, queued, notified, uploaded, tracked, measured, typed, unanswered, deposed, divided, flagged, moved, hurried, behind, outrun, cuts, halved, anything} {
 		for _, seed := range by.seedsToRun(t) {
 			t.Run(fmt.Sprintf("%s/seed %d", by.name, seed), func(t *testing.T) {
-				t.Parallel() // only injected bugs are global
+				t.Parallel() // safe, because this test does not set the process-wide injected bug
 				opts := by.options(seed)
 
 				report, err := run(t, opts)

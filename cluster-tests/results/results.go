@@ -17,13 +17,13 @@ func Write(path, section, text string) error {
 		return fmt.Errorf("read the page: %w", err)
 	}
 
-	if err := os.WriteFile(path, []byte(replace(string(old), section, text)), 0o644); err != nil {
+	if err := os.WriteFile(path, []byte(replaceSection(string(old), section, text)), 0o644); err != nil {
 		return fmt.Errorf("write the page: %w", err)
 	}
 	return nil
 }
 
-func replace(page, section, text string) string {
+func replaceSection(page, section, text string) string {
 	begin := "<!-- measured: " + section + " -->\n"
 	end := "<!-- end: " + section + " -->\n"
 
@@ -35,8 +35,8 @@ func replace(page, section, text string) string {
 	return page[:i] + begin + text + page[j:]
 }
 
-// Commit returns the commit that was measured, or "unknown". A + says that there were uncommitted changes outside of
-// docs.
+// Commit returns the short hash of the measured commit, or "unknown". The suffix "+" marks uncommitted changes outside the
+// docs directory.
 var Commit = sync.OnceValue(func() string {
 	head, err := exec.Command("git", "rev-parse", "--short", "HEAD").Output()
 	if err != nil {

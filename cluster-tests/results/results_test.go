@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestASectionIsReplacedBetweenItsMarks(t *testing.T) {
+func TestWriteReplacesSectionBetweenMarkers(t *testing.T) {
 	const begin, end = "<!-- measured: a -->\n", "<!-- end: a -->\n"
 	for name, tt := range map[string]struct{ before, after string }{
 		"a new page":               {"", begin + "new\n" + end},
@@ -26,7 +26,7 @@ func TestASectionIsReplacedBetweenItsMarks(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got, err := os.ReadFile(path); err != nil || string(got) != tt.after {
-			t.Errorf("%s: %q, %v", name, got, err)
+			t.Errorf("%s: unexpected page after Write: %q, read error %v", name, got, err)
 		}
 	}
 }

@@ -2,7 +2,7 @@ package roundtrip
 
 import "testing"
 
-func TestOnlyRowsThatChangedMeanwhileMayDiffer(t *testing.T) {
+func TestBetweenAllowsDifferencesOnlyInChangedRows(t *testing.T) {
 	stable := Row{Key: "a"}
 	changing := Row{Key: "b"}
 	deleted := Row{Key: "c"}
@@ -11,8 +11,8 @@ func TestOnlyRowsThatChangedMeanwhileMayDiffer(t *testing.T) {
 	after := Rows{stable: 1, changing: 3, added: 1}
 
 	for name, test := range map[string]struct {
-		rows  Rows
-		wrong bool
+		rows    Rows
+		wantErr bool
 	}{
 		"the earlier state":       {before, false},
 		"the later state":         {after, false},
@@ -21,8 +21,8 @@ func TestOnlyRowsThatChangedMeanwhileMayDiffer(t *testing.T) {
 		"a stable row differs":    {Rows{stable: 2, changing: 1}, true},
 		"an unknown row":          {Rows{stable: 1, {Key: "e"}: 1}, true},
 	} {
-		if err := test.rows.Between(before, after); (err != nil) != test.wrong {
-			t.Errorf("%s: got error %v, want an error: %v", name, err, test.wrong)
+		if err := test.rows.Between(before, after); (err != nil) != test.wantErr {
+			t.Errorf("%s: got error %v, want an error: %v", name, err, test.wantErr)
 		}
 	}
 }

@@ -18,8 +18,8 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/suggest"
 )
 
-// plain returns the types that have a single workload and whose commands a model replays. Add a new type here.
-func plain() []models.Type {
+// replayedTypes returns the types that have a single workload and whose commands a model replays. Add a new type here.
+func replayedTypes() []models.Type {
 	return []models.Type{
 		links.Type(),
 		counters.Type(),
@@ -31,10 +31,11 @@ func Types() []models.Type {
 	return append(WithoutFlags(), flags.Type(), flags.Usage(), queues.Type(), notifications.Type(), files.Type(), activity.Type(), metrics.Type(), suggest.Type())
 }
 
-// WithoutFlags is for tests of shards. Each change of a flag syncs the state of all shards, which would hide some bugs.
-// Queues, notifications, files, activity events, metrics and autocomplete are left out too, because no model replays their commands.
+// WithoutFlags returns the data types for tests of the shard layer. It omits feature flags, because every flag change syncs
+// the state of all shards, which would hide some bugs. It also omits queues, notifications, files, activity events, metrics
+// and autocomplete, because no model replays their commands.
 func WithoutFlags() []models.Type {
-	return append([]models.Type{limits.Type(), limits.Policies(), sessions.Type()}, plain()...)
+	return append([]models.Type{limits.Type(), limits.Policies(), sessions.Type()}, replayedTypes()...)
 }
 
 // SmallBurst is a size for InBursts at which the other data types can keep up with the rate limit checks.
@@ -45,7 +46,7 @@ const SmallBurst = 8
 func InBursts(size int) []models.Type {
 	return slices.Concat(
 		[]models.Type{limits.Type(), limits.Policies(), limits.Bursts(size), sessions.InBursts(min(size, 16) + size/64)},
-		plain(),
+		replayedTypes(),
 		[]models.Type{flags.Type(), flags.Usage(), queues.InBatches(4 + size/32), notifications.Type(), files.Type(), activity.Type(), metrics.Type(), suggest.Type()},
 	)
 }

@@ -7,7 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// A method with the name of an optional interface's method, but another signature, would never be called.
+// Optional interfaces are detected by type assertion, so a method with the right name but the wrong signature would silently
+// never be called.
 func TestOptionalInterfacesAreImplementedCompletely(t *testing.T) {
 	optional := []reflect.Type{
 		reflect.TypeFor[models.Sweeper](), reflect.TypeFor[models.Observer](), reflect.TypeFor[models.ResponseChecker](),
@@ -18,26 +19,26 @@ func TestOptionalInterfacesAreImplementedCompletely(t *testing.T) {
 		reflect.TypeFor[models.Marker](),
 	}
 
-	check := func(of string, v any) {
+	check := func(typeName string, v any) {
 		implementation := reflect.TypeOf(v)
-		for _, i := range optional {
-			for n := range i.NumMethod() {
-				name := i.Method(n).Name
-				if _, has := implementation.MethodByName(name); has && !implementation.Implements(i) {
-					t.Errorf("%s: %v has a method %s but does not implement %v", of, implementation, name, i)
+		for _, iface := range optional {
+			for n := range iface.NumMethod() {
+				name := iface.Method(n).Name
+				if _, has := implementation.MethodByName(name); has && !implementation.Implements(iface) {
+					t.Errorf("%s: %v has a method %s but does not implement %v", typeName, implementation, name, iface)
 				}
 			}
 		}
 	}
 
-	for _, one := range Types() {
-		if one.Model != nil {
-			check(one.Name, one.Model())
+	for _, dataType := range Types() {
+		if dataType.Model != nil {
+			check(dataType.Name, dataType.Model())
 		}
 
-		for _, load := range []func() models.Load{one.Sim, one.Chaos} {
+		for _, load := range []func() models.Load{dataType.Sim, dataType.Chaos} {
 			if load != nil {
-				check(one.Name, load())
+				check(dataType.Name, load())
 			}
 		}
 	}

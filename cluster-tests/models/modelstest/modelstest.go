@@ -18,27 +18,28 @@ import (
 
 // Pair is one shard, executed by the state machine and by the model.
 //
-// There are two state machines. One stays open and caches rows. The other is opened again for each entry and caches almost
-// nothing. If the data type depends on anything that it does not store, their results, events or states differ.
+// Pair runs two instances of the state machine. One stays open and caches rows. The other simulates restarts: it is reopened
+// for each entry and caches almost nothing. If the data type depends on state that it does not persist, the two instances
+// produce different results, events or stored rows.
 type Pair struct {
 	Model *models.Shard
 	// Now is the time of the next entry.
 	Now fsm.Time
-	// Events has the events of the last entry.
+	// Events holds the events that the last entry emitted.
 	Events []fsm.Event
 	// Describe formats a result for error messages. If it is nil, the bytes are printed.
 	Describe func(op uint8, body []byte) any
 
-	t           Fatal
-	of          models.Type
-	checked     fsm.Type
-	reg, small  *fsm.Registry
-	store, copy *fsmtest.Memory
-	machine     *fsm.Machine
-	seq         uint64 // of the last frame that Do sent
+	t                   Fatal
+	modelType           models.Type
+	machineType         fsm.Type
+	reg, uncachedReg    *fsm.Registry   // the second registry has a minimal row cache
+	store, restartStore *fsmtest.Memory // of the long-lived and of the reopened state machine
+	machine             *fsm.Machine    // the long-lived state machine
+	seq                 uint64          // sequence number of the last frame that Do sent
 }
 
-// Fatal is a *testing.T or a *rapid.T.
+// Fatal is the part of *testing.T and *rapid.T that a Pair needs to fail a test.
 type Fatal interface {
 	Fatal(args ...any)
 	Fatalf(format string, args ...any)
@@ -47,7 +48,7 @@ type Fatal interface {
 // New returns an empty shard.
 func New(t Fatal, machine fsm.Type, model models.Type) *Pair {
 	p := &Pair{
-		t: t, of: model, checked: machine, store: fsmtest.NewMemory(), copy: fsmtest.NewMemory(),
+		t: t, modelType: model, machineType: machine, store: fsmtest.NewMemory(), restartStore: fsmtest.NewMemory(),
 		Model: models.NewShard([]models.Type{model}, 1), Now: 1_700_000_000_123,
 	}
 
@@ -56,7 +57,7 @@ func New(t Fatal, machine fsm.Type, model models.Type) *Pair {
 		t.Fatal(err)
 	}
 
-	p.small = p.reg.WithMemory(1)
+	p.uncachedReg = p.reg.WithMemory(1)
 	if p.machine, err = fsm.Open(p.reg, p.store); err != nil {
 		t.Fatal(err)
 	}
@@ -73,55 +74,55 @@ func (p *Pair) Apply(e fsm.Entry) (done []models.Execution) {
 	data := e.Append(nil)
 	index := p.Model.Index + 1
 	log := []fsm.LogEntry{{Index: index, Term: 1, Data: data}}
-	outs, err := p.machine.Apply(log)
+	outcomes, err := p.machine.Apply(log)
 	if err != nil {
 		p.t.Fatalf("apply: %v", err)
 	}
 
-	if again := p.reopened(log); !reflect.DeepEqual(outs, again) {
-		p.t.Fatalf("entry %d at %d: got %+v; after a restart %+v", index, p.Now, outs, again)
+	if afterRestart := p.applyAfterRestart(log); !reflect.DeepEqual(outcomes, afterRestart) {
+		p.t.Fatalf("entry %d at %d: got %+v; after a restart %+v", index, p.Now, outcomes, afterRestart)
 	}
 
-	p.Events = outs[0].Events
+	p.Events = outcomes[0].Events
 	if err := p.Model.Apply(index, data); err != nil {
 		p.t.Fatalf("model: %v", err)
 	}
 
 	for i, f := range e.Frames {
-		done = append(done, p.compare(&f, &outs[0].Frames[i])...)
+		done = append(done, p.compareFrame(&f, &outcomes[0].Frames[i])...)
 	}
 	return done
 }
 
-// reopened opens the second state machine, applies entries to it and stores the result.
-func (p *Pair) reopened(log []fsm.LogEntry) []fsm.Outcome {
-	m, err := fsm.Open(p.small, p.copy)
+// applyAfterRestart reopens the second state machine, applies the entries and flushes the resulting state.
+func (p *Pair) applyAfterRestart(log []fsm.LogEntry) []fsm.Outcome {
+	m, err := fsm.Open(p.uncachedReg, p.restartStore)
 	if err != nil {
 		p.t.Fatalf("open: %v", err)
 	}
 
-	outs, err := m.Apply(log)
+	outcomes, err := m.Apply(log)
 	if err == nil {
 		err = m.Flush()
 	}
 	if err != nil {
 		p.t.Fatalf("apply after a restart: %v", err)
 	}
-	return outs
+	return outcomes
 }
 
 // Do executes a command in an entry of its own.
 func (p *Pair) Do(op uint8, body []byte) fsm.Result {
 	p.seq++
 	return p.Apply(fsm.Entry{Frames: []fsm.Frame{{
-		Client: [16]byte{1}, Seq: p.seq, AckUpTo: p.seq - 1, Deadline: p.Now + 10_000, Calls: []fsm.Call{{Type: p.of.ID, Op: op, Body: body}},
+		Client: [16]byte{1}, Seq: p.seq, AckUpTo: p.seq - 1, Deadline: p.Now + 10_000, Calls: []fsm.Call{{Type: p.modelType.ID, Op: op, Body: body}},
 	}}})[0].Result
 }
 
 // Read executes a query. The responses from memory and from the store must be equal.
 func (p *Pair) Read(op uint8, body []byte) fsm.Result {
-	calls := []fsm.Call{{Type: p.of.ID, Op: op, Body: body}}
-	want, _, err := p.reg.Query(p.copy.View(), calls)
+	calls := []fsm.Call{{Type: p.modelType.ID, Op: op, Body: body}}
+	want, _, err := p.reg.Query(p.restartStore.View(), calls)
 	if err != nil {
 		p.t.Fatalf("query: %v", err)
 	}
@@ -137,34 +138,35 @@ func (p *Pair) Read(op uint8, body []byte) fsm.Result {
 	return want[0]
 }
 
-// Check compares the stored states of both state machines, and their number of rows with that of the model.
+// Check verifies that both state machines have stored the same state, that the state passes the data type's own consistency
+// check, and that the row count matches the model's.
 func (p *Pair) Check() {
 	if err := p.machine.Flush(); err != nil {
 		p.t.Fatalf("flush: %v", err)
 	}
-	if !p.store.Equal(p.copy) {
-		p.t.Fatalf("at %d the state differs after a restart:\n%x\n%x", p.Now, p.store.Keys, p.copy.Keys)
+	if !p.store.Equal(p.restartStore) {
+		p.t.Fatalf("at %d the state differs after a restart:\n%x\n%x", p.Now, p.store.Keys, p.restartStore.Keys)
 	}
 
-	if p.checked.Check != nil {
-		if err := p.checked.Check(p.store.View(), p.machine.Applied().Time); err != nil {
+	if p.machineType.Check != nil {
+		if err := p.machineType.Check(p.store.View(), p.machine.Applied().Time); err != nil {
 			p.t.Fatalf("at %d: %v", p.Now, err)
 		}
 	}
 
 	rows := 0
 	for key := range p.store.Keys {
-		if key[0] == p.of.ID {
+		if key[0] == p.modelType.ID {
 			rows++
 		}
 	}
 
-	if want := p.Model.Rows()[p.of.ID]; rows != want {
+	if want := p.Model.Rows()[p.modelType.ID]; rows != want {
 		p.t.Fatalf("the state machine stores %d rows, the model %d", rows, want)
 	}
 }
 
-// Drain lets time pass until all rows that can expire have expired. It returns the number of rows that are left.
+// Drain advances shard time until all rows that can expire have expired. It returns the number of rows that are left.
 func (p *Pair) Drain() (left int) {
 	for i := 0; p.machine.NextExpiry() != 0; i++ {
 		if i > 1000 {
@@ -175,10 +177,12 @@ func (p *Pair) Drain() (left int) {
 	}
 
 	p.Check()
-	return p.Model.Rows()[p.of.ID]
+	return p.Model.Rows()[p.modelType.ID]
 }
 
-func (p *Pair) compare(f *fsm.Frame, out *fsm.FrameOutcome) []models.Execution {
+// compareFrame checks the state machine's outcome for a frame against the model, and returns the frame's executed commands.
+// It returns nil if the frame was rejected.
+func (p *Pair) compareFrame(f *fsm.Frame, out *fsm.FrameOutcome) []models.Execution {
 	done := p.Model.Done(models.FrameID{Client: f.Client, Seq: f.Seq})
 	if out.Code != fsm.OK {
 		if len(done) > 0 && done[0].Index == p.Model.Index {
@@ -195,12 +199,13 @@ func (p *Pair) compare(f *fsm.Frame, out *fsm.FrameOutcome) []models.Execution {
 		if x.Index != out.Index || x.Time != out.Time {
 			p.t.Fatalf("executed at %d (%d), the model says %d (%d)", out.Index, out.Time, x.Index, x.Time)
 		}
-		p.same(x.Call, out.Results[i], x.Result)
+		p.requireSameResult(x.Call, out.Results[i], x.Result)
 	}
 	return done
 }
 
-func (p *Pair) same(call fsm.Call, got, want fsm.Result) {
+// requireSameResult fails the test if the results differ. For rejections, only the codes are compared.
+func (p *Pair) requireSameResult(call fsm.Call, got, want fsm.Result) {
 	if got.Code == want.Code && (got.Code != fsm.OK || bytes.Equal(got.Body, want.Body)) {
 		return
 	}
@@ -214,21 +219,21 @@ func (p *Pair) same(call fsm.Call, got, want fsm.Result) {
 		got.Code, describe(call.Op, got.Body), want.Code, describe(call.Op, want.Body))
 }
 
-// query compares the responses to a query.
-func (p *Pair) query(op uint8, body []byte, request proto.Message) {
+// compareQuery runs a query on the state machine and on the model, and fails the test if the results differ.
+func (p *Pair) compareQuery(op uint8, body []byte, request proto.Message) {
 	result := p.Read(op, body)
-	in := &history.Op{Input: models.Request{Type: p.of.Name, Op: op, Message: request}}
+	in := &history.Op{Input: models.Request{Type: p.modelType.Name, Op: op, Message: request}}
 
 	want, ok := p.Model.Of(in).Query(p.Model.Now, in)
 	if !ok {
 		p.t.Fatalf("the model cannot evaluate query %d", op)
 	}
 
-	p.same(fsm.Call{Type: p.of.ID, Op: op}, result, want)
+	p.requireSameResult(fsm.Call{Type: p.modelType.ID, Op: op}, result, want)
 }
 
-// Messages compares a type whose requests are protobuf messages with its model, using random requests and pauses. draw
-// returns a request and the number of its operation. Requests with few different keys find the most bugs.
+// Messages runs a property test that compares a state machine with its model, for a type whose requests are protobuf messages.
+// draw generates an operation number and a request. It should use few distinct keys, so that requests often interact.
 func Messages(t *testing.T, machine fsm.Type, model models.Type, draw func(t *rapid.T) (op uint8, request proto.Message)) {
 	queries := make(map[uint8]bool)
 	for _, op := range machine.Ops {
@@ -251,7 +256,7 @@ func Messages(t *testing.T, machine fsm.Type, model models.Type, draw func(t *ra
 			}
 
 			if queries[op] {
-				p.query(op, body, request)
+				p.compareQuery(op, body, request)
 				continue
 			}
 			p.Do(op, body)

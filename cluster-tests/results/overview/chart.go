@@ -10,11 +10,11 @@ import (
 // long.
 func chart(rows []row) string {
 	const width, top, rowHeight, barHeight = 760, 34, 24, 16
-	const equalAt, perDoubling = 440, 44
-	const faster, slower = "#0072b2", "#e69f00"
+	const parityX, pixelsPerDoubling = 440, 44 // x coordinate of the ratio 1, and pixels per factor of 2
+	const fasterColor, slowerColor = "#0072b2", "#e69f00"
 
 	bottom := top + rowHeight*len(rows)
-	position := func(ratio float64) int { return equalAt + int(math.Round(perDoubling*math.Log2(ratio))) }
+	position := func(ratio float64) int { return parityX + int(math.Round(pixelsPerDoubling*math.Log2(ratio))) }
 	var b strings.Builder
 	label := func(x, y int, anchor, text string) {
 		fmt.Fprintf(&b, `<text x="%d" y="%d" text-anchor="%s">%s</text>`+"\n", x, y, anchor, text)
@@ -22,8 +22,8 @@ func chart(rows []row) string {
 
 	fmt.Fprintf(&b, `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" font-family="sans-serif" font-size="12">`+"\n", width, bottom+rowHeight)
 	fmt.Fprintln(&b, `<rect width="100%" height="100%" fill="white"/>`)
-	label(equalAt-8, top-14, "end", "Holdfast is slower")
-	label(equalAt+8, top-14, "start", "Holdfast is faster")
+	label(parityX-8, top-14, "end", "Holdfast is slower")
+	label(parityX+8, top-14, "start", "Holdfast is faster")
 
 	for _, ratio := range []float64{0.25, 1, 4, 16, 64} {
 		fmt.Fprintf(&b, `<path d="M%d %dV%d" stroke="#ddd"/>`+"\n", position(ratio), top-6, bottom)
@@ -32,18 +32,18 @@ func chart(rows []row) string {
 
 	for i, r := range rows {
 		y, end := top+rowHeight*i, position(r.ratio())
-		left := equalAt
+		left := parityX
 		right := end
-		color := faster
+		color := fasterColor
 
-		if end < equalAt {
+		if end < parityX {
 			left = end
-			right = equalAt
-			color = slower
+			right = parityX
+			color = slowerColor
 		}
 
 		fmt.Fprintf(&b, `<rect x="%d" y="%d" width="%d" height="%d" fill="%s"/>`+"\n", left, y, right-left+1, barHeight, color)
-		label(10, y+12, "start", r.work+", beside "+r.peer)
+		label(10, y+12, "start", r.workload+", beside "+r.peer)
 		label(right+6, y+12, "start", fmt.Sprintf("%.1f×", r.ratio()))
 	}
 

@@ -25,14 +25,14 @@ func main() {
 		os.Exit(2)
 	}
 
-	if err := write(os.Args[1]); err != nil {
+	if err := writeOverview(os.Args[1]); err != nil {
 		fmt.Fprintln(os.Stderr, "overview:", err)
 		os.Exit(1)
 	}
 }
 
-func write(dir string) error {
-	rows, err := read(dir)
+func writeOverview(dir string) error {
+	rows, err := readRows(dir)
 	if err != nil {
 		return err
 	}
@@ -43,46 +43,48 @@ func write(dir string) error {
 	return results.Write(filepath.Join(dir, mainPage), "overview", table(rows))
 }
 
-// source says where the two figures of a comparison are.
+// source locates the two figures of a comparison on a results page.
 type source struct {
-	work, peer string
-	// link is the page, with the heading if it has several.
+	workload, peer string
+	// link is the page's file name, followed by a heading anchor if the page covers several workloads.
 	link string
-	// pattern matches the page's text. It has a # for Holdfast's figure and then one for the peer's, and … for any text.
+	// pattern is matched against the page's text. The first # captures Holdfast's figure and the second # the peer's; … matches
+	// any text.
 	pattern string
-	// isTime is set if the figures are nanoseconds instead of rates.
-	isTime bool
+	// isLatency is set if the figures are ns/op instead of ops/s.
+	isLatency bool
 }
 
 func sources() []source {
 	const checks = "| check, 256 callers, a million keys | "
 	return []source{
-		{work: "rate-limit checks", peer: "etcd", link: mainPage + "#rate-limits", pattern: checks + "holdfast | # …" + checks + "etcd | #"},
-		{work: "rate-limit checks", peer: "Redis", link: mainPage + "#rate-limits", pattern: checks + "holdfast | # …" + checks + "redis | #"},
-		{work: "sessions validated", peer: "etcd", link: mainPage + "#sessions", pattern: "linearizable, 256 callers | holdfast | # …| etcd | #"},
-		{work: "sessions validated", peer: "Redis", link: mainPage + "#sessions", pattern: "linearizable, 256 callers | holdfast | # …| redis | #"},
-		{work: "links created", peer: "etcd", link: mainPage + "#short-links", pattern: "| create | holdfast | # …| etcd | #"},
-		{work: "flags evaluated", peer: "flagd", link: mainPage + "#feature-flags", pattern: "| targeting | # ns | …| # ns", isTime: true},
-		{work: "tasks completed", peer: "NATS JetStream", link: mainPage + "#task-queues", pattern: "| lifecycle | holdfast | # …| nats | #"},
-		{work: "additions to counters", peer: "Redis", link: mainPage + "#counters", pattern: "add to a counter | # …INCR | #"},
-		{work: "mails sent", peer: "Postfix", link: "notifications.md", pattern: "`smtp-sink` at # a second…they do at #"},
-		{work: "MiB uploaded to a bucket", peer: "tusd", link: "files.md", pattern: "in a bucket | # MiB/s | tusd | #"},
-		{work: "activity events", peer: "PostgreSQL", link: "activity.md", pattern: "takes # events a second, and PostgreSQL #"},
-		{work: "samples of metrics", peer: "three Prometheus", link: "metrics.md", pattern: "takes # samples a second…receivers take #"},
-		{work: "samples of metrics", peer: "one VictoriaMetrics", link: "metrics.md", pattern: "takes # samples a second…VictoriaMetrics #"},
-		{work: "lookups of suggestions", peer: "Lucene", link: "autocomplete.md", pattern: "makes # lookups a second, and Lucene #"},
+		{workload: "rate-limit checks", peer: "etcd", link: mainPage + "#rate-limits", pattern: checks + "holdfast | # …" + checks + "etcd | #"},
+		{workload: "rate-limit checks", peer: "Redis", link: mainPage + "#rate-limits", pattern: checks + "holdfast | # …" + checks + "redis | #"},
+		{workload: "sessions validated", peer: "etcd", link: mainPage + "#sessions", pattern: "linearizable, 256 callers | holdfast | # …| etcd | #"},
+		{workload: "sessions validated", peer: "Redis", link: mainPage + "#sessions", pattern: "linearizable, 256 callers | holdfast | # …| redis | #"},
+		{workload: "links created", peer: "etcd", link: mainPage + "#short-links", pattern: "| create | holdfast | # …| etcd | #"},
+		{workload: "flags evaluated", peer: "flagd", link: mainPage + "#feature-flags", pattern: "| targeting | # ns | …| # ns", isLatency: true},
+		{workload: "tasks completed", peer: "NATS JetStream", link: mainPage + "#task-queues", pattern: "| lifecycle | holdfast | # …| nats | #"},
+		{workload: "additions to counters", peer: "Redis", link: mainPage + "#counters", pattern: "add to a counter | # …INCR | #"},
+		{workload: "mails sent", peer: "Postfix", link: "notifications.md", pattern: "`smtp-sink` at # a second…they do at #"},
+		{workload: "MiB uploaded to a bucket", peer: "tusd", link: "files.md", pattern: "in a bucket | # MiB/s | tusd | #"},
+		{workload: "activity events", peer: "PostgreSQL", link: "activity.md", pattern: "takes # events a second, and PostgreSQL #"},
+		{workload: "samples of metrics", peer: "three Prometheus", link: "metrics.md", pattern: "takes # samples a second…receivers take #"},
+		{workload: "samples of metrics", peer: "one VictoriaMetrics", link: "metrics.md", pattern: "takes # samples a second…VictoriaMetrics #"},
+		{workload: "lookups of suggestions", peer: "Lucene", link: "autocomplete.md", pattern: "makes # lookups a second, and Lucene #"},
 	}
 }
 
 // row is one comparison, with the rates of Holdfast and of the peer in ops/s.
 type row struct {
 	source
-	own, other float64
+	holdfastRate, peerRate float64
 }
 
-func (r row) ratio() float64 { return r.own / r.other }
+func (r row) ratio() float64 { return r.holdfastRate / r.peerRate }
 
-func read(dir string) (rows []row, _ error) {
+// readRows extracts the figures of every comparison from the pages in dir.
+func readRows(dir string) (rows []row, _ error) {
 	wildcards := strings.NewReplacer("#", `(\d+)`, "…", `(?s:.*?)`)
 	for _, s := range sources() {
 		page, _, _ := strings.Cut(s.link, "#")
@@ -101,22 +103,24 @@ func read(dir string) (rows []row, _ error) {
 	return rows, nil
 }
 
+// rate converts a captured figure to ops/s.
 func (s source) rate(digits []byte) float64 {
 	figure, _ := strconv.ParseFloat(string(digits), 64) // the pattern admits only digits
-	if s.isTime {
+	if s.isLatency {
 		return float64(time.Second) / figure
 	}
 	return figure
 }
 
-// table has only the rows of the main page, whose tables all come from one run.
+// table returns the Markdown overview table. It includes only comparisons from the main page, because those all come from
+// one benchmark run.
 func table(rows []row) string {
 	var b strings.Builder
 	b.WriteString("| in a second | Holdfast | peer | its rate | Holdfast compared |\n| --- | ---: | --- | ---: | ---: |\n")
 
 	for _, r := range rows {
 		if heading, ok := strings.CutPrefix(r.link, mainPage); ok {
-			fmt.Fprintf(&b, "| [%s](%s) | %.0f | %s | %.0f | %.1f× |\n", r.work, heading, r.own, r.peer, r.other, r.ratio())
+			fmt.Fprintf(&b, "| [%s](%s) | %.0f | %s | %.0f | %.1f× |\n", r.workload, heading, r.holdfastRate, r.peer, r.peerRate, r.ratio())
 		}
 	}
 	return b.String()

@@ -7,9 +7,9 @@ import (
 	"testing"
 )
 
-func TestThePublishedOverviewHasTheFiguresOfItsPages(t *testing.T) {
+func TestPublishedOverviewMatchesResultPages(t *testing.T) {
 	const dir = "../../../docs/results"
-	rows, err := read(dir)
+	rows, err := readRows(dir)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -15,39 +15,40 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
 )
 
-const name, project = "activity", "load"
+const typeName, project = "activity", "load"
 
 // The kinds of violations.
 const (
 	Lost  = "event lost"      // an event that was acknowledged is not counted
 	Twice = "event twice"     // an event is counted more than once
 	Back  = "erased is back"  // a result includes an event of an erased person
-	Split = "person is split" // the events of one person count for several
+	Split = "person is split" // the events of one person are attributed to several people
 )
 
-// What the judge counts.
-const lookedEvents, lookedErased = "activity events counted once", "erased people that stayed erased"
+// Keys of models.Judged.Looked.
+const examinedEvents, examinedErasures = "activity events counted once", "erased people that stayed erased"
 
 // Bounds that keep the final result small and the number of files low.
 const maxPeople, maxExports = 1500, 40
 
 // Type returns the data type.
 func Type() models.Type {
-	with := func(senders int) func() models.Load {
+	loadWith := func(senders int) func() models.Load {
 		return func() models.Load { return &load{senders: senders} }
 	}
-	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: with(0), Chaos: with(models.RealCallers)}
+	return models.Type{Name: typeName, ID: pb.TypeID, Machine: machine.Type, Sim: loadWith(0), Chaos: loadWith(models.RealCallers)}
 }
 
 type load struct {
-	// senders are clients that only send events, because exports and erasures block the first client for seconds.
+	// senders is the number of additional clients that only send events. They are needed because
+	// exports and erasures block the first client for seconds.
 	senders int
 
 	mu      sync.Mutex
 	people  []*person
-	exports int
-	// problems holds the violations that clients observed during the run.
-	problems []models.Violation
+	exports int // number of calls of exportWhileSending; only the first maxExports export
+	// violations holds the violations that clients observed during the run.
+	violations []models.Violation
 }
 
 // person is what clients know about a user with a laptop and a phone. It is guarded by the load's mutex.
@@ -55,18 +56,18 @@ type person struct {
 	number int
 	// acknowledged records, for each device, whether its events were acknowledged.
 	acknowledged        [2]bool
-	erased, mayBeErased bool
+	erased, mayBeErased bool // an erasure was acknowledged; an erasure was sent
 }
 
-// eventsPerDevice are an anonymous view, the login, and an order. They are always sent together.
+// eventsPerDevice counts an anonymous page view, a login and an order, which are always sent in one request.
 const eventsPerDevice = 3
 
 func (p *person) user() string { return fmt.Sprint("user-", p.number) }
 
 func (p *person) device(i int) string { return fmt.Sprint("device-", p.number, "-", i) }
 
-// lines returns the events of a device. Their timestamps precede every test clock, and therefore every erasure.
-func (p *person) lines(i int) []string {
+// eventLines returns the events of device i as lines of JSON. Their timestamps precede every test clock, and therefore every erasure.
+func (p *person) eventLines(i int) []string {
 	const line = `{"type":%[1]q,"event":"Order","messageId":"%[2]s-%[3]d","userId":%[4]q,"anonymousId":%[2]q,` +
 		`"timestamp":"1999-12-01T10:00:0%[3]dZ","properties":{"of":%[2]q},"traits":{"of":%[2]q}}`
 	var lines []string
@@ -80,21 +81,21 @@ func (p *person) lines(i int) []string {
 	return lines
 }
 
-// call is the Input of an operation.
-type call struct {
+// opInput is the Input of an operation.
+type opInput struct {
 	What   string `json:"what"`
 	Person int    `json:"person"`
 }
 
 // DataType implements history.Input.
-func (call) DataType() string { return name }
+func (opInput) DataType() string { return typeName }
 
 // Describe implements history.Input.
-func (c call) Describe() string { return fmt.Sprint(c.What, " of person ", c.Person) }
+func (c opInput) Describe() string { return fmt.Sprint(c.What, " of person ", c.Person) }
 
 // Prepare implements models.Preparer.
-func (*load) Prepare(ctx context.Context, by *models.Process) error {
-	_, err := by.Client.Activity(project).Put(ctx, &sdk.Project{Partitions: 3, RetentionDays: new(uint32(0))})
+func (*load) Prepare(ctx context.Context, proc *models.Process) error {
+	_, err := proc.Client.Activity(project).Put(ctx, &sdk.Project{Partitions: 3, RetentionDays: new(uint32(0))})
 	return err
 }
 
@@ -103,95 +104,97 @@ func (l *load) Callers() []models.Caller {
 	return append([]models.Caller{{Step: l.step}}, slices.Repeat([]models.Caller{{Step: l.send}}, l.senders)...)
 }
 
-func (l *load) change(f func()) {
+func (l *load) withLock(f func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	f()
 }
 
-// pick returns a new person, or one that is known already.
-func (l *load) pick(by *models.Process, wantsNew bool) (p *person) {
-	l.change(func() {
+// pick returns a new person if wantsNew is set and maxPeople allows it, or if there is none yet. Otherwise it returns a random
+// existing person.
+func (l *load) pick(proc *models.Process, wantsNew bool) (p *person) {
+	l.withLock(func() {
 		if len(l.people) == 0 || (wantsNew && len(l.people) < maxPeople) {
 			l.people = append(l.people, &person{number: len(l.people)})
 			p = l.people[len(l.people)-1]
 			return
 		}
-		p = l.people[by.Rand.IntN(len(l.people))]
+		p = l.people[proc.Rand.IntN(len(l.people))]
 	})
 	return p
 }
 
-func (l *load) step(by *models.Process) error {
-	switch by.Rand.IntN(5) {
+func (l *load) step(proc *models.Process) error {
+	switch proc.Rand.IntN(5) {
 	case 0:
-		return l.erase(by, l.pick(by, false))
+		return l.erase(proc, l.pick(proc, false))
 	case 1:
-		return l.exportWhileSending(by)
+		return l.exportWhileSending(proc)
 	}
-	return l.send(by)
+	return l.send(proc)
 }
 
-// send sends the events of a new person, or the events of a known one, late or again.
-func (l *load) send(by *models.Process) error {
-	p := l.pick(by, by.Rand.IntN(2) == 0)
-	device := by.Rand.IntN(2)
-	err := by.Do(call{"events", p.number}, func(ctx context.Context) (any, error) {
-		_, err := by.Client.Activity(project).Import(ctx, sdk.FormatSegment, p.lines(device), 0)
+// send imports the events of one device. For an existing person, they are either late arrivals or duplicates.
+func (l *load) send(proc *models.Process) error {
+	p := l.pick(proc, proc.Rand.IntN(2) == 0)
+	device := proc.Rand.IntN(2)
+	err := proc.Do(opInput{"events", p.number}, func(ctx context.Context) (any, error) {
+		_, err := proc.Client.Activity(project).Import(ctx, sdk.FormatSegment, p.eventLines(device), 0)
 		return nil, err
 	})
 
-	l.change(func() { p.acknowledged[device] = p.acknowledged[device] || err == nil })
+	l.withLock(func() { p.acknowledged[device] = p.acknowledged[device] || err == nil })
 	return err
 }
 
-// exportWhileSending makes the leaders flush while pages arrive.
-func (l *load) exportWhileSending(by *models.Process) error {
-	exports := false
-	l.change(func() { l.exports, exports = l.exports+1, l.exports < maxExports })
+// exportWhileSending runs an export, which makes the leaders flush to Parquet, concurrently with imports.
+func (l *load) exportWhileSending(proc *models.Process) error {
+	shouldExport := false
+	l.withLock(func() { l.exports, shouldExport = l.exports+1, l.exports < maxExports })
 
-	return by.Together(2, func(by *models.Process, i int) (err error) {
-		if i == 0 && exports {
-			return by.Do(call{What: "export"}, func(ctx context.Context) (any, error) {
-				files, err := by.Client.Activity(project).Export(ctx, time.Time{}, time.Time{})
+	return proc.Together(2, func(proc *models.Process, i int) (err error) {
+		if i == 0 && shouldExport {
+			return proc.Do(opInput{What: "export"}, func(ctx context.Context) (any, error) {
+				files, err := proc.Client.Activity(project).Export(ctx, time.Time{}, time.Time{})
 				return len(files), err
 			})
 		}
 
 		for n := 0; n < 6 && err == nil; n++ {
-			err = l.send(by)
+			err = l.send(proc)
 		}
 		return err
 	})
 }
 
-func (l *load) erase(by *models.Process, p *person) error {
-	api := by.Client.Activity(project)
-	l.change(func() { p.mayBeErased = true })
-	if err := by.Do(call{"deletion", p.number}, func(ctx context.Context) (any, error) { return nil, api.Erase(ctx, p.user()) }); err != nil {
+// erase erases a person and, once that is acknowledged, checks that the person's timeline is empty.
+func (l *load) erase(proc *models.Process, p *person) error {
+	api := proc.Client.Activity(project)
+	l.withLock(func() { p.mayBeErased = true })
+	if err := proc.Do(opInput{"deletion", p.number}, func(ctx context.Context) (any, error) { return nil, api.Erase(ctx, p.user()) }); err != nil {
 		return err
 	}
 
-	l.change(func() { p.erased = true })
-	return by.Do(call{"timeline", p.number}, func(ctx context.Context) (any, error) {
+	l.withLock(func() { p.erased = true })
+	return proc.Do(opInput{"timeline", p.number}, func(ctx context.Context) (any, error) {
 		timeline, err := api.Person(ctx, p.user(), time.Time{}, time.Time{})
-		left := len(timeline.GetEvents()) + len(timeline.GetAnonymousIds())
-		if left > 0 {
-			l.change(func() {
-				l.problems = append(l.problems, models.Violationf(Back, "the timeline of %s is {%v}", p.user(), timeline))
+		remaining := len(timeline.GetEvents()) + len(timeline.GetAnonymousIds())
+		if remaining > 0 {
+			l.withLock(func() {
+				l.violations = append(l.violations, models.Violationf(Back, "the timeline of %s is {%v}", p.user(), timeline))
 			})
 		}
-		return left, err
+		return remaining, err
 	})
 }
 
 // Finish implements models.Finisher. It queries both before and after everything is flushed to Parquet.
-func (l *load) Finish(ctx context.Context, by *models.Process) models.Judged {
-	j := models.Judged{Violations: l.problems, Looked: map[string]int{lookedEvents: 0}}
-	api := by.Client.Activity(project)
-	for _, flushes := range []bool{false, true} {
+func (l *load) Finish(ctx context.Context, proc *models.Process) models.Judged {
+	res := models.Judged{Violations: l.violations, Looked: map[string]int{examinedEvents: 0}}
+	api := proc.Client.Activity(project)
+	for _, flushFirst := range []bool{false, true} {
 		var err error
-		if flushes {
+		if flushFirst {
 			_, err = api.Export(ctx, time.Time{}, time.Time{})
 		}
 
@@ -201,18 +204,18 @@ func (l *load) Finish(ctx context.Context, by *models.Process) models.Judged {
 		}
 
 		if err != nil {
-			j.Violations = append(j.Violations, models.Violationf(Lost, "count the events: %v", err))
+			res.Violations = append(res.Violations, models.Violationf(Lost, "count the events: %v", err))
 			break
 		}
-		j.Add(judge(l.people, resp.Trend))
+		res.Add(judge(l.people, resp.Trend))
 	}
 
-	return j
+	return res
 }
 
 // judge checks the final result, which has a row for each device with events.
-func judge(people []*person, rows []*pb.ActivityTrendRow) (j models.Judged) {
-	j.Looked = make(map[string]int)
+func judge(people []*person, rows []*pb.ActivityTrendRow) (res models.Judged) {
+	res.Looked = make(map[string]int)
 	byDevice := make(map[string]*pb.ActivityTrendRow)
 	for _, row := range rows {
 		byDevice[row.Group] = row
@@ -220,7 +223,7 @@ func judge(people []*person, rows []*pb.ActivityTrendRow) (j models.Judged) {
 
 	for _, p := range people {
 		if p.erased {
-			j.Looked[lookedErased]++
+			res.Looked[examinedErasures]++
 		}
 
 		for i, isAcknowledged := range p.acknowledged {
@@ -238,11 +241,11 @@ func judge(people []*person, rows []*pb.ActivityTrendRow) (j models.Judged) {
 				kind = Lost
 			}
 
-			if j.Looked[lookedEvents] += int(row.GetEvents()); kind != "" {
-				j.Violations = append(j.Violations, models.Violationf(kind, "%s: got {%v} for %+v", p.device(i), row, *p))
+			if res.Looked[examinedEvents] += int(row.GetEvents()); kind != "" {
+				res.Violations = append(res.Violations, models.Violationf(kind, "%s: got {%v} for %+v", p.device(i), row, *p))
 			}
 		}
 	}
 
-	return j
+	return res
 }

@@ -6,7 +6,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
 )
 
-func TestTheJudgeFindsEachBrokenPromise(t *testing.T) {
+func TestJudgeDetectsEachViolationKind(t *testing.T) {
 	sent := [2]bool{true}
 	for name, c := range map[string]struct {
 		person         person
@@ -32,7 +32,7 @@ func TestTheJudgeFindsEachBrokenPromise(t *testing.T) {
 		}
 
 		if got != c.want {
-			t.Errorf("%s: got %q, want %q", name, got, c.want)
+			t.Errorf("%s: violation kinds = %q, want %q", name, got, c.want)
 		}
 	}
 }

@@ -18,7 +18,7 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
 )
 
-const name, database = "metrics", "load"
+const typeName, database = "metrics", "load"
 
 // The kinds of violations.
 const (
@@ -27,188 +27,189 @@ const (
 	Changed = "sample changed" // a sample has a value that its first writer did not send
 )
 
-const looked = "samples found once"
+// examinedSamples is a key of models.Judged.Looked.
+const examinedSamples = "samples found once"
 
 // Bounds that keep the responses short, and the segments few.
 const metricCount, seriesCount, maxSamples, maxCompactions = 3, 4, 3000, 60
 
 // Type returns the data type.
 func Type() models.Type {
-	with := func(callers int) func() models.Load {
-		return func() models.Load { return &load{callers: callers} }
+	loadWith := func(callers int) func() models.Load {
+		return func() models.Load { return &load{clientCount: callers} }
 	}
-	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: with(1), Chaos: with(models.RealCallers)}
+	return models.Type{Name: typeName, ID: pb.TypeID, Machine: machine.Type, Sim: loadWith(1), Chaos: loadWith(models.RealCallers)}
 }
 
-// key names a sample. Its time is in milliseconds since 1970.
-type key struct {
+// sampleKey identifies a sample. Its time is in Unix milliseconds.
+type sampleKey struct {
 	metric, series int
 	time           int64
 }
 
 // value is what the first writer of a sample sends. Later writers send 0, but only after the first write was acknowledged.
-func (k key) value() float64 { return float64(k.time%1000 + 1) }
+func (k sampleKey) value() float64 { return float64(k.time%1000 + 1) }
 
 func metricName(i int) string { return fmt.Sprint("load", i) }
 
 type load struct {
-	callers int
+	clientCount int
 
 	mu sync.Mutex
-	// first is the time of the first sample, and each further one is a millisecond later.
-	first             int64
+	// firstTimeMs is the timestamp of the first sample. Each new sample is one millisecond later than the previous one.
+	firstTimeMs       int64
 	sent, compactions int
-	acknowledged      []key
-	judged            models.Judged
+	acknowledged      []sampleKey
+	result            models.Judged
 }
 
-// call is the Input of an operation.
-type call struct {
+// opInput is the Input of an operation.
+type opInput struct {
 	What   string `json:"what"`
 	Metric int    `json:"metric"`
 }
 
 // DataType implements history.Input.
-func (call) DataType() string { return name }
+func (opInput) DataType() string { return typeName }
 
 // Describe implements history.Input.
-func (c call) Describe() string { return fmt.Sprint(c.What, " of metric ", c.Metric) }
+func (c opInput) Describe() string { return fmt.Sprint(c.What, " of metric ", c.Metric) }
 
-func api(by *models.Process) *sdk.Metrics { return by.Client.Metrics().In(database) }
+func api(proc *models.Process) *sdk.Metrics { return proc.Client.Metrics().In(database) }
 
 // Prepare implements models.Preparer.
-func (l *load) Prepare(ctx context.Context, by *models.Process) error {
-	l.first = time.Now().Add(-time.Hour).UnixMilli()
-	_, err := api(by).Push(ctx, "ready 1")
+func (l *load) Prepare(ctx context.Context, proc *models.Process) error {
+	l.firstTimeMs = time.Now().Add(-time.Hour).UnixMilli()
+	_, err := api(proc).Push(ctx, "ready 1")
 	return err
 }
 
 // Callers implements models.Load.
 func (l *load) Callers() []models.Caller {
-	return slices.Repeat([]models.Caller{{Step: l.step}}, l.callers)
+	return slices.Repeat([]models.Caller{{Step: l.step}}, l.clientCount)
 }
 
-func (l *load) change(f func()) {
+func (l *load) withLock(f func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	f()
 }
 
-func (l *load) step(by *models.Process) error {
-	metric := by.Rand.IntN(metricCount)
-	switch by.Rand.IntN(5) {
+func (l *load) step(proc *models.Process) error {
+	metric := proc.Rand.IntN(metricCount)
+	switch proc.Rand.IntN(5) {
 	case 0:
-		return by.Do(call{"query", metric}, func(ctx context.Context) (any, error) { return l.query(ctx, by, metric) })
+		return proc.Do(opInput{"query", metric}, func(ctx context.Context) (any, error) { return l.query(ctx, proc, metric) })
 	case 1:
-		return l.compactWhileSending(by, metric)
+		return l.compactWhileSending(proc, metric)
 	}
-	return l.send(by, metric)
+	return l.send(proc, metric)
 }
 
 // send writes a new sample, and a conflicting value for an already stored sample of any metric.
-func (l *load) send(by *models.Process, metric int) error {
-	var fresh []key
+func (l *load) send(proc *models.Process, metric int) error {
+	var fresh []sampleKey
 	var text string
-	line := func(k key, value float64) string {
+	line := func(k sampleKey, value float64) string {
 		return fmt.Sprintf("%s{s=\"%d\"} %v %d\n", metricName(k.metric), k.series, value, k.time)
 	}
 
-	l.change(func() {
+	l.withLock(func() {
 		if l.sent < maxSamples {
-			fresh = append(fresh, key{metric, by.Rand.IntN(seriesCount), l.first + int64(l.sent)})
+			fresh = append(fresh, sampleKey{metric, proc.Rand.IntN(seriesCount), l.firstTimeMs + int64(l.sent)})
 			text = line(fresh[0], fresh[0].value())
 			l.sent++
 		}
 
 		if len(l.acknowledged) > 0 {
-			text += line(l.acknowledged[by.Rand.IntN(len(l.acknowledged))], 0)
+			text += line(l.acknowledged[proc.Rand.IntN(len(l.acknowledged))], 0)
 		}
 	})
 
-	err := by.Do(call{"samples", metric}, func(ctx context.Context) (any, error) { return api(by).Push(ctx, text) })
+	err := proc.Do(opInput{"samples", metric}, func(ctx context.Context) (any, error) { return api(proc).Push(ctx, text) })
 	if err == nil {
-		l.change(func() { l.acknowledged = append(l.acknowledged, fresh...) })
+		l.withLock(func() { l.acknowledged = append(l.acknowledged, fresh...) })
 	}
 	return err
 }
 
-// compactWhileSending makes a node compact while pages arrive.
-func (l *load) compactWhileSending(by *models.Process, metric int) error {
-	folds := false
-	l.change(func() { l.compactions, folds = l.compactions+1, l.compactions < maxCompactions })
+// compactWhileSending compacts a metric concurrently with writes to it.
+func (l *load) compactWhileSending(proc *models.Process, metric int) error {
+	shouldCompact := false
+	l.withLock(func() { l.compactions, shouldCompact = l.compactions+1, l.compactions < maxCompactions })
 
-	return by.Together(2, func(by *models.Process, i int) (err error) {
-		if i == 0 && folds {
-			return by.Do(call{"fold", metric}, func(ctx context.Context) (any, error) { return nil, compact(ctx, by, metric) })
+	return proc.Together(2, func(proc *models.Process, i int) (err error) {
+		if i == 0 && shouldCompact {
+			return proc.Do(opInput{"fold", metric}, func(ctx context.Context) (any, error) { return nil, compact(ctx, proc, metric) })
 		}
 
 		for n := 0; n < 6 && err == nil; n++ {
-			err = l.send(by, metric)
+			err = l.send(proc, metric)
 		}
 		return err
 	})
 }
 
-func compact(ctx context.Context, by *models.Process, metric int) error {
-	_, err := api(by).Compact(ctx, metricName(metric))
-	if errors.Is(err, client.ErrNotFound) { // it has had no sample yet
+func compact(ctx context.Context, proc *models.Process, metric int) error {
+	_, err := api(proc).Compact(ctx, metricName(metric))
+	if errors.Is(err, client.ErrNotFound) { // the metric has no samples yet
 		return nil
 	}
 	return err
 }
 
-// query checks all samples of a metric and returns their number.
-func (l *load) query(ctx context.Context, by *models.Process, metric int) (int, error) {
-	var promised []key
-	l.change(func() { promised = slices.Clone(l.acknowledged) })
-	result, err := api(by).Query(ctx, metricName(metric)+"[1m]", time.UnixMilli(l.first+maxSamples))
+// query reads all samples of a metric, records any violations, and returns the number of samples.
+func (l *load) query(ctx context.Context, proc *models.Process, metric int) (int, error) {
+	var expected []sampleKey
+	l.withLock(func() { expected = slices.Clone(l.acknowledged) })
+	result, err := api(proc).Query(ctx, metricName(metric)+"[1m]", time.UnixMilli(l.firstTimeMs+maxSamples))
 	if err != nil {
 		return 0, err
 	}
 
-	j := judge(metric, promised, result.Series)
-	l.change(func() { l.judged.Add(j) })
-	return j.Looked[looked], nil
+	res := judge(metric, expected, result.Series)
+	l.withLock(func() { l.result.Add(res) })
+	return res.Looked[examinedSamples], nil
 }
 
 // Finish implements models.Finisher. It queries each metric before and after a full compaction.
-func (l *load) Finish(ctx context.Context, by *models.Process) models.Judged {
+func (l *load) Finish(ctx context.Context, proc *models.Process) models.Judged {
 	for metric := range metricCount {
-		_, before := l.query(ctx, by, metric)
-		folded := compact(ctx, by, metric)
-		_, after := l.query(ctx, by, metric)
-		if err := errors.Join(before, folded, after); err != nil {
-			l.judged.Violations = append(l.judged.Violations, models.Violationf(Lost, "read and compact %s: %v", metricName(metric), err))
+		_, beforeErr := l.query(ctx, proc, metric)
+		compactErr := compact(ctx, proc, metric)
+		_, afterErr := l.query(ctx, proc, metric)
+		if err := errors.Join(beforeErr, compactErr, afterErr); err != nil {
+			l.result.Violations = append(l.result.Violations, models.Violationf(Lost, "read and compact %s: %v", metricName(metric), err))
 		}
 	}
-	return l.judged
+	return l.result
 }
 
 // judge checks the query result for one metric against the previously acknowledged samples of all metrics.
-func judge(metric int, promised []key, result []*sdk.Series) models.Judged {
-	found := make(map[key]bool)
-	problems := make(map[string]key)
+func judge(metric int, expected []sampleKey, result []*sdk.Series) models.Judged {
+	found := make(map[sampleKey]bool)
+	exampleByKind := make(map[string]sampleKey)
 	for _, s := range result {
 		for i, at := range s.Times {
-			k := key{metric, int(s.Labels["s"][0] - '0'), at}
+			k := sampleKey{metric, int(s.Labels["s"][0] - '0'), at}
 			if found[k] {
-				problems[Twice] = k
+				exampleByKind[Twice] = k
 			}
 			if found[k] = true; s.Values[i] != k.value() {
-				problems[Changed] = k
+				exampleByKind[Changed] = k
 			}
 		}
 	}
 
-	for _, k := range promised {
+	for _, k := range expected {
 		if k.metric == metric && !found[k] {
-			problems[Lost] = k
+			exampleByKind[Lost] = k
 		}
 	}
 
-	j := models.Judged{Looked: map[string]int{looked: len(found)}}
-	for _, kind := range slices.Sorted(maps.Keys(problems)) {
-		j.Violations = append(j.Violations, models.Violationf(kind, "for example %+v", problems[kind]))
+	res := models.Judged{Looked: map[string]int{examinedSamples: len(found)}}
+	for _, kind := range slices.Sorted(maps.Keys(exampleByKind)) {
+		res.Violations = append(res.Violations, models.Violationf(kind, "for example %+v", exampleByKind[kind]))
 	}
-	return j
+	return res
 }

@@ -6,8 +6,8 @@ import (
 	sdk "github.com/holdfastdb/holdfast/client/metrics"
 )
 
-func TestTheJudgeFindsEachBrokenPromise(t *testing.T) {
-	promised := []key{{0, 2, 1004}, {1, 2, 1005}}
+func TestJudgeDetectsEachViolationKind(t *testing.T) {
+	expected := []sampleKey{{0, 2, 1004}, {1, 2, 1005}}
 	for name, c := range map[string]struct {
 		times  []int64
 		values []float64
@@ -20,11 +20,11 @@ func TestTheJudgeFindsEachBrokenPromise(t *testing.T) {
 		"a later write has won it": {[]int64{1004}, []float64{0}, Changed},
 	} {
 		got := ""
-		for _, v := range judge(0, promised, []*sdk.Series{{Labels: map[string]string{"s": "2"}, Times: c.times, Values: c.values}}).Violations {
+		for _, v := range judge(0, expected, []*sdk.Series{{Labels: map[string]string{"s": "2"}, Times: c.times, Values: c.values}}).Violations {
 			got += v.Kind
 		}
 		if got != c.want {
-			t.Errorf("%s: got %q, want %q", name, got, c.want)
+			t.Errorf("%s: violation kinds = %q, want %q", name, got, c.want)
 		}
 	}
 }

@@ -14,141 +14,144 @@ import (
 
 // The kinds of violations.
 const (
-	Lost     = "task lost"  // a task or its completion is missing, or it ended without a cause or not at all
+	Lost     = "task lost"  // a task or its completion is missing, or the task never ended or ended without a cause
 	Twice    = "task twice" // a task was enqueued or completed twice, or shares its unique key
 	Early    = "task early" // a task was leased before its time, before its dependencies ended or during another lease
-	Disorder = "task order" // a lease passed over a task, or broke the order of a group
+	Disorder = "task order" // a lease skipped a ready task, or violated a group's FIFO order
 	Fencing  = "task token" // a stale lease token was accepted, or a valid one rejected
 )
 
+// Keys of models.Judged.Looked.
 const (
-	lookedLeases = "leases of tasks"
-	lookedOrder  = "leases that had to prefer other tasks to a ready one"
+	examinedLeases = "leases of tasks"
+	examinedSkips  = "leases that had to prefer other tasks to a ready one"
 )
 
-// judge checks a history. final has all tasks of all queues, after workers have emptied them.
+// judge checks a history. final holds the tasks of all queues, read after workers have drained the queues.
 func judge(ops []history.Op, final []*pb.Task, oldRules bool) models.Judged {
-	g := newLedger(ops, final)
-	g.oldRules = oldRules
+	tc := newTaskChecker(ops, final)
+	tc.oldRules = oldRules
 
-	for _, t := range g.tasks {
-		g.checkExistence(t)
+	for _, t := range tc.tasks {
+		tc.checkExistence(t)
 	}
 
-	for _, t := range g.stored {
-		g.checkEnd(t)
-		g.checkLeases(t)
+	for _, t := range tc.stored {
+		tc.checkFinalState(t)
+		tc.checkLeases(t)
 	}
 
-	g.checkBatches()
-	g.checkGroups()
-	g.checkKeys()
-	return g.Judged
+	tc.checkBatches()
+	tc.checkGroups()
+	tc.checkKeys()
+	return tc.Judged
 }
 
 // checkExistence checks that a task exists if and only if the call that enqueued it took effect.
-func (g *ledger) checkExistence(t *task) {
-	must := t.response.GetTaskId() != ""
-	may := t.origin.Outcome == history.Unknown
+func (tc *taskChecker) checkExistence(t *task) {
+	mustExist := t.response.GetTaskId() != ""
+	mayExist := t.origin.Outcome == history.Unknown
 
-	if q, ok := request(t.origin).(*pb.CompleteRequest); ok {
-		parent := g.byID[q.TaskId]
-		must = parent != nil && bytes.Equal(parent.final.Result, q.Result)
-		may = false
-		g.Looked["follow-ups of tasks"]++
+	// A follow-up task exists exactly if its Complete call took effect, which the parent's unique result reveals.
+	if req, ok := request(t.origin).(*pb.CompleteRequest); ok {
+		parent := tc.byID[req.TaskId]
+		mustExist = parent != nil && bytes.Equal(parent.final.Result, req.Result)
+		mayExist = false
+		tc.Looked["follow-ups of tasks"]++
 	}
 
 	switch {
-	case must && (t.final == nil || (t.response != nil && t.response.TaskId != t.final.TaskId)):
-		g.violate(Lost, t, "an acknowledged task is missing")
-	case !must && !may && t.final != nil:
-		g.violate(Twice, t, "the task exists although the call had no effect")
-	case !must && t.response != nil:
-		g.Looked["tasks refused for their unique key"]++
-		h, now := g.byID[t.response.DuplicateOf], timeOf(t.origin)
-		if h == nil || h.UniqueKey != t.UniqueKey || now < millis(h.final.CreatedAt) || now > h.keyFree() {
-			g.violate(Lost, t, "rejected at %d although its key was free: {%v}", now, t.response)
+	case mustExist && (t.final == nil || (t.response != nil && t.response.TaskId != t.final.TaskId)):
+		tc.violate(Lost, t, "an acknowledged task is missing")
+	case !mustExist && !mayExist && t.final != nil:
+		tc.violate(Twice, t, "the task exists although the call had no effect")
+	case !mustExist && t.response != nil:
+		tc.Looked["tasks refused for their unique key"]++
+		keyHolder, now := tc.byID[t.response.DuplicateOf], timeOf(t.origin)
+		if keyHolder == nil || keyHolder.UniqueKey != t.UniqueKey || now < millis(keyHolder.final.CreatedAt) || now > keyHolder.keyReleasedAt() {
+			tc.violate(Lost, t, "rejected at %d although its key was free: {%v}", now, t.response)
 		}
 	}
 }
 
-// checkEnd checks that the final state of a task has a cause, and is consistent with all acknowledged states.
-func (g *ledger) checkEnd(t *task) {
-	f := t.final
-	causes := map[string]bool{"cancelled": slices.ContainsFunc(t.cancels, possible)}
-	if slices.ContainsFunc(t.cancels, succeeded) && f.State != "cancelled" {
-		g.violate(Lost, t, "an acknowledged cancellation is missing")
+// checkFinalState checks that the final state of a task has a cause, and is consistent with all acknowledged states.
+func (tc *taskChecker) checkFinalState(t *task) {
+	final := t.final
+	// explained holds the final states that some operation can have caused.
+	explained := map[string]bool{"cancelled": slices.ContainsFunc(t.cancels, mayHaveSucceeded)}
+	if slices.ContainsFunc(t.cancels, succeeded) && final.State != "cancelled" {
+		tc.violate(Lost, t, "an acknowledged cancellation is missing")
 	}
 
 	for _, id := range t.DependsOn {
-		if d := g.byID[id]; d != nil && d.final.State != "completed" {
-			causes[afterFailure(t.NewTask)] = true
+		if d := tc.byID[id]; d != nil && d.final.State != "completed" {
+			explained[stateAfterFailedDependency(t.NewTask)] = true
 		}
 	}
 
-	attempts := f.Fence
+	attempts := final.Fence
 	completions := 0
 	for _, l := range t.leases {
 		for _, op := range l.uses {
-			switch q := request(op).(type) {
+			switch req := request(op).(type) {
 			case *pb.ReleaseRequest:
 				if succeeded(op) {
 					attempts--
 				}
 			case *pb.FailRequest:
-				causes["dead"] = causes["dead"] || (q.Permanent && possible(op))
+				explained["dead"] = explained["dead"] || (req.Permanent && mayHaveSucceeded(op))
 			case *pb.CompleteRequest:
-				r, responded := op.Output.(*pb.Outcome)
-				stored := bytes.Equal(q.Result, f.Result)
-				causes["completed"] = causes["completed"] || (stored && possible(op) && !r.GetRepeated())
-				if responded && !r.Repeated {
+				resp, responded := op.Output.(*pb.Outcome)
+				stored := bytes.Equal(req.Result, final.Result)
+				explained["completed"] = explained["completed"] || (stored && mayHaveSucceeded(op) && !resp.GetRepeated())
+				if responded && !resp.Repeated {
 					completions++
 				}
-				if responded && (f.State != "completed" || f.Fence != l.Fence || stored == r.Repeated) {
-					g.violate(Lost, t, "the completion {%v} with fence %d and result %s did not last", r, l.Fence, q.Result)
+				if responded && (final.State != "completed" || final.Fence != l.Fence || stored == resp.Repeated) {
+					tc.violate(Lost, t, "the completion {%v} with fence %d and result %s did not last", resp, l.Fence, req.Result)
 				}
 			}
 		}
 	}
 
 	if completions > 1 {
-		g.violate(Twice, t, "%d completions were accepted", completions)
+		tc.violate(Twice, t, "%d completions were accepted", completions)
 	}
-	if causes["dead"] = causes["dead"] || attempts >= t.GetMaxAttempts(); !causes[f.State] {
-		g.violate(Lost, t, "nothing explains the final state")
+	if explained["dead"] = explained["dead"] || attempts >= t.GetMaxAttempts(); !explained[final.State] {
+		tc.violate(Lost, t, "nothing explains the final state")
 	}
 }
 
 // checkLeases checks that each lease of a task came neither too early nor too late.
-func (g *ledger) checkLeases(t *task) {
-	c := comeback{index: t.origin.Trace.Index, earliest: t.due(), latest: t.due(), sure: t.placed && t.Group == ""}
+func (tc *taskChecker) checkLeases(t *task) {
+	requeue := requeueInfo{index: t.origin.Trace.Index, earliest: t.due(), latest: t.due(), exact: t.logPositionKnown && t.Group == ""}
 	var fence uint32
 	for _, l := range t.leases {
-		g.Looked[lookedLeases]++
-		if now := timeOf(l.granted); now < c.earliest {
-			g.violate(Early, t, "lease %d came %d ms early", l.Fence, c.earliest-now)
+		tc.Looked[examinedLeases]++
+		if now := timeOf(l.granted); now < requeue.earliest {
+			tc.violate(Early, t, "lease %d came %d ms early", l.Fence, requeue.earliest-now)
 		}
 		if l.Fence <= fence || l.Attempt > t.GetMaxAttempts() || (t.final.FinishedAt != nil && timeOf(l.granted) > millis(t.final.FinishedAt)) {
-			g.violate(Twice, t, "one lease too many: {%v}", l.Task)
+			tc.violate(Twice, t, "one lease too many: {%v}", l.Task)
 		}
-		if c.sure && l.Fence == fence+1 { // no lease came in between whose response was lost
-			g.checkPassedOver(t, c, l.granted)
+		if requeue.exact && l.Fence == fence+1 { // consecutive fencing tokens: no lease with a lost response came in between
+			tc.checkSkipped(t, requeue, l.granted)
 		}
 
-		g.checkDependencies(t, l)
-		g.checkToken(t, l)
-		c = g.comeback(l)
+		tc.checkDependencies(t, l)
+		tc.checkToken(t, l)
+		requeue = tc.requeueAfter(l)
 		fence = l.Fence
 	}
 }
 
 // checkToken checks that a token was accepted while its lease was valid. After expiry, a token may be accepted only following an
 // outage, and only before the next lease.
-func (g *ledger) checkToken(t *task, l *lease) {
+func (tc *taskChecker) checkToken(t *task, l *lease) {
 	until := millis(l.LeaseExpiresAt)
-	latest := g.latestEnd(l, until)
+	latest := tc.latestEnd(l, until)
 	superseded := func(op *history.Op) bool {
-		return slices.ContainsFunc(t.leases, func(next *lease) bool { return next.Fence > l.Fence && byIndex(next.granted, op) < 0 })
+		return slices.ContainsFunc(t.leases, func(next *lease) bool { return next.Fence > l.Fence && compareLogIndex(next.granted, op) < 0 })
 	}
 
 	for _, op := range l.uses {
@@ -156,113 +159,114 @@ func (g *ledger) checkToken(t *task, l *lease) {
 			return
 		}
 
-		outcome, ends := op.Output.(*pb.Outcome)
+		outcome, endsLease := op.Output.(*pb.Outcome)
 		switch valid := timeOf(op) < until; {
 		case rejected(op) && !valid:
-			g.Looked["stale lease tokens that were refused"]++
+			tc.Looked["stale lease tokens that were refused"]++
 		case rejected(op) && t.final.State != "cancelled", succeeded(op) && (timeOf(op) >= latest || superseded(op)) && !outcome.GetRepeated():
-			g.violate(Fencing, t, "%s got {%v} at %d, and the lease ended at %d", op.Input.Describe(), op.Output, timeOf(op), until)
+			tc.violate(Fencing, t, "%s got {%v} at %d, and the lease ended at %d", op.Input.Describe(), op.Output, timeOf(op), until)
 		}
 
-		if r, ok := op.Output.(*pb.ExtendResponse); ok && !r.Cancelled {
-			until = millis(r.LeaseExpiresAt)
-			latest = g.latestEnd(l, until)
-		} else if ends {
+		if resp, ok := op.Output.(*pb.ExtendResponse); ok && !resp.Cancelled {
+			until = millis(resp.LeaseExpiresAt)
+			latest = tc.latestEnd(l, until)
+		} else if endsLease {
 			until, latest = timeOf(op), timeOf(op)
 		}
 	}
 }
 
-// checkDependencies checks that a worker got the outcomes of a task's dependencies. Results are unique and no task is
-// revived, so they cannot have been known before the dependencies ended.
-func (g *ledger) checkDependencies(t *task, l *lease) {
+// checkDependencies checks that a lease includes the final outcomes of the task's dependencies. Results are unique and ended
+// tasks are never retried, so a match proves that the dependencies ended before the lease.
+func (tc *taskChecker) checkDependencies(t *task, l *lease) {
 	for _, id := range t.DependsOn {
-		g.Looked["dependencies of leased tasks"]++
-		d := g.byID[id]
+		tc.Looked["dependencies of leased tasks"]++
+		d := tc.byID[id]
 		if d == nil {
 			continue // reported as lost
 		}
 
 		same := func(got *pb.Dependency) bool {
-			// A task that continues keeps the outcome that let it go on, also if its parent is cancelled afterwards.
-			cancelledLater := d.final.State == "cancelled" && len(d.DependsOn) > 0 && got.State == afterFailure(d.NewTask)
+			// With the policy "continue", a task keeps the outcome that unblocked it, even if that dependency is cancelled later.
+			cancelledLater := d.final.State == "cancelled" && len(d.DependsOn) > 0 && got.State == stateAfterFailedDependency(d.NewTask)
 			return got.TaskId == id && (got.State == d.final.State || cancelledLater) && (got.ResultOmitted || bytes.Equal(got.Result, d.final.Result))
 		}
-		if !slices.ContainsFunc(l.Dependencies, same) || (d.final.State != "completed" && afterFailure(t.NewTask) != "") {
-			g.violate(Early, t, "leased with the dependencies %v, but one ended as {%v}", l.Dependencies, d.final)
+		if !slices.ContainsFunc(l.Dependencies, same) || (d.final.State != "completed" && stateAfterFailedDependency(t.NewTask) != "") {
+			tc.violate(Early, t, "leased with the dependencies %v, but one ended as {%v}", l.Dependencies, d.final)
 		}
 	}
 }
 
-// urgency compares tasks in the order in which they must be leased.
-func urgency(a, b *pb.Task) int {
+// compareLeaseOrder compares tasks in the order in which they must be leased: by priority, then by ID.
+func compareLeaseOrder(a, b *pb.Task) int {
 	return cmp.Or(cmp.Compare(a.Priority, b.Priority), cmp.Compare(len(a.TaskId), len(b.TaskId)), cmp.Compare(a.TaskId, b.TaskId))
 }
 
-// checkPassedOver checks the Lease calls that skipped a ready task. Their responses must be filled with more urgent tasks.
-func (g *ledger) checkPassedOver(t *task, ready comeback, leased *history.Op) {
-	polls := g.polls[t.Queue]
+// checkSkipped checks the Lease calls that ran while t was ready but did not return it. Each of their responses must be
+// full and contain only tasks that come before t in lease order.
+func (tc *taskChecker) checkSkipped(t *task, ready requeueInfo, leased *history.Op) {
+	polls := tc.polls[t.Queue]
 	first := sort.Search(len(polls), func(i int) bool { return polls[i].Trace.Index > ready.index && timeOf(polls[i]) >= ready.latest })
 	for _, op := range polls[first:] {
-		if byIndex(op, leased) >= 0 {
+		if compareLogIndex(op, leased) >= 0 {
 			return
 		}
 
-		q := request(op).(*pb.LeaseRequest)
+		req := request(op).(*pb.LeaseRequest)
 		got := op.Output.(*pb.LeaseResponse).Tasks
-		if !suits(t.NewTask, q) {
+		if !matchesWorker(t.NewTask, req) {
 			continue
 		}
 
-		g.Looked[lookedOrder]++
-		prompt := op.Return-op.Call < 400*time.Millisecond // a late response leaves out the leases that have ended
-		if (prompt && len(got) < int(q.GetMax())) || (len(got) > 0 && urgency(t.final, got[len(got)-1]) < 0) {
-			g.violate(Disorder, t, "ready since %d, but {%v} got %d other tasks at %d", ready.latest, q, len(got), timeOf(op))
+		tc.Looked[examinedSkips]++
+		wasFast := op.Return-op.Call < 400*time.Millisecond // a slow response omits leases that have already expired
+		if (wasFast && len(got) < int(req.GetMax())) || (len(got) > 0 && compareLeaseOrder(t.final, got[len(got)-1]) < 0) {
+			tc.violate(Disorder, t, "ready since %d, but {%v} got %d other tasks at %d", ready.latest, req, len(got), timeOf(op))
 			return
 		}
 	}
 }
 
-// checkBatches checks the order within the responses of Lease, and that priorities and ids, on which urgency relies, are
-// as the producers chose.
-func (g *ledger) checkBatches() {
-	for _, polls := range g.polls {
+// checkBatches checks that every Lease response is sorted. Because compareLeaseOrder relies on priorities and IDs, it also
+// checks that priorities are unchanged and that IDs follow the order of enqueueing.
+func (tc *taskChecker) checkBatches() {
+	for _, polls := range tc.polls {
 		for _, op := range polls {
-			if got := op.Output.(*pb.LeaseResponse).Tasks; !slices.IsSortedFunc(got, urgency) {
-				g.Violations = append(g.Violations, models.Violationf(Disorder, "the %d tasks of %s at entry %d are not sorted", len(got), op.Input.Describe(), op.Trace.Index))
+			if got := op.Output.(*pb.LeaseResponse).Tasks; !slices.IsSortedFunc(got, compareLeaseOrder) {
+				tc.Violations = append(tc.Violations, models.Violationf(Disorder, "the %d tasks of %s at entry %d are not sorted", len(got), op.Input.Describe(), op.Trace.Index))
 			}
 		}
 	}
 
 	var last *task
-	for _, t := range g.stored {
+	for _, t := range tc.stored {
 		if t.final.Priority != *t.Priority {
-			g.violate(Disorder, t, "the priority changed")
+			tc.violate(Disorder, t, "the priority changed")
 		}
-		if !t.placed {
+		if !t.logPositionKnown {
 			continue
 		}
-		if last != nil && last.Queue == t.Queue && (byIndex(t.origin, last.origin) < 0 || (t.origin == last.origin && bytes.Compare(t.Payload, last.Payload) < 0)) {
-			g.violate(Disorder, t, "it counts as younger than task %s, which was enqueued later", last.final.TaskId)
+		if last != nil && last.Queue == t.Queue && (compareLogIndex(t.origin, last.origin) < 0 || (t.origin == last.origin && bytes.Compare(t.Payload, last.Payload) < 0)) {
+			tc.violate(Disorder, t, "it counts as younger than task %s, which was enqueued later", last.final.TaskId)
 		}
 		last = t
 	}
 }
 
-// checkGroups checks that a task was not leased until the earlier tasks of its group had ended and left their workers.
-func (g *ledger) checkGroups() {
+// checkGroups checks that a task was not leased until the earlier tasks of its group had ended and no worker held them.
+func (tc *taskChecker) checkGroups() {
 	type hold struct {
 		by    *task
 		until int64
 	}
 
 	holds := make(map[[2]string]hold)
-	for _, t := range g.stored {
+	for _, t := range tc.stored {
 		if t.Group == "" {
 			continue
 		}
 
-		g.Looked["tasks in groups"]++
+		tc.Looked["tasks in groups"]++
 		group := [2]string{t.Queue, t.Group}
 		holdUntil := func(until int64) {
 			if until > holds[group].until {
@@ -272,9 +276,9 @@ func (g *ledger) checkGroups() {
 
 		for _, l := range t.leases {
 			if now, h := timeOf(l.granted), holds[group]; now < h.until {
-				g.violate(Disorder, t, "leased at %d, but its group was busy until %d with {%v}", now, h.until, h.by.final)
+				tc.violate(Disorder, t, "leased at %d, but its group was busy until %d with {%v}", now, h.until, h.by.final)
 			}
-			holdUntil(g.comeback(l).free)
+			holdUntil(tc.requeueAfter(l).releasedAt)
 		}
 		holdUntil(t.firstEnd())
 	}
@@ -290,22 +294,22 @@ func (t *task) firstEnd() int64 {
 	return millis(t.final.FinishedAt)
 }
 
-// keyFree returns when a task gave up its unique key.
-func (t *task) keyFree() int64 {
+// keyReleasedAt returns when a task released its unique key.
+func (t *task) keyReleasedAt() int64 {
 	if t.final.State == "completed" {
-		return max(millis(t.final.FinishedAt), after(millis(t.final.CreatedAt), t.UniqueWindow))
+		return max(millis(t.final.FinishedAt), addSeconds(millis(t.final.CreatedAt), t.UniqueWindow))
 	}
 	return millis(t.final.FinishedAt)
 }
 
 // checkKeys checks that no two tasks held a unique key at the same time.
-func (g *ledger) checkKeys() {
-	free := make(map[[2]string]int64)
-	for _, t := range g.stored {
+func (tc *taskChecker) checkKeys() {
+	releasedAt := make(map[[2]string]int64)
+	for _, t := range tc.stored {
 		key := [2]string{t.Queue, t.UniqueKey}
-		if t.UniqueKey != "" && millis(t.final.CreatedAt) < free[key] {
-			g.violate(Twice, t, "its unique key was taken until %d", free[key])
+		if t.UniqueKey != "" && millis(t.final.CreatedAt) < releasedAt[key] {
+			tc.violate(Twice, t, "its unique key was taken until %d", releasedAt[key])
 		}
-		free[key] = t.keyFree()
+		releasedAt[key] = t.keyReleasedAt()
 	}
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-func TestATaskHoldsItsGroupUntilItFirstEnds(t *testing.T) {
+func TestCheckGroupsReleasesGroupAtFirstFinalState(t *testing.T) {
 	at := func(ms int64) *timestamppb.Timestamp { return timestamppb.New(time.UnixMilli(ms)) }
 	inGroup := &pb.NewTask{Queue: "q", Group: "g"}
 	granted := &history.Op{Input: models.Request{Message: &pb.LeaseRequest{}}}
@@ -25,12 +25,12 @@ func TestATaskHoldsItsGroupUntilItFirstEnds(t *testing.T) {
 	}{{"skipped", 100, 0}, {"failed", 100, 0}, {"skipped", 250, 1}, {"waiting", 100, 1}} {
 		timeline := []*pb.Transition{{State: c.state, At: at(c.since)}, {State: "cancelled", At: at(300)}}
 		first := &task{NewTask: inGroup, final: &pb.Task{FinishedAt: at(300), Timeline: timeline}}
-		g := newLedger(nil, nil)
-		g.stored = []*task{first, next}
+		tc := newTaskChecker(nil, nil)
+		tc.stored = []*task{first, next}
 
-		g.checkGroups()
-		if len(g.Violations) != c.violations {
-			t.Errorf("%s at %d and cancelled at 300, the next task leased at 200: got %v, want %d violations", c.state, c.since, g.Violations, c.violations)
+		tc.checkGroups()
+		if len(tc.Violations) != c.violations {
+			t.Errorf("%s at %d and cancelled at 300, the next task leased at 200: got %v, want %d violations", c.state, c.since, tc.Violations, c.violations)
 		}
 	}
 }

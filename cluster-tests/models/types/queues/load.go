@@ -17,34 +17,35 @@ import (
 )
 
 const (
-	// backoff, in seconds, and jitter are the same for all tasks.
-	backoff, jitter = 0.25, 0.5
-	// drainTime is how long the queues may have unfinished tasks at the end while no worker gets one.
-	drainTime = 30 * time.Second
+	// All tasks use the same initial retry backoff and the same jitter fraction.
+	backoffSeconds, jitter = 0.25, 0.5
+	// drainTimeout is how long Finish waits for unfinished tasks after it last leased one.
+	drainTimeout = 30 * time.Second
 )
 
-// load is the workload of producers and workers. It sends frames with the API's messages, which the judge reads.
+// load is the workload of producers and workers. It bypasses the SDK's high-level API and records the
+// protobuf messages, which judge inspects.
 type load struct {
-	oldRules bool
-	batch    int
-	queues   []string
-	serial   atomic.Int64
-	recent   [16]atomic.Pointer[pb.TaskRequest] // acknowledged tasks, to cancel or to depend on
-	slow     chan *pb.Task                      // leased tasks that a later step goes on with
-	final    []*pb.Task                         // all tasks at the end
-	read     bool                               // final is set
+	oldRules  bool
+	maxBatch  int // maximum number of tasks in one enqueue or lease call
+	queues    []string
+	serial    atomic.Int64                       // source of unique payloads and results
+	recent    [16]atomic.Pointer[pb.TaskRequest] // acknowledged tasks, to cancel or to depend on
+	postponed chan *pb.Task                      // leased tasks that a later step continues to work on
+	final     []*pb.Task                         // all tasks at the end
+	hasFinal  bool                               // final is complete
 }
 
-func transport(by *models.Process) *conn.Conn { return by.Client.Conn().(*conn.Conn) }
+func transport(proc *models.Process) *conn.Conn { return proc.Client.Conn().(*conn.Conn) }
 
 // Prepare implements models.Preparer. It chooses three queues, in different shards as far as possible.
-func (l *load) Prepare(_ context.Context, by *models.Process) error {
-	l.oldRules = by.OldRules
-	l.slow = make(chan *pb.Task, 4*l.batch)
+func (l *load) Prepare(_ context.Context, proc *models.Process) error {
+	l.oldRules = proc.OldRules
+	l.postponed = make(chan *pb.Task, 4*l.maxBatch)
 
-	shards := transport(by).Shards()
+	shards := transport(proc).Shards()
 	for i := 0; len(l.queues) < 3; i++ {
-		if queue := fmt.Sprint("q", i); transport(by).ShardOf(queue) == shards[len(l.queues)%len(shards)] {
+		if queue := fmt.Sprint("q", i); transport(proc).ShardOf(queue) == shards[len(l.queues)%len(shards)] {
 			l.queues = append(l.queues, queue)
 		}
 	}
@@ -56,56 +57,57 @@ func (l *load) Callers() []models.Caller {
 	return []models.Caller{{Step: l.step}, {Step: l.step}, {Step: l.step}}
 }
 
-// send executes an operation in the shard of its queue and records it. If no response arrives, it returns an empty one.
+// send executes an operation in the shard of its queue and records it. On an error, the response is empty rather than nil.
 func send[R any, P models.Message[R], Q interface {
 	proto.Message
 	GetQueue() string
-}](by *models.Process, op uint8, q Q) (P, error) {
-	c := transport(by)
-	r := P(new(R))
-	return r, models.Send(by, name, op, q, func(ctx context.Context, q Q) (P, error) {
-		return r, c.ExecuteInto(ctx, c.ShardOf(q.GetQueue()), conn.Op{Type: pb.TypeID, Number: uint32(op)}, q, r)
+}](proc *models.Process, op uint8, req Q) (P, error) {
+	c := transport(proc)
+	resp := P(new(R))
+	return resp, models.Send(proc, typeName, op, req, func(ctx context.Context, req Q) (P, error) {
+		return resp, c.ExecuteInto(ctx, c.ShardOf(req.GetQueue()), conn.Op{Type: pb.TypeID, Number: uint32(op)}, req, resp)
 	})
 }
 
 func pick[T any](rng *rand.Rand, of ...T) T { return of[rng.IntN(len(of))] }
 
-// unique returns bytes that sort after all that it returned before.
-func (l *load) unique() []byte { return fmt.Appendf(nil, "%09d", l.serial.Add(1)) }
+// nextPayload returns a unique payload that sorts after all earlier ones.
+func (l *load) nextPayload() []byte { return fmt.Appendf(nil, "%09d", l.serial.Add(1)) }
 
-// step asks for slightly more tasks than it enqueues. So queues often have a backlog, but it does not grow.
-func (l *load) step(by *models.Process) error {
-	rng := by.Rand
+// step enqueues a batch or leases one and works on it. Overall it requests more tasks than it enqueues, so queues often have
+// a backlog, but the backlog does not grow.
+func (l *load) step(proc *models.Process) error {
+	rng := proc.Rand
 	queue := pick(rng, l.queues...)
-	size := 1 + rng.IntN(l.batch)
+	size := 1 + rng.IntN(l.maxBatch)
 	if rng.IntN(3) == 0 {
-		return l.enqueue(by, queue, size)
+		return l.enqueue(proc, queue, size)
 	}
 
-	r, err := send[pb.LeaseResponse](by, pb.FrameLease, &pb.LeaseRequest{
-		Queue: queue, Max: new(uint32(size)), WorkerId: by.Name, LeaseSeconds: new(pick(rng, 1, 2.0)),
-		Types: pick(rng, nil, nil, nil, []string{"a"}), Labels: pick(rng, nil, gpu()),
+	resp, err := send[pb.LeaseResponse](proc, pb.FrameLease, &pb.LeaseRequest{
+		Queue: queue, Max: new(uint32(size)), WorkerId: proc.Name, LeaseSeconds: new(pick(rng, 1, 2.0)),
+		Types: pick(rng, nil, nil, nil, []string{"a"}), Labels: pick(rng, nil, gpuLabels()),
 	})
 
 	var tasks []*pb.Task
-	for range rng.IntN(len(l.slow) + 1) {
+	for range rng.IntN(len(l.postponed) + 1) {
 		select {
-		case t := <-l.slow:
+		case t := <-l.postponed:
 			tasks = append(tasks, t)
 		default:
 		}
 	}
 
-	each(by, append(tasks, r.Tasks...), l.work)
+	forEachTask(proc, append(tasks, resp.Tasks...), l.work)
 	return err
 }
 
-// each works on all tasks concurrently, so that the SDK packs the calls into few frames.
-func each(by *models.Process, tasks []*pb.Task, work func(*models.Process, *pb.Task) error) {
+// forEachTask works on all tasks concurrently, so that the SDK packs the calls into few frames.
+func forEachTask(proc *models.Process, tasks []*pb.Task, work func(*models.Process, *pb.Task) error) {
 	var working sync.WaitGroup
 	for i, t := range tasks {
-		worker := *by
-		worker.Name, worker.Rand = fmt.Sprint(by.Name, ".", i), rand.New(rand.NewPCG(by.Rand.Uint64(), 0))
+		worker := *proc
+		worker.Name, worker.Rand = fmt.Sprint(proc.Name, ".", i), rand.New(rand.NewPCG(proc.Rand.Uint64(), 0))
 		working.Go(func() { _ = work(&worker, t) }) // the history records errors
 	}
 	working.Wait()
@@ -113,24 +115,24 @@ func each(by *models.Process, tasks []*pb.Task, work func(*models.Process, *pb.T
 
 func (l *load) newTask(rng *rand.Rand, queue string) *pb.NewTask {
 	t := &pb.NewTask{
-		Queue: queue, Payload: l.unique(), Type: pick(rng, "a", "b"), Priority: new(1 + rng.Uint32N(10)),
+		Queue: queue, Payload: l.nextPayload(), Type: pick(rng, "a", "b"), Priority: new(1 + rng.Uint32N(10)),
 		Delay: pick(rng, 0, 0, 0, 0, 0, 0, 0.125, 1.5), MaxAttempts: new(pick[uint32](rng, 1, 3, 3)),
-		Backoff: &pb.Backoff{Initial: new(backoff), Jitter: new(jitter)},
+		Backoff: &pb.Backoff{Initial: new(backoffSeconds), Jitter: new(jitter)},
 	}
 
 	if rng.IntN(10) == 0 {
-		t.Requires = gpu()
+		t.Requires = gpuLabels()
 	}
 	if rng.IntN(6) == 0 { // groups change over time, so that none gets long
-		t.Group = fmt.Sprint(l.serial.Load()/int64(20*l.batch), "/", rng.IntN(1+l.batch/8))
+		t.Group = fmt.Sprint(l.serial.Load()/int64(20*l.maxBatch), "/", rng.IntN(1+l.maxBatch/8))
 	}
 	return t
 }
 
-func (l *load) enqueue(by *models.Process, queue string, size int) error {
-	rng := by.Rand
-	q := &pb.EnqueueBatchRequest{Queue: queue}
-	dependent := rng.IntN(6) == 0 // few batches have dependencies; see task.placed
+func (l *load) enqueue(proc *models.Process, queue string, size int) error {
+	rng := proc.Rand
+	req := &pb.EnqueueBatchRequest{Queue: queue}
+	dependent := rng.IntN(6) == 0 // few batches have dependencies; see task.logPositionKnown
 	for range size {
 		t := l.newTask(rng, queue)
 		if dependent && rng.IntN(2) == 0 {
@@ -141,116 +143,117 @@ func (l *load) enqueue(by *models.Process, queue string, size int) error {
 				}
 			}
 		} else if !dependent && rng.IntN(8) == 0 {
-			t.UniqueKey, t.UniqueWindow = fmt.Sprint("k", rng.IntN(1+l.batch/4)), pick(rng, 0, 3.0)
+			t.UniqueKey, t.UniqueWindow = fmt.Sprint("k", rng.IntN(1+l.maxBatch/4)), pick(rng, 0, 3.0)
 		}
-		q.Tasks = append(q.Tasks, t)
+		req.Tasks = append(req.Tasks, t)
 	}
 
-	r, err := send[pb.EnqueueBatchResponse](by, pb.FrameEnqueueBatch, q)
-	for _, result := range r.Results {
+	resp, err := send[pb.EnqueueBatchResponse](proc, pb.FrameEnqueueBatch, req)
+	for _, result := range resp.Results {
 		if result.TaskId != "" {
 			l.recent[rng.IntN(len(l.recent))].Store(&pb.TaskRequest{Queue: queue, TaskId: result.TaskId})
 		}
 	}
 
-	if victim := l.recent[rng.IntN(len(l.recent))].Load(); victim != nil && rng.IntN(4) == 0 {
-		_, err = send[pb.Outcome](by, pb.FrameCancel, victim)
+	if toCancel := l.recent[rng.IntN(len(l.recent))].Load(); toCancel != nil && rng.IntN(4) == 0 {
+		_, err = send[pb.Outcome](proc, pb.FrameCancel, toCancel)
 	}
 	return err
 }
 
 // work takes the next action on a leased task.
-func (l *load) work(by *models.Process, t *pb.Task) (err error) {
-	rng := by.Rand
+func (l *load) work(proc *models.Process, t *pb.Task) (err error) {
+	rng := proc.Rand
 	switch rng.IntN(40) {
-	case 0: // the worker vanishes
+	case 0: // the worker crashes, and the lease expires
 	case 1, 2:
-		l.later(t)
+		l.postpone(t)
 	case 3:
-		_, err = send[pb.ExtendResponse](by, pb.FrameExtend, &pb.ExtendRequest{Queue: t.Queue, TaskId: t.TaskId, LeaseToken: t.LeaseToken, LeaseSeconds: new(pick(rng, 1, 2.0))})
-		l.later(t)
+		_, err = send[pb.ExtendResponse](proc, pb.FrameExtend, &pb.ExtendRequest{Queue: t.Queue, TaskId: t.TaskId, LeaseToken: t.LeaseToken, LeaseSeconds: new(pick(rng, 1, 2.0))})
+		l.postpone(t)
 	case 4:
-		_, err = send[pb.Outcome](by, pb.FrameCancel, &pb.TaskRequest{Queue: t.Queue, TaskId: t.TaskId})
-		l.later(t)
+		_, err = send[pb.Outcome](proc, pb.FrameCancel, &pb.TaskRequest{Queue: t.Queue, TaskId: t.TaskId})
+		l.postpone(t)
 	case 5, 6, 7:
-		_, err = send[pb.Outcome](by, pb.FrameFail, &pb.FailRequest{Queue: t.Queue, TaskId: t.TaskId, LeaseToken: t.LeaseToken, Permanent: rng.IntN(5) == 0})
+		_, err = send[pb.Outcome](proc, pb.FrameFail, &pb.FailRequest{Queue: t.Queue, TaskId: t.TaskId, LeaseToken: t.LeaseToken, Permanent: rng.IntN(5) == 0})
 	case 8:
-		_, err = send[pb.Outcome](by, pb.FrameRelease, &pb.ReleaseRequest{Queue: t.Queue, TaskId: t.TaskId, LeaseToken: t.LeaseToken, Delay: pick(rng, 0, 0.5)})
-		l.later(t) // with a stale token
+		_, err = send[pb.Outcome](proc, pb.FrameRelease, &pb.ReleaseRequest{Queue: t.Queue, TaskId: t.TaskId, LeaseToken: t.LeaseToken, Delay: pick(rng, 0, 0.5)})
+		l.postpone(t) // the token is now stale
 	case 9, 10:
-		err = l.complete(by, t, l.newTask(rng, pick(rng, l.queues...)), l.newTask(rng, pick(rng, l.queues...)))
-		l.later(t) // most likely to be completed again
+		err = l.complete(proc, t, l.newTask(rng, pick(rng, l.queues...)), l.newTask(rng, pick(rng, l.queues...)))
+		l.postpone(t) // the later step will probably repeat the completion
 	default:
-		err = l.complete(by, t)
+		err = l.complete(proc, t)
 	}
 
 	return err
 }
 
-func (l *load) later(t *pb.Task) {
+// postpone hands a leased task to a later step. If too many tasks are waiting, it abandons the task.
+func (l *load) postpone(t *pb.Task) {
 	select {
-	case l.slow <- t:
+	case l.postponed <- t:
 	default:
 	}
 }
 
-func (l *load) complete(by *models.Process, t *pb.Task, followUps ...*pb.NewTask) error {
-	_, err := send[pb.Outcome](by, pb.FrameComplete, &pb.CompleteRequest{Queue: t.Queue, TaskId: t.TaskId, LeaseToken: t.LeaseToken, Result: l.unique(), FollowUps: followUps})
+func (l *load) complete(proc *models.Process, t *pb.Task, followUps ...*pb.NewTask) error {
+	_, err := send[pb.Outcome](proc, pb.FrameComplete, &pb.CompleteRequest{Queue: t.Queue, TaskId: t.TaskId, LeaseToken: t.LeaseToken, Result: l.nextPayload(), FollowUps: followUps})
 	return err
 }
 
 // Finish implements models.Finisher. It completes the remaining tasks and reads all tasks.
-func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged) {
-	waitForToken := *by
-	waitForToken.Patience = nil
+func (l *load) Finish(ctx context.Context, proc *models.Process) (res models.Judged) {
+	noTimeout := *proc
+	noTimeout.Patience = nil
 
-	for deadline, pause := time.Now().Add(drainTime), time.Second; ; time.Sleep(50 * time.Millisecond) {
-		leased, unfinished, err := l.drain(ctx, &waitForToken)
+	for deadline, pause := time.Now().Add(drainTimeout), time.Second; ; time.Sleep(50 * time.Millisecond) {
+		leased, unfinished, err := l.drain(ctx, &noTimeout)
 		if leased > 0 {
-			deadline = time.Now().Add(drainTime)
+			deadline = time.Now().Add(drainTimeout)
 		}
 
-		late := time.Now().After(deadline) || ctx.Err() != nil
-		if (err != nil || unfinished > 0) && !late {
+		timedOut := time.Now().After(deadline) || ctx.Err() != nil
+		if (err != nil || unfinished > 0) && !timedOut {
 			continue
 		}
 
-		if err = l.readAll(ctx, by); err != nil && late {
-			j.Violations = append(j.Violations, models.Violationf(Lost, "the tasks cannot be read: %v", err))
+		if err = l.readAll(ctx, proc); err != nil && timedOut {
+			res.Violations = append(res.Violations, models.Violationf(Lost, "the tasks cannot be read: %v", err))
 		}
-		if late || (err == nil && len(l.Judge(by.History.Ops(), nil).Violations) == 0) {
-			return j
+		if timedOut || (err == nil && len(l.Judge(proc.History.Ops(), nil).Violations) == 0) {
+			return res
 		}
 
-		time.Sleep(pause) // follow-ups may still be on their way
+		time.Sleep(pause) // follow-up tasks may not have reached their queues yet
 		pause *= 4
 	}
 }
 
-// drain completes the tasks that are ready.
-func (l *load) drain(ctx context.Context, by *models.Process) (leased int, unfinished uint32, err error) {
+// drain leases and completes the ready tasks of every queue, and counts the tasks that remain unfinished.
+func (l *load) drain(ctx context.Context, proc *models.Process) (leased int, unfinished uint32, err error) {
 	for _, queue := range l.queues {
-		r, err := send[pb.LeaseResponse](by, pb.FrameLease, &pb.LeaseRequest{Queue: queue, Max: new(uint32(1000)), LeaseSeconds: new(10.0), Labels: gpu()})
+		resp, err := send[pb.LeaseResponse](proc, pb.FrameLease, &pb.LeaseRequest{Queue: queue, Max: new(uint32(1000)), LeaseSeconds: new(10.0), Labels: gpuLabels()})
 		if err != nil {
 			return leased, 0, err
 		}
 
-		leased += len(r.Tasks)
-		each(by, r.Tasks, func(by *models.Process, t *pb.Task) error { return l.complete(by, t) })
-		q, err := pb.NewQueuesClient(transport(by)).GetQueue(ctx, &pb.QueueRequest{Queue: queue})
+		leased += len(resp.Tasks)
+		forEachTask(proc, resp.Tasks, func(proc *models.Process, t *pb.Task) error { return l.complete(proc, t) })
+		info, err := pb.NewQueuesClient(transport(proc)).GetQueue(ctx, &pb.QueueRequest{Queue: queue})
 		if err != nil {
 			return leased, 0, err
 		}
-		unfinished += q.Depth.GetReady() + q.Depth.GetRunning() + q.Depth.GetWaiting() + q.Depth.GetScheduled() + q.Depth.GetRetrying()
+		unfinished += info.Depth.GetReady() + info.Depth.GetRunning() + info.Depth.GetWaiting() + info.Depth.GetScheduled() + info.Depth.GetRetrying()
 	}
 
 	return leased, unfinished, nil
 }
 
-func (l *load) readAll(ctx context.Context, by *models.Process) error {
+func (l *load) readAll(ctx context.Context, proc *models.Process) error {
 	var all []*pb.Task
 	for _, queue := range l.queues {
-		tasks, err := list(ctx, pb.NewQueuesClient(transport(by)), queue)
+		tasks, err := listTasks(ctx, pb.NewQueuesClient(transport(proc)), queue)
 		if err != nil {
 			return err
 		}
@@ -258,13 +261,13 @@ func (l *load) readAll(ctx context.Context, by *models.Process) error {
 	}
 
 	l.final = all
-	l.read = true
+	l.hasFinal = true
 	return nil
 }
 
 // Judge implements models.Judge.
 func (l *load) Judge(ops []history.Op, _ models.ShardTimes) models.Judged {
-	if !l.read { // the run has failed already
+	if !l.hasFinal { // the run has failed already
 		return models.Judged{}
 	}
 	return judge(ops, l.final, l.oldRules)

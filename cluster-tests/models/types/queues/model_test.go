@@ -16,34 +16,35 @@ const tick = 0.5
 // derives each state from the facts about all tasks.
 type model struct {
 	now        float64
-	tasks      []*modelTask // oldest first
-	arrivals   int
-	paused     map[string]bool   // by type; the empty type is the whole queue
-	maxRunning map[string]uint32 // likewise
+	tasks      []*modelTask      // oldest first
+	arrivals   int               // counter for modelTask.arrival
+	paused     map[string]bool   // by task type; "" means the whole queue
+	maxRunning map[string]uint32 // by task type; "" means the whole queue
 
 	maxPerKey, maxReceives uint32
 }
 
+// modelTask is a task in the model. Times and durations are in seconds.
 type modelTask struct {
 	*pb.NewTask
-	id           string // as the cluster chose it
-	created, due float64
-	expires      float64 // 0 for never
-	arrival      int     // position in its group
-	used, fence  uint32
-	retrying     bool
-	chosen       float64 // the last time to run that a caller set afterwards
-	outdated     bool    // it was replaced while it was running
-	withdrawn    bool    // its workflow was cancelled
-	ended        string  // the final state
-	needs        []*modelTask
-	heard        map[*modelTask]string // the states of parents that were cancelled after they had failed or were skipped
-	result       []byte
+	id                  string // assigned by the cluster
+	created, due        float64
+	expires             float64 // 0 for never
+	arrival             int     // determines the FIFO order within a group
+	attemptsUsed, fence uint32  // attempts consumed; fencing token of the latest lease
+	retrying            bool
+	requestedDue        float64 // the last run time that a client set by an update or a replacement
+	superseded          bool    // the task was replaced while it was running
+	workflowCancelled   bool    // the task's workflow was cancelled
+	finalState          string  // the final state, or "" if the task has not ended
+	dependencies        []*modelTask
+	observedStates      map[*modelTask]string // earlier states of dependencies that were cancelled after they had failed or were skipped
+	result              []byte
 
-	leased                 bool
-	received               bool    // a client of SQS has its latest lease
-	percent                float64 // the progress
-	until, length, timeout float64 // of the lease
+	leased                                   bool
+	viaSQS                                   bool    // the latest lease was taken through the SQS API
+	percent                                  float64 // reported progress
+	leaseExpiry, leaseSeconds, leaseDeadline float64 // the lease's expiry, its duration, and the limit for extensions
 }
 
 func (m *model) count(match func(*modelTask) bool) (n uint32) {
@@ -56,16 +57,16 @@ func (m *model) count(match func(*modelTask) bool) (n uint32) {
 }
 
 func (m *model) state(t *modelTask) string {
-	ahead := func(o *modelTask) bool {
-		return o.Group == t.Group && (o.leased || (o.ended == "" && o.arrival < t.arrival))
+	ahead := func(other *modelTask) bool {
+		return other.Group == t.Group && (other.leased || (other.finalState == "" && other.arrival < t.arrival))
 	}
 
 	switch {
-	case t.ended != "":
-		return t.ended
+	case t.finalState != "":
+		return t.finalState
 	case t.leased:
 		return "running"
-	case slices.ContainsFunc(t.needs, func(o *modelTask) bool { return o.ended == "" || o.leased }), t.Group != "" && m.count(ahead) > 0:
+	case slices.ContainsFunc(t.dependencies, func(other *modelTask) bool { return other.finalState == "" || other.leased }), t.Group != "" && m.count(ahead) > 0:
 		return "waiting"
 	case t.due <= m.now:
 		return "ready"
@@ -76,58 +77,59 @@ func (m *model) state(t *modelTask) string {
 	return "scheduled"
 }
 
-// holder returns the task that holds a unique key, or nil.
-func (m *model) holder(key string) *modelTask {
+// keyHolder returns the task that holds a unique key, or nil.
+func (m *model) keyHolder(key string) *modelTask {
 	for _, t := range m.tasks {
-		if key != "" && t.UniqueKey == key && (t.ended == "" || (t.ended == "completed" && m.now < t.created+t.UniqueWindow)) {
+		if key != "" && t.UniqueKey == key && (t.finalState == "" || (t.finalState == "completed" && m.now < t.created+t.UniqueWindow)) {
 			return t
 		}
 	}
 	return nil
 }
 
-// fill gives a task the contents and the times of a request.
-func (m *model) fill(t *modelTask, q *pb.NewTask) {
-	t.NewTask = q
+// resetFrom sets a task's contents and times from a request, and clears its attempts and progress.
+func (m *model) resetFrom(t *modelTask, req *pb.NewTask) {
+	t.NewTask = req
 	t.created = m.now
-	t.due = m.now + q.Delay
+	t.due = m.now + req.Delay
 	t.expires = 0
-	t.used = 0
+	t.attemptsUsed = 0
 	t.retrying = false
-
 	t.percent = 0
-	if q.ExpiresIn != nil {
-		t.expires = m.now + *q.ExpiresIn
+
+	if req.ExpiresIn != nil {
+		t.expires = m.now + *req.ExpiresIn
 	}
 }
 
 // canReplace reports whether a request differs from a task only in what a replacement can change.
-func canReplace(t *modelTask, q *pb.NewTask) bool {
-	return t.Type == q.Type && t.Group == q.Group && t.FairnessKey == q.FairnessKey && maps.Equal(t.Requires, q.Requires) && t.needs == nil
+func canReplace(t *modelTask, req *pb.NewTask) bool {
+	return t.Type == req.Type && t.Group == req.Group && t.FairnessKey == req.FairnessKey && maps.Equal(t.Requires, req.Requires) && t.dependencies == nil
 }
 
-// enqueue adds a task. If the holder of its key keeps it from doing so, it returns that task, and whether it was replaced.
-func (m *model) enqueue(q *pb.NewTask) (holder *modelTask, replaced bool) {
-	switch holder = m.holder(q.UniqueKey); {
+// enqueue adds a task. If another task holds the unique key and no new task is added, enqueue returns that task and whether
+// the request replaced its contents.
+func (m *model) enqueue(req *pb.NewTask) (holder *modelTask, replaced bool) {
+	switch holder = m.keyHolder(req.UniqueKey); {
 	case holder == nil:
-	case !q.Replace || holder.ended != "" || !canReplace(holder, q):
+	case !req.Replace || holder.finalState != "" || !canReplace(holder, req):
 		return holder, false
 	case holder.leased:
 		holder.UniqueKey = ""
-		holder.outdated = true
+		holder.superseded = true
 	default:
-		m.fill(holder, q)
-		holder.chosen = holder.due
+		m.resetFrom(holder, req)
+		holder.requestedDue = holder.due
 		return holder, true
 	}
 
 	m.arrivals++
-	t := &modelTask{arrival: m.arrivals, heard: map[*modelTask]string{}}
-	m.fill(t, q)
+	t := &modelTask{arrival: m.arrivals, observedStates: map[*modelTask]string{}}
+	m.resetFrom(t, req)
 
-	for _, o := range m.tasks {
-		if slices.Contains(q.DependsOn, o.id) {
-			t.needs = append(t.needs, o)
+	for _, other := range m.tasks {
+		if slices.Contains(req.DependsOn, other.id) {
+			t.dependencies = append(t.dependencies, other)
 		}
 	}
 
@@ -135,24 +137,24 @@ func (m *model) enqueue(q *pb.NewTask) (holder *modelTask, replaced bool) {
 	return nil, false
 }
 
-// settle applies what follows from the time and from the end of other tasks.
+// settle expires overdue leases and tasks, and propagates the failures of dependencies.
 func (m *model) settle() {
-	unsuccessful := func(o *modelTask) bool { return o.ended != "" && o.ended != "completed" && !o.leased }
+	unsuccessful := func(d *modelTask) bool { return d.finalState != "" && d.finalState != "completed" && !d.leased }
 	for _, t := range m.tasks {
 		switch {
-		case !t.leased || t.until > m.now:
-		case t.received:
+		case !t.leased || t.leaseExpiry > m.now:
+		case t.viaSQS:
 			m.endReceive(t)
 		default:
 			m.fail(t, &pb.FailRequest{})
 		}
 
 		switch {
-		case t.ended != "" || t.leased:
+		case t.finalState != "" || t.leased:
 		case t.expires != 0 && t.expires <= m.now:
-			t.ended = "expired"
-		case slices.ContainsFunc(t.needs, unsuccessful):
-			t.ended = afterFailure(t.NewTask)
+			t.finalState = "expired"
+		case slices.ContainsFunc(t.dependencies, unsuccessful):
+			t.finalState = stateAfterFailedDependency(t.NewTask)
 		}
 	}
 }
@@ -169,13 +171,14 @@ func (m *model) admitsKey(key string) bool {
 	return key == "" || m.maxPerKey == 0 || running < m.maxPerKey
 }
 
-// candidates returns the tasks of which a worker gets one next, by fairness key: each key's oldest of the most urgent priority.
-func (m *model) candidates(q *pb.LeaseRequest) map[string]*modelTask {
+// candidates returns the tasks that may be leased next: among the ready tasks of the most urgent priority, the oldest one for
+// each fairness key.
+func (m *model) candidates(req *pb.LeaseRequest) map[string]*modelTask {
 	found := map[string]*modelTask{}
 	priority := uint32(math.MaxUint32)
 	for _, t := range m.tasks {
 		isAdmitted := m.admits("") && m.admits(t.Type) && m.admitsKey(t.FairnessKey)
-		if !suits(t.NewTask, q) || m.state(t) != "ready" || !isAdmitted || *t.Priority > priority {
+		if !matchesWorker(t.NewTask, req) || m.state(t) != "ready" || !isAdmitted || *t.Priority > priority {
 			continue
 		}
 		if *t.Priority < priority {
@@ -186,11 +189,11 @@ func (m *model) candidates(q *pb.LeaseRequest) map[string]*modelTask {
 	return found
 }
 
-// lease returns the tasks for a worker. The API leaves open which key begins, so the model follows the keys of the real response
-// as long as no key gets a second turn before another one has had its first.
-func (m *model) lease(q *pb.LeaseRequest, response []*pb.Task, received bool) (leased []*modelTask) {
+// lease returns the tasks for a worker. Fairness keys are served round-robin, but the API does not specify which key goes
+// first. The model therefore adopts the order of the real response as long as that order is a valid round-robin.
+func (m *model) lease(req *pb.LeaseRequest, response []*pb.Task, overSQS bool) (leased []*modelTask) {
 	turns := map[uint32]map[string]int{1: {}, 5: {}, 10: {}} // by priority
-	for candidates := m.candidates(q); len(candidates) > 0 && len(leased) < int(q.GetMax()); candidates = m.candidates(q) {
+	for candidates := m.candidates(req); len(candidates) > 0 && len(leased) < int(req.GetMax()); candidates = m.candidates(req) {
 		lastTurn := turns[*slices.Collect(maps.Values(candidates))[0].Priority]
 		key := slices.MinFunc(slices.Sorted(maps.Keys(candidates)), func(a, b string) int { return cmp.Compare(lastTurn[a], lastTurn[b]) })
 		if len(leased) < len(response) {
@@ -202,12 +205,12 @@ func (m *model) lease(q *pb.LeaseRequest, response []*pb.Task, received bool) (l
 		t := candidates[key]
 		t.fence++
 		t.leased = true
-		t.received = received
+		t.viaSQS = overSQS
 		t.percent = 0
 
-		t.length, t.timeout = q.GetLeaseSeconds(), m.now+cmp.Or(t.GetTimeout(), 24*3600)
-		if received {
-			t.timeout = max(t.timeout, m.now+t.length)
+		t.leaseSeconds, t.leaseDeadline = req.GetLeaseSeconds(), m.now+cmp.Or(t.GetTimeout(), 24*3600)
+		if overSQS {
+			t.leaseDeadline = max(t.leaseDeadline, m.now+t.leaseSeconds)
 		}
 
 		m.extend(t, 0)
@@ -220,78 +223,78 @@ func (m *model) lease(q *pb.LeaseRequest, response []*pb.Task, received bool) (l
 
 // endReceive ends a lease by the rules of SQS: without a backoff, and without the default for max_attempts.
 func (m *model) endReceive(t *modelTask) {
-	if t.leased = false; t.ended != "" {
+	if t.leased = false; t.finalState != "" {
 		return
 	}
 
 	t.due = m.now
-	t.used++
-	if (m.maxReceives > 0 && t.used >= m.maxReceives) || (t.MaxAttempts != nil && t.used >= *t.MaxAttempts) {
-		t.ended = "dead"
+	t.attemptsUsed++
+	if (m.maxReceives > 0 && t.attemptsUsed >= m.maxReceives) || (t.MaxAttempts != nil && t.attemptsUsed >= *t.MaxAttempts) {
+		t.finalState = "dead"
 	}
 
-	t.endIfOutdated()
+	t.cancelIfSuperseded()
 }
 
 // update changes the priority or the time of a task.
-func (m *model) update(t *modelTask, q *pb.UpdateTaskRequest) (ok bool) {
+func (m *model) update(t *modelTask, req *pb.UpdateTaskRequest) (ok bool) {
 	due := t.due
-	if q.Delay != nil {
-		due = m.now + *q.Delay
+	if req.Delay != nil {
+		due = m.now + *req.Delay
 	}
-	if t.leased || t.ended != "" || (due > m.now && t.expires != 0 && t.expires <= due) {
+	if t.leased || t.finalState != "" || (due > m.now && t.expires != 0 && t.expires <= due) {
 		return false
 	}
 
 	t.retrying = m.state(t) == "retrying"
-	if q.Delay != nil {
-		t.chosen = due
+	if req.Delay != nil {
+		t.requestedDue = due
 	}
 
-	t.due, t.Priority = due, cmp.Or(q.Priority, t.Priority)
+	t.due, t.Priority = due, cmp.Or(req.Priority, t.Priority)
 	return true
 }
 
 func (m *model) extend(t *modelTask, seconds float64) {
-	if t.ended == "" {
-		t.until = min(m.now+cmp.Or(seconds, t.length), t.timeout)
+	if t.finalState == "" {
+		t.leaseExpiry = min(m.now+cmp.Or(seconds, t.leaseSeconds), t.leaseDeadline)
 	}
 }
 
-func (m *model) complete(t *modelTask, q *pb.CompleteRequest) {
+func (m *model) complete(t *modelTask, req *pb.CompleteRequest) {
 	t.leased = false
-	t.ended = "completed"
-	t.result = q.Result
-	t.used++
+	t.finalState = "completed"
+	t.result = req.Result
+	t.attemptsUsed++
 	m.settle()
 
-	for _, next := range q.FollowUps {
+	for _, next := range req.FollowUps {
 		m.enqueue(next)
 	}
 }
 
-func (m *model) fail(t *modelTask, q *pb.FailRequest) {
-	if t.leased = false; t.ended != "" {
+func (m *model) fail(t *modelTask, req *pb.FailRequest) {
+	if t.leased = false; t.finalState != "" {
 		return
 	}
 
-	delay := min(*t.Backoff.Initial*math.Pow(2, float64(t.used)), *t.Backoff.Max)
-	if q.RetryAfter != nil {
-		delay = *q.RetryAfter
+	delay := min(*t.Backoff.Initial*math.Pow(2, float64(t.attemptsUsed)), *t.Backoff.Max)
+	if req.RetryAfter != nil {
+		delay = *req.RetryAfter
 	}
 
 	t.due = m.now + delay
 	t.retrying = true
-	if t.used++; q.Permanent || t.used >= cmp.Or(t.GetMaxAttempts(), 25) {
-		t.ended = "dead"
+	if t.attemptsUsed++; req.Permanent || t.attemptsUsed >= cmp.Or(t.GetMaxAttempts(), 25) {
+		t.finalState = "dead"
 	}
 
-	t.endIfOutdated()
+	t.cancelIfSuperseded()
 }
 
-func (t *modelTask) endIfOutdated() {
-	if t.outdated && (t.ended == "" || t.ended == "dead") {
-		t.ended = "cancelled"
+func (t *modelTask) cancelIfSuperseded() {
+	if t.superseded && (t.finalState == "" || t.finalState == "dead") {
+		t.finalState = "cancelled"
 	}
 }
 
@@ -299,37 +302,37 @@ func (m *model) release(t *modelTask, delay float64) {
 	t.leased = false
 	t.due = m.now + delay
 	t.retrying = false
-	t.endIfOutdated()
+	t.cancelIfSuperseded()
 }
 
 func (m *model) cancel(t *modelTask) (ok bool) {
-	for _, child := range m.tasks { // a task that continues keeps the outcome that let it go on
-		if slices.Contains(child.needs, t) && (t.ended == "failed" || t.ended == "skipped") {
-			child.heard[t] = t.ended
+	for _, child := range m.tasks { // with the policy "continue", a task keeps the outcome that unblocked it
+		if slices.Contains(child.dependencies, t) && (t.finalState == "failed" || t.finalState == "skipped") {
+			child.observedStates[t] = t.finalState
 		}
 	}
 
-	if t.ended == "" || t.ended == "failed" || t.ended == "skipped" {
-		t.ended = "cancelled"
+	if t.finalState == "" || t.finalState == "failed" || t.finalState == "skipped" {
+		t.finalState = "cancelled"
 	}
-	return t.ended == "cancelled"
+	return t.finalState == "cancelled"
 }
 
 func (m *model) retry(t *modelTask) (ok bool) {
-	if t.leased || t.withdrawn || t.outdated || t.ended == "completed" || (t.ended != "" && m.holder(t.UniqueKey) != nil) {
+	if t.leased || t.workflowCancelled || t.superseded || t.finalState == "completed" || (t.finalState != "" && m.keyHolder(t.UniqueKey) != nil) {
 		return false
 	}
-	if t.ended == "" || (t.fence > 0 && t.due != t.chosen) || t.due < m.now { // a task that ended before its time keeps that time
+	if t.finalState == "" || (t.fence > 0 && t.due != t.requestedDue) || t.due < m.now { // a task that ended before it was due keeps its due time
 		t.due = m.now
 	}
 
-	if t.ended != "" {
+	if t.finalState != "" {
 		m.arrivals++
-		t.ended = ""
-		t.used = 0
+		t.finalState = ""
+		t.attemptsUsed = 0
 		t.arrival = m.arrivals
-
 		t.percent = 0
+
 		if t.expires <= m.now {
 			t.expires = 0
 		}
@@ -342,21 +345,21 @@ func (m *model) delete(t *modelTask) (ok bool) {
 	if t.leased {
 		return false
 	}
-	t.ended = "deleted"
-	m.tasks = slices.DeleteFunc(m.tasks, func(o *modelTask) bool { return o == t })
+	t.finalState = "deleted"
+	m.tasks = slices.DeleteFunc(m.tasks, func(other *modelTask) bool { return other == t })
 	return true
 }
 
-// withdraw applies the cancellation of a task's workflow. It lasts, also for a task that has ended.
-func (m *model) withdraw(t *modelTask) {
-	t.withdrawn = t.ended != "completed"
-	t.ended = cmp.Or(t.ended, "cancelled")
+// cancelWorkflow applies the cancellation of a task's workflow. Afterwards the task cannot be retried, even if it had already ended.
+func (m *model) cancelWorkflow(t *modelTask) {
+	t.workflowCancelled = t.finalState != "completed"
+	t.finalState = cmp.Or(t.finalState, "cancelled")
 }
 
 // redrive retries the dead tasks whose deadline has not passed, and returns their number.
 func (m *model) redrive() (changed uint32) {
 	for _, t := range m.tasks {
-		if t.ended == "dead" && (t.expires == 0 || m.now < t.expires) && m.retry(t) {
+		if t.finalState == "dead" && (t.expires == 0 || m.now < t.expires) && m.retry(t) {
 			changed++
 		}
 	}

@@ -12,25 +12,25 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/types/queues"
 )
 
-const name = "queues"
+const typeName = "queues"
 
 // Followed is the key in models.Judged.Looked for the number of tasks.
 const Followed = "tasks followed from enqueue to their end"
 
-// Type returns the data type with a light load.
+// Type returns the data type with a light workload.
 func Type() models.Type { return InBatches(4) }
 
-// InBatches returns the data type with a load that enqueues and leases up to size tasks in one call.
+// InBatches returns the data type with a workload that enqueues and leases up to size tasks in one call.
 func InBatches(size int) models.Type {
-	newLoad := func() models.Load { return &load{batch: size} }
-	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: newLoad, Chaos: newLoad}
+	newLoad := func() models.Load { return &load{maxBatch: size} }
+	return models.Type{Name: typeName, ID: pb.TypeID, Machine: machine.Type, Sim: newLoad, Chaos: newLoad}
 }
 
-// gpu returns the labels that some tasks require.
-func gpu() map[string]string { return map[string]string{"gpu": "yes"} }
+// gpuLabels returns the labels that some tasks require.
+func gpuLabels() map[string]string { return map[string]string{"gpu": "yes"} }
 
-// suits reports whether a worker accepts the type of a task and has its required labels.
-func suits(t *pb.NewTask, worker *pb.LeaseRequest) bool {
+// matchesWorker reports whether a worker accepts the type of a task and has its required labels.
+func matchesWorker(t *pb.NewTask, worker *pb.LeaseRequest) bool {
 	for label, value := range t.Requires {
 		if worker.Labels[label] != value {
 			return false
@@ -39,8 +39,9 @@ func suits(t *pb.NewTask, worker *pb.LeaseRequest) bool {
 	return len(worker.Types) == 0 || slices.Contains(worker.Types, t.Type)
 }
 
-// afterFailure returns the state in which a task ends if a dependency is not completed, or "" if the task still runs.
-func afterFailure(t *pb.NewTask) string {
+// stateAfterFailedDependency returns the state in which a task ends if one of its dependencies ends without completing,
+// or "" if the task still runs.
+func stateAfterFailedDependency(t *pb.NewTask) string {
 	switch t.OnFailure {
 	case "continue":
 		return ""
@@ -50,16 +51,16 @@ func afterFailure(t *pb.NewTask) string {
 	return "failed"
 }
 
-// list returns all tasks of a queue, oldest first.
-func list(ctx context.Context, c pb.QueuesClient, queue string) (all []*pb.Task, err error) {
-	for q := (&pb.ListTasksRequest{Queue: queue, PageSize: 1000}); ; {
-		page, err := c.ListTasks(ctx, q)
+// listTasks returns all tasks of a queue, oldest first.
+func listTasks(ctx context.Context, c pb.QueuesClient, queue string) (all []*pb.Task, err error) {
+	for req := (&pb.ListTasksRequest{Queue: queue, PageSize: 1000}); ; {
+		page, err := c.ListTasks(ctx, req)
 		if err != nil {
 			return nil, err
 		}
 
 		all = append(all, page.Tasks...)
-		if q.PageToken = page.NextPageToken; q.PageToken == "" {
+		if req.PageToken = page.NextPageToken; req.PageToken == "" {
 			return all, nil
 		}
 	}

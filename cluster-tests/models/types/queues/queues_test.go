@@ -23,14 +23,14 @@ import (
 )
 
 // The requests pass through the service, so the model need not know the commands of the state machine.
-func TestAQueueBehavesLikeTheModel(t *testing.T) {
+func TestQueueMatchesModel(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		rapid.SyncTest(rt, func(rt *rapid.T) {
 			c := servetest.New(t, nil, service.Type)
 			defer c.Close()
 
 			p := &pair{
-				m:     model{paused: map[string]bool{}, maxRunning: map[string]uint32{}},
+				model: model{paused: map[string]bool{}, maxRunning: map[string]uint32{}},
 				tasks: pb.NewTasksClient(c.Conn), queues: pb.NewQueuesClient(c.Conn), workflows: pb.NewWorkflowsClient(c.Conn),
 				engine: service.EngineOf(c.Conn),
 			}
@@ -38,7 +38,7 @@ func TestAQueueBehavesLikeTheModel(t *testing.T) {
 			actions := map[string]func(*rapid.T){
 				"": p.compare, "enqueue": p.enqueue, "enqueue more": p.enqueue, "lease": p.lease, "lease more": p.lease,
 				"complete": p.complete, "fail": p.fail, "extend": p.extend, "release": p.release,
-				"manage": p.manage, "control": p.control, "sleep": p.sleep,
+				"manage": p.manage, "control": p.configure, "sleep": p.sleep,
 				"submit": p.submit, "cancel workflow": p.cancelWorkflow, "redrive": p.redrive,
 				"update": p.update, "progress": p.progress, "delete message": p.deleteMessage, "change visibility": p.changeVisibility,
 				"replace": p.replace,
@@ -52,25 +52,25 @@ func TestAQueueBehavesLikeTheModel(t *testing.T) {
 
 // pair sends the same requests to the queue "q" and to the model.
 type pair struct {
-	m         model
+	model     model
 	tasks     pb.TasksClient
 	queues    pb.QueuesClient
 	workflows pb.WorkflowsClient
 	engine    *service.Engine
 	serial    int
-	tickets   []ticket
+	leases    []grantedLease
 }
 
-// ticket is a lease that was granted at some time.
-type ticket struct {
+// grantedLease is a lease that the queue granted. It may have ended since.
+type grantedLease struct {
 	task  *modelTask
 	fence uint32
 	token string
 }
 
-func (k ticket) valid() bool { return k.task.leased && k.task.fence == k.fence }
+func (l grantedLease) valid() bool { return l.task.leased && l.task.fence == l.fence }
 
-func one[T any](t *rapid.T, label string, of ...T) T { return rapid.SampledFrom(of).Draw(t, label) }
+func oneOf[T any](t *rapid.T, label string, v ...T) T { return rapid.SampledFrom(v).Draw(t, label) }
 
 func must(t *rapid.T, err error) {
 	t.Helper()
@@ -81,100 +81,100 @@ func must(t *rapid.T, err error) {
 
 func (p *pair) newTask(t *rapid.T) *pb.NewTask {
 	p.serial++
-	q := &pb.NewTask{
-		Queue: "q", Payload: fmt.Append(nil, p.serial), Type: one(t, "type", "a", "b"), Priority: new(one[uint32](t, "priority", 5, 1, 10)),
-		Delay: one(t, "delay", 0, 0, 0, tick, 2), MaxAttempts: one(t, "attempts", nil, new(uint32(2)), new(uint32(1))), Timeout: one(t, "timeout", nil, nil, new(1.5)),
-		Backoff: &pb.Backoff{Initial: new(one(t, "backoff", 0, tick, 1)), Max: new(1.5), Jitter: new(0.0)},
-		Group:   one(t, "group", "", "g", "", "h"), UniqueKey: one(t, "key", "", "", "k", "l"),
-		Requires: one(t, "requires", nil, nil, nil, gpu()), FairnessKey: one(t, "fairness key", "", "ann", "bob"),
+	req := &pb.NewTask{
+		Queue: "q", Payload: fmt.Append(nil, p.serial), Type: oneOf(t, "type", "a", "b"), Priority: new(oneOf[uint32](t, "priority", 5, 1, 10)),
+		Delay: oneOf(t, "delay", 0, 0, 0, tick, 2), MaxAttempts: oneOf(t, "attempts", nil, new(uint32(2)), new(uint32(1))), Timeout: oneOf(t, "timeout", nil, nil, new(1.5)),
+		Backoff: &pb.Backoff{Initial: new(oneOf(t, "backoff", 0, tick, 1)), Max: new(1.5), Jitter: new(0.0)},
+		Group:   oneOf(t, "group", "", "g", "", "h"), UniqueKey: oneOf(t, "key", "", "", "k", "l"),
+		Requires: oneOf(t, "requires", nil, nil, nil, gpuLabels()), FairnessKey: oneOf(t, "fairness key", "", "ann", "bob"),
 	}
-	if q.UniqueKey != "" {
-		q.UniqueWindow = one(t, "window", 0, 2.5)
+	if req.UniqueKey != "" {
+		req.UniqueWindow = oneOf(t, "window", 0, 2.5)
 	}
 
-	switch extra := one(t, "extra", "", "", "", "expiry", "dependencies"); {
+	switch extra := oneOf(t, "extra", "", "", "", "expiry", "dependencies"); {
 	case extra == "expiry":
-		q.ExpiresIn = new(q.Delay + 1)
-	case extra == "dependencies" && len(p.m.tasks) > 0:
-		q.DependsOn, q.OnFailure = slices.Compact([]string{p.task(t).id, p.task(t).id}), one(t, "policy", "fail", "skip", "continue")
+		req.ExpiresIn = new(req.Delay + 1)
+	case extra == "dependencies" && len(p.model.tasks) > 0:
+		req.DependsOn, req.OnFailure = slices.Compact([]string{p.drawTask(t).id, p.drawTask(t).id}), oneOf(t, "policy", "fail", "skip", "continue")
 	}
 
-	q.Replace = q.UniqueKey != "" && q.DependsOn == nil && one(t, "replace", false, true)
-	return q
+	req.Replace = req.UniqueKey != "" && req.DependsOn == nil && oneOf(t, "replace", false, true)
+	return req
 }
 
-func (p *pair) task(t *rapid.T) *modelTask {
-	if len(p.m.tasks) == 0 {
+func (p *pair) drawTask(t *rapid.T) *modelTask {
+	if len(p.model.tasks) == 0 {
 		t.Skip("this step needs a task: draw another")
 	}
-	return p.m.tasks[rapid.IntRange(0, len(p.m.tasks)-1).Draw(t, "task")]
+	return p.model.tasks[rapid.IntRange(0, len(p.model.tasks)-1).Draw(t, "task")]
 }
 
-// ticket draws a lease. Recent ones are more likely.
-func (p *pair) ticket(t *rapid.T) ticket {
-	if len(p.tickets) == 0 {
+// drawLease draws a granted lease. Recent ones are more likely.
+func (p *pair) drawLease(t *rapid.T) grantedLease {
+	if len(p.leases) == 0 {
 		t.Skip("this step needs a lease: draw another")
 	}
-	return p.tickets[len(p.tickets)-rapid.IntRange(1, len(p.tickets)).Draw(t, "leases ago")]
+	return p.leases[len(p.leases)-rapid.IntRange(1, len(p.leases)).Draw(t, "leases ago")]
 }
 
 func (p *pair) enqueue(t *rapid.T) { p.send(t, p.newTask(t)) }
 
-// replace enqueues a task that is like an earlier one.
+// replace enqueues a task with Replace set and with the fields that a replacement must share with an existing task.
 func (p *pair) replace(t *rapid.T) {
-	old := p.task(t)
-	q := p.newTask(t)
-	q.Type = old.Type
-	q.Group = old.Group
-	q.FairnessKey = old.FairnessKey
-	q.Requires = old.Requires
-	q.UniqueKey = cmp.Or(old.UniqueKey, "k")
-	q.Replace = true
-	q.DependsOn = nil
-	p.send(t, q)
+	old := p.drawTask(t)
+	req := p.newTask(t)
+	req.Type = old.Type
+	req.Group = old.Group
+	req.FairnessKey = old.FairnessKey
+	req.Requires = old.Requires
+	req.UniqueKey = cmp.Or(old.UniqueKey, "k")
+	req.Replace = true
+	req.DependsOn = nil
+	p.send(t, req)
 }
 
-func (p *pair) send(t *rapid.T, q *pb.NewTask) {
-	r, err := p.tasks.EnqueueBatch(t.Context(), &pb.EnqueueBatchRequest{Queue: "q", Tasks: []*pb.NewTask{q}})
+func (p *pair) send(t *rapid.T, req *pb.NewTask) {
+	resp, err := p.tasks.EnqueueBatch(t.Context(), &pb.EnqueueBatchRequest{Queue: "q", Tasks: []*pb.NewTask{req}})
 	must(t, err)
-	got := r.Results[0]
+	got := resp.Results[0]
 	var ok bool
 
-	switch holder, replaced := p.m.enqueue(q); {
+	switch holder, replaced := p.model.enqueue(req); {
 	case holder == nil:
 		ok = got.TaskId != "" && !got.Replaced
 	case replaced:
 		ok = got.TaskId == holder.id && got.Replaced
-	case q.Replace && holder.ended == "":
+	case req.Replace && holder.finalState == "":
 		ok = strings.Contains(got.Error, "cannot replace task "+holder.id)
 	default:
 		ok = got.TaskId == "" && got.DuplicateOf == holder.id
 	}
 
 	if !ok {
-		t.Fatalf("got {%v}, but the holder of the key is %v", got, p.m.holder(q.UniqueKey))
+		t.Fatalf("got {%v}, but the holder of the key is %v", got, p.model.keyHolder(req.UniqueKey))
 	}
 }
 
 // submit enqueues a workflow of one task, whose id is the task's payload.
 func (p *pair) submit(t *rapid.T) {
-	q := p.newTask(t)
-	q.Name = "only"
-	q.UniqueKey = ""
-	q.UniqueWindow = 0
-	q.DependsOn = nil
-	q.ExpiresIn = nil
-	q.Delay = 0
-	q.Replace = false
+	req := p.newTask(t)
+	req.Name = "only"
+	req.UniqueKey = ""
+	req.UniqueWindow = 0
+	req.DependsOn = nil
+	req.ExpiresIn = nil
+	req.Delay = 0
+	req.Replace = false
 	begin := time.Now()
-	_, err := p.workflows.Submit(t.Context(), &pb.SubmitRequest{WorkflowId: string(q.Payload), Tasks: []*pb.NewTask{q}})
+	_, err := p.workflows.Submit(t.Context(), &pb.SubmitRequest{WorkflowId: string(req.Payload), Tasks: []*pb.NewTask{req}})
 	must(t, err)
-	p.m.enqueue(q)
+	p.model.enqueue(req)
 	p.finishTick(begin)
 }
 
 func (p *pair) cancelWorkflow(t *rapid.T) {
-	task := p.task(t)
+	task := p.drawTask(t)
 	begin := time.Now()
 	if task.Name == "" {
 		t.Skip("this step needs a task of a workflow: draw another")
@@ -182,72 +182,72 @@ func (p *pair) cancelWorkflow(t *rapid.T) {
 
 	_, err := p.workflows.CancelWorkflow(t.Context(), &pb.WorkflowRequest{WorkflowId: string(task.Payload)})
 	must(t, err)
-	p.m.withdraw(task)
+	p.model.cancelWorkflow(task)
 	p.finishTick(begin)
 }
 
-// finishTick returns to the grid of the model's clock after a call that has waited for the outbox.
+// finishTick sleeps until one tick after begin. It realigns real and model time after a call that waited for the outbox.
 func (p *pair) finishTick(begin time.Time) {
-	p.m.settle()
+	p.model.settle()
 	time.Sleep(time.Duration(tick*float64(time.Second)) - time.Since(begin))
-	p.m.now += tick
+	p.model.now += tick
 }
 
 func (p *pair) redrive(t *rapid.T) {
-	if p.m.count(func(o *modelTask) bool { return o.needs != nil }) > 0 {
+	if p.model.count(func(o *modelTask) bool { return o.dependencies != nil }) > 0 {
 		t.Skip("the model does not revive dependent tasks: draw another step")
 	}
 
 	job, err := p.queues.Redrive(t.Context(), &pb.JobRequest{Queue: "q"})
 	must(t, err)
-	if want := p.m.redrive(); job.Changed != want {
+	if want := p.model.redrive(); job.Changed != want {
 		t.Fatalf("got {%v}, want %d changed tasks", job, want)
 	}
 }
 
 func (p *pair) lease(t *rapid.T) {
-	q := &pb.LeaseRequest{
-		Queue: "q", Max: new(one[uint32](t, "max", 1, 2, 10)), LeaseSeconds: new(one(t, "seconds", 1, 2.5)),
-		Types: one(t, "types", nil, nil, []string{"a"}, []string{"b", "a"}), Labels: one(t, "labels", nil, gpu()),
+	req := &pb.LeaseRequest{
+		Queue: "q", Max: new(oneOf[uint32](t, "max", 1, 2, 10)), LeaseSeconds: new(oneOf(t, "seconds", 1, 2.5)),
+		Types: oneOf(t, "types", nil, nil, []string{"a"}, []string{"b", "a"}), Labels: oneOf(t, "labels", nil, gpuLabels()),
 	}
 
-	waited, err := p.tasks.Wait(t.Context(), q)
+	waited, err := p.tasks.Wait(t.Context(), req)
 	must(t, err)
-	var r *pb.LeaseResponse
+	var resp *pb.LeaseResponse
 
-	received := one(t, "over SQS", false, true)
-	if received {
-		r, err = p.engine.Receive(t.Context(), q)
+	viaSQS := oneOf(t, "over SQS", false, true)
+	if viaSQS {
+		resp, err = p.engine.Receive(t.Context(), req)
 	} else {
-		r, err = p.tasks.Lease(t.Context(), q)
+		resp, err = p.tasks.Lease(t.Context(), req)
 	}
 
 	must(t, err)
-	want := p.m.lease(q, r.Tasks, received)
-	if len(r.Tasks) != len(want) || len(waited.Queues) != min(1, len(want)) {
-		t.Fatalf("Wait returned %q and Lease %v, want %v", waited.Queues, r.Tasks, want)
+	want := p.model.lease(req, resp.Tasks, viaSQS)
+	if len(resp.Tasks) != len(want) || len(waited.Queues) != min(1, len(want)) {
+		t.Fatalf("Wait returned %q and Lease %v, want %v", waited.Queues, resp.Tasks, want)
 	}
 
-	for i, got := range r.Tasks {
+	for i, got := range resp.Tasks {
 		w := want[i]
-		p.same(t, got, w)
-		if got.LeaseSeconds != w.until-p.m.now || len(got.Dependencies) != len(w.needs) {
-			t.Fatalf("got {%v}, want a lease of %v s and %d dependencies", got, w.until-p.m.now, len(w.needs))
+		p.requireSameTask(t, got, w)
+		if got.LeaseSeconds != w.leaseExpiry-p.model.now || len(got.Dependencies) != len(w.dependencies) {
+			t.Fatalf("got {%v}, want a lease of %v s and %d dependencies", got, w.leaseExpiry-p.model.now, len(w.dependencies))
 		}
 
 		for _, d := range got.Dependencies {
-			if !slices.ContainsFunc(w.needs, func(o *modelTask) bool {
-				return o.id == d.TaskId && cmp.Or(w.heard[o], o.ended) == d.State && bytes.Equal(o.result, d.Result)
+			if !slices.ContainsFunc(w.dependencies, func(o *modelTask) bool {
+				return o.id == d.TaskId && cmp.Or(w.observedStates[o], o.finalState) == d.State && bytes.Equal(o.result, d.Result)
 			}) {
 				t.Fatalf("the model has no dependency {%v}", d)
 			}
 		}
-		p.tickets = append(p.tickets, ticket{w, w.fence, got.LeaseToken})
+		p.leases = append(p.leases, grantedLease{w, w.fence, got.LeaseToken})
 	}
 }
 
-// accepted checks the error of a call with a lease token, and returns want.
-func accepted(t *rapid.T, err error, want bool) bool {
+// requireTokenAccepted requires err to be nil if want is set, and a lost-lease error otherwise. It returns want.
+func requireTokenAccepted(t *rapid.T, err error, want bool) bool {
 	t.Helper()
 	if want {
 		must(t, err)
@@ -258,159 +258,159 @@ func accepted(t *rapid.T, err error, want bool) bool {
 }
 
 func (p *pair) complete(t *rapid.T) {
-	k := p.ticket(t)
-	q := &pb.CompleteRequest{TaskId: k.task.id, LeaseToken: k.token, Result: fmt.Append(nil, p.serial)}
-	if one(t, "follow-up", false, true) {
-		q.FollowUps = append(q.FollowUps, p.newTask(t))
+	granted := p.drawLease(t)
+	req := &pb.CompleteRequest{TaskId: granted.task.id, LeaseToken: granted.token, Result: fmt.Append(nil, p.serial)}
+	if oneOf(t, "follow-up", false, true) {
+		req.FollowUps = append(req.FollowUps, p.newTask(t))
 	}
 
-	repeated := k.task.ended == "completed" && k.task.fence == k.fence
-	r, err := p.tasks.Complete(t.Context(), q)
-	if accepted(t, err, repeated || (k.valid() && k.task.ended == "")) && !repeated {
-		p.m.complete(k.task, q)
-	} else if k.valid() { // it was cancelled, and its worker has stopped
-		k.task.leased = false
+	repeated := granted.task.finalState == "completed" && granted.task.fence == granted.fence
+	resp, err := p.tasks.Complete(t.Context(), req)
+	if requireTokenAccepted(t, err, repeated || (granted.valid() && granted.task.finalState == "")) && !repeated {
+		p.model.complete(granted.task, req)
+	} else if granted.valid() { // it was cancelled, and its worker has stopped
+		granted.task.leased = false
 	}
 
-	if r.GetRepeated() != repeated {
-		t.Fatalf("got {%v}, want repeated = %v", r, repeated)
+	if resp.GetRepeated() != repeated {
+		t.Fatalf("got {%v}, want repeated = %v", resp, repeated)
 	}
 }
 
 func (p *pair) fail(t *rapid.T) {
-	k := p.ticket(t)
-	q := &pb.FailRequest{TaskId: k.task.id, LeaseToken: k.token, Permanent: one(t, "permanent", false, false, true), RetryAfter: one(t, "after", nil, nil, new(2.0))}
-	if _, err := p.tasks.Fail(t.Context(), q); accepted(t, err, k.valid()) {
-		p.m.fail(k.task, q)
+	granted := p.drawLease(t)
+	req := &pb.FailRequest{TaskId: granted.task.id, LeaseToken: granted.token, Permanent: oneOf(t, "permanent", false, false, true), RetryAfter: oneOf(t, "after", nil, nil, new(2.0))}
+	if _, err := p.tasks.Fail(t.Context(), req); requireTokenAccepted(t, err, granted.valid()) {
+		p.model.fail(granted.task, req)
 	}
 }
 
 func (p *pair) extend(t *rapid.T) {
-	k := p.ticket(t)
-	seconds := one(t, "seconds", nil, new(1.0), new(3.0))
-	r, err := p.tasks.Extend(t.Context(), &pb.ExtendRequest{TaskId: k.task.id, LeaseToken: k.token, LeaseSeconds: seconds})
-	if !accepted(t, err, k.valid()) {
+	granted := p.drawLease(t)
+	seconds := oneOf(t, "seconds", nil, new(1.0), new(3.0))
+	resp, err := p.tasks.Extend(t.Context(), &pb.ExtendRequest{TaskId: granted.task.id, LeaseToken: granted.token, LeaseSeconds: seconds})
+	if !requireTokenAccepted(t, err, granted.valid()) {
 		return
 	}
 
-	p.m.extend(k.task, *cmp.Or(seconds, new(0.0)))
-	if left := k.task.until - p.m.now; r.Cancelled != (k.task.ended != "") || (!r.Cancelled && r.LeaseSeconds != left) {
-		t.Fatalf("got {%v}, want %v s for a task that is %s", r, left, p.m.state(k.task))
+	p.model.extend(granted.task, *cmp.Or(seconds, new(0.0)))
+	if left := granted.task.leaseExpiry - p.model.now; resp.Cancelled != (granted.task.finalState != "") || (!resp.Cancelled && resp.LeaseSeconds != left) {
+		t.Fatalf("got {%v}, want %v s for a task that is %s", resp, left, p.model.state(granted.task))
 	}
 }
 
 func (p *pair) release(t *rapid.T) {
-	k := p.ticket(t)
-	delay := one(t, "delay", 0, 1.0)
-	if _, err := p.tasks.Release(t.Context(), &pb.ReleaseRequest{TaskId: k.task.id, LeaseToken: k.token, Delay: delay}); accepted(t, err, k.valid()) {
-		p.m.release(k.task, delay)
+	granted := p.drawLease(t)
+	delay := oneOf(t, "delay", 0, 1.0)
+	if _, err := p.tasks.Release(t.Context(), &pb.ReleaseRequest{TaskId: granted.task.id, LeaseToken: granted.token, Delay: delay}); requireTokenAccepted(t, err, granted.valid()) {
+		p.model.release(granted.task, delay)
 	}
 }
 
 func (p *pair) progress(t *rapid.T) {
-	k := p.ticket(t)
-	percent := one(t, "percent", 10.0, 90.0)
-	if _, err := p.tasks.ReportProgress(t.Context(), &pb.ProgressRequest{TaskId: k.task.id, LeaseToken: k.token, Percent: &percent}); accepted(t, err, k.valid()) {
-		k.task.percent = percent
+	granted := p.drawLease(t)
+	percent := oneOf(t, "percent", 10.0, 90.0)
+	if _, err := p.tasks.ReportProgress(t.Context(), &pb.ProgressRequest{TaskId: granted.task.id, LeaseToken: granted.token, Percent: &percent}); requireTokenAccepted(t, err, granted.valid()) {
+		granted.task.percent = percent
 	}
 }
 
 func (p *pair) update(t *rapid.T) {
-	task := p.task(t)
-	q := &pb.UpdateTaskRequest{TaskId: task.id, Delay: one(t, "delay", nil, new(0.0), new(1.0))}
-	if q.Delay == nil || one(t, "also the priority", false, true) {
-		q.Priority = new(one[uint32](t, "priority", 5, 1, 10))
+	task := p.drawTask(t)
+	req := &pb.UpdateTaskRequest{TaskId: task.id, Delay: oneOf(t, "delay", nil, new(0.0), new(1.0))}
+	if req.Delay == nil || oneOf(t, "also the priority", false, true) {
+		req.Priority = new(oneOf[uint32](t, "priority", 5, 1, 10))
 	}
 
-	before := p.m.state(task)
-	if _, err := p.tasks.UpdateTask(t.Context(), q); p.m.update(task, q) != (err == nil) {
+	before := p.model.state(task)
+	if _, err := p.tasks.UpdateTask(t.Context(), req); p.model.update(task, req) != (err == nil) {
 		t.Fatalf("for a task that is %s: got the error %v", before, err)
 	}
 }
 
 // changeMessage sends what DeleteMessage or ChangeMessageVisibility of SQS sends, and checks whether it succeeds.
-func (p *pair) changeMessage(t *rapid.T, k ticket, visibilityMs *int64, want bool) bool {
-	r := &state.SQSOutcomes{}
-	command := &state.SQSChanges{Queue: "q", Changes: []*state.SQSChanges_Change{{Token: service.ParseToken(k.token), VisibilityMs: visibilityMs}}}
-	must(t, p.engine.Do(t.Context(), routing.Slot("q"), machine.OpSQSChange, command, r))
-	if (r.Outcomes[0] == state.SQSOutcomes_DONE) != want {
-		t.Fatalf("for a task that is %s: got %v, want success = %v", p.m.state(k.task), r.Outcomes[0], want)
+func (p *pair) changeMessage(t *rapid.T, granted grantedLease, visibilityMs *int64, want bool) bool {
+	resp := &state.SQSOutcomes{}
+	command := &state.SQSChanges{Queue: "q", Changes: []*state.SQSChanges_Change{{Token: service.ParseToken(granted.token), VisibilityMs: visibilityMs}}}
+	must(t, p.engine.Do(t.Context(), routing.Slot("q"), machine.OpSQSChange, command, resp))
+	if (resp.Outcomes[0] == state.SQSOutcomes_DONE) != want {
+		t.Fatalf("for a task that is %s: got %v, want success = %v", p.model.state(granted.task), resp.Outcomes[0], want)
 	}
 	return want
 }
 
 func (p *pair) deleteMessage(t *rapid.T) {
-	k := p.ticket(t)
-	task, isLatest := k.task, k.task.fence == k.fence
-	isGone := task.ended == "completed" || task.ended == "deleted" || (isLatest && (task.ended == "cancelled" || task.ended == "expired"))
-	completes := isLatest && task.ended == "" && (task.leased || (task.received && p.m.state(task) != "waiting"))
-	p.changeMessage(t, k, nil, isGone || completes)
+	granted := p.drawLease(t)
+	task, isLatest := granted.task, granted.task.fence == granted.fence
+	isGone := task.finalState == "completed" || task.finalState == "deleted" || (isLatest && (task.finalState == "cancelled" || task.finalState == "expired"))
+	completes := isLatest && task.finalState == "" && (task.leased || (task.viaSQS && p.model.state(task) != "waiting"))
+	p.changeMessage(t, granted, nil, isGone || completes)
 
 	switch {
 	case completes && task.leased:
-		p.m.complete(task, &pb.CompleteRequest{})
+		p.model.complete(task, &pb.CompleteRequest{})
 	case completes: // after its visibility timeout, which has used up the attempt
-		task.used = max(task.used, 1) - 1
-		p.m.complete(task, &pb.CompleteRequest{})
+		task.attemptsUsed = max(task.attemptsUsed, 1) - 1
+		p.model.complete(task, &pb.CompleteRequest{})
 	case isLatest:
 		task.leased = false
 	}
 }
 
 func (p *pair) changeVisibility(t *rapid.T) {
-	k := p.ticket(t)
-	seconds := one(t, "seconds", 0, 1.0, 3.0)
-	fits := seconds == 0 || (k.task.ended == "" && p.m.now+seconds <= k.task.timeout)
+	granted := p.drawLease(t)
+	seconds := oneOf(t, "seconds", 0, 1.0, 3.0)
+	fits := seconds == 0 || (granted.task.finalState == "" && p.model.now+seconds <= granted.task.leaseDeadline)
 	switch {
-	case !p.changeMessage(t, k, new(int64(seconds*1000)), k.valid() && fits):
+	case !p.changeMessage(t, granted, new(int64(seconds*1000)), granted.valid() && fits):
 	case seconds == 0:
-		p.m.endReceive(k.task)
+		p.model.endReceive(granted.task)
 	default:
-		p.m.extend(k.task, seconds)
+		p.model.extend(granted.task, seconds)
 	}
 }
 
-// manage cancels, retries or deletes a task. The model does not cover the last two for tasks that take part in
-// dependencies.
+// manage cancels, retries or deletes a task. A task that has or is a dependency is only cancelled, because the model
+// does not cover the other two operations for such tasks.
 func (p *pair) manage(t *rapid.T) {
-	task := p.task(t)
+	task := p.drawTask(t)
 	call := p.tasks.Cancel
+	apply := p.model.cancel
 
-	apply := p.m.cancel
-	if task.needs == nil && p.m.count(func(o *modelTask) bool { return slices.Contains(o.needs, task) }) == 0 {
-		switch one(t, "verb", "retry", "cancel", "delete") {
+	if task.dependencies == nil && p.model.count(func(o *modelTask) bool { return slices.Contains(o.dependencies, task) }) == 0 {
+		switch oneOf(t, "verb", "retry", "cancel", "delete") {
 		case "retry":
 			call = p.tasks.Retry
-			apply = p.m.retry
+			apply = p.model.retry
 		case "delete":
 			call = p.tasks.DeleteTask
-			apply = p.m.delete
+			apply = p.model.delete
 		}
 	}
 
-	before := p.m.state(task)
-	r, err := call(t.Context(), &pb.TaskRequest{TaskId: task.id})
-	if ok := apply(task); ok != (err == nil) || (ok && r.State != p.m.state(task)) {
-		t.Fatalf("for a task that is %s: got {%v}, %v; want %s, success = %v", before, r, err, p.m.state(task), ok)
+	before := p.model.state(task)
+	resp, err := call(t.Context(), &pb.TaskRequest{TaskId: task.id})
+	if ok := apply(task); ok != (err == nil) || (ok && resp.State != p.model.state(task)) {
+		t.Fatalf("for a task that is %s: got {%v}, %v; want %s, success = %v", before, resp, err, p.model.state(task), ok)
 	}
 }
 
-// control sets the pause and max_running of the queue or of a type, and the other limits of the queue.
-func (p *pair) control(t *rapid.T) {
-	typ := one(t, "type", "a", "")
-	paused := one(t, "paused", false, false, false, true)
-	most := one[uint32](t, "max running", 0, 1, 2)
-	p.m.paused[typ], p.m.maxRunning[typ] = paused, most
+// configure pauses or resumes the queue or one task type and sets its max_running. It also sets the queue's other limits.
+func (p *pair) configure(t *rapid.T) {
+	typ := oneOf(t, "type", "a", "")
+	paused := oneOf(t, "paused", false, false, false, true)
+	maxRunning := oneOf[uint32](t, "max running", 0, 1, 2)
+	p.model.paused[typ], p.model.maxRunning[typ] = paused, maxRunning
 
-	q := &pb.ConfigureRequest{Queue: "q", MaxRunning: &most}
+	req := &pb.ConfigureRequest{Queue: "q", MaxRunning: &maxRunning}
 	if typ != "" {
-		q = &pb.ConfigureRequest{Queue: "q", MaxRunningByType: map[string]uint32{typ: most}}
+		req = &pb.ConfigureRequest{Queue: "q", MaxRunningByType: map[string]uint32{typ: maxRunning}}
 	}
 
-	p.m.maxPerKey, p.m.maxReceives = one[uint32](t, "max per key", 0, 1, 2), one[uint32](t, "max receives", 0, 2)
-	q.MaxRunningPerKey = &p.m.maxPerKey
-	q.Sqs = &pb.SQSSettings{MaxReceives: &p.m.maxReceives}
-	_, err := p.queues.Configure(t.Context(), proto.CloneOf(q))
+	p.model.maxPerKey, p.model.maxReceives = oneOf[uint32](t, "max per key", 0, 1, 2), oneOf[uint32](t, "max receives", 0, 2)
+	req.MaxRunningPerKey = &p.model.maxPerKey
+	req.Sqs = &pb.SQSSettings{MaxReceives: &p.model.maxReceives}
+	_, err := p.queues.Configure(t.Context(), proto.CloneOf(req))
 	must(t, err)
 
 	call := p.queues.Resume
@@ -423,21 +423,21 @@ func (p *pair) control(t *rapid.T) {
 }
 
 func (p *pair) sleep(t *rapid.T) {
-	for range one(t, "ticks", 1, 2, 5) {
+	for range oneOf(t, "ticks", 1, 2, 5) {
 		time.Sleep(time.Duration(tick * float64(time.Second)))
-		p.m.now += tick
-		p.m.settle()
+		p.model.now += tick
+		p.model.settle()
 	}
 }
 
-func (p *pair) same(t *rapid.T, got *pb.Task, want *modelTask) {
+func (p *pair) requireSameTask(t *rapid.T, got *pb.Task, want *modelTask) {
 	t.Helper()
 	if got.Priority != *want.Priority || got.Progress.GetPercent() != want.percent {
 		t.Fatalf("got {%v}, want priority %d and %v percent", got, *want.Priority, want.percent)
 	}
 
-	wantState := p.m.state(want)
-	attempt := want.used
+	wantState := p.model.state(want)
+	attempt := want.attemptsUsed
 	if wantState == "running" {
 		attempt++
 	}
@@ -446,33 +446,33 @@ func (p *pair) same(t *rapid.T, got *pb.Task, want *modelTask) {
 	}
 }
 
-// compare compares all tasks and the statistics, and gives the model the ids of new tasks.
+// compare checks all tasks and the queue depth against the model, and copies the IDs of new tasks into the model.
 func (p *pair) compare(t *rapid.T) {
-	p.m.settle()
+	p.model.settle()
 	_, err := p.queues.GetQueue(t.Context(), &pb.QueueRequest{Queue: "q"}) // fires the timers that are due
 	must(t, err)
 	synctest.Wait() // for the outbox
 
-	all, err := list(t.Context(), p.queues, "q")
+	all, err := listTasks(t.Context(), p.queues, "q")
 	must(t, err)
-	if len(all) != len(p.m.tasks) {
-		t.Fatalf("got the tasks %v, want %v", all, p.m.tasks)
+	if len(all) != len(p.model.tasks) {
+		t.Fatalf("got the tasks %v, want %v", all, p.model.tasks)
 	}
 
 	depth := make(map[protoreflect.Name]uint64)
 	for i, got := range all {
-		p.same(t, got, p.m.tasks[i])
-		p.m.tasks[i].id = got.TaskId
+		p.requireSameTask(t, got, p.model.tasks[i])
+		p.model.tasks[i].id = got.TaskId
 		depth[protoreflect.Name(got.State)]++
 	}
 
-	q, err := p.queues.GetQueue(t.Context(), &pb.QueueRequest{Queue: "q"})
+	req, err := p.queues.GetQueue(t.Context(), &pb.QueueRequest{Queue: "q"})
 	must(t, err)
 
-	counts := q.Depth.ProtoReflect()
+	counts := req.Depth.ProtoReflect()
 	for i := range counts.Descriptor().Fields().Len() {
 		if f := counts.Descriptor().Fields().Get(i); counts.Get(f).Uint() != depth[f.Name()] {
-			t.Fatalf("got the depth {%v}, want %v", q.Depth, depth)
+			t.Fatalf("got the depth {%v}, want %v", req.Depth, depth)
 		}
 	}
 }

@@ -16,8 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
-// presented parses an access or a refresh token.
-func presented(text string) (k sessions.Key, h sessions.Hash, err error) {
+// parseToken parses an access token or a refresh token, and returns its session's key and the hash of its secret.
+func parseToken(text string) (k sessions.Key, h sessions.Hash, err error) {
 	t, err := parseAccess(text)
 	if err != nil {
 		t, err = sessiontoken.Parse(text, sessiontoken.Refresh, sessiontoken.Cluster{})
@@ -39,71 +39,71 @@ func userKeyOf(user string) sessions.UserKey {
 	return sessions.NewUserKey(routing.Slot(user), user)
 }
 
-// Observe implements models.Observer: the log has the contents of saved sessions encrypted, the request has them as
-// text.
+// Observe implements models.Observer. The log holds saved sessions only as ciphertext, so Observe records the plaintext from
+// the client's request.
 func (s *model) Observe(op *history.Op, done []models.Execution) {
-	var q sessions.SaveRequest
-	if in := op.Input.(Op); in.Kind == KindSave && q.Decode(done[0].Call.Body) == nil {
-		s.values[string(q.Sealed)] = in.Value
+	var req sessions.SaveRequest
+	if in := op.Input.(Op); in.Kind == KindSave && req.Decode(done[0].Call.Body) == nil {
+		s.plaintexts[string(req.Sealed)] = in.Value
 	}
 }
 
 // Query implements models.Model.
 func (s *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 	in := op.Input.(Op)
-	var r result
+	var res result
 
 	switch in.Kind {
 	case KindValidate:
-		k, h, err := presented(in.Token)
+		k, h, err := parseToken(in.Token)
 		if err != nil {
 			return fsm.Result{}, false
 		}
 
-		l := s.all[k]
-		i := &sessions.Info{Verdict: l.told(h, now)}
-		if i.Verdict != sessions.UnknownToken && i.Verdict != sessions.RotatedAway {
-			i.Session = k
-			i.Reason = l.ended
+		sess := s.sessionsByKey[k]
+		info := &sessions.Info{Verdict: sess.verdict(h, now)}
+		if info.Verdict != sessions.UnknownToken && info.Verdict != sessions.RotatedAway {
+			info.Session = k
+			info.Reason = sess.endReason
 		}
 
-		if i.Verdict == sessions.Valid {
-			i.Until = l.tokenEnd(h)
-			i.Version = l.version
+		if info.Verdict == sessions.Valid {
+			info.Until = sess.tokenEnd(h)
+			info.Version = sess.version
 		}
-		r = i
+		res = info
 	case KindList:
 		list := &sessions.Infos{}
 		if u := s.users[userKeyOf(in.User)]; u != nil {
-			for _, l := range u.live {
-				if l.over(now) == 0 {
-					list.List = append(list.List, sessions.Info{Session: l.key})
+			for _, sess := range u.live {
+				if sess.expiryReason(now) == 0 {
+					list.List = append(list.List, sessions.Info{Session: sess.key})
 				}
 			}
 		}
-		r = list
+		res = list
 	case KindGet:
-		i, err := s.about(in.Session, now)
+		info, err := s.sessionInfo(in.Session, now)
 		if err != nil {
 			return fsm.Result{}, false
 		}
-		r = i
+		res = info
 	case KindHistory:
 		list := &sessions.Infos{}
 		if u := s.users[userKeyOf(in.User)]; u != nil {
-			for _, l := range u.past {
-				list.List = append(list.List, sessions.Info{Session: l.key, Reason: l.ended})
+			for _, sess := range u.past {
+				list.List = append(list.List, sessions.Info{Session: sess.key, Reason: sess.endReason})
 			}
 
-			for _, l := range u.live {
-				if why := l.over(now); why != 0 {
-					list.List = append(list.List, sessions.Info{Session: l.key, Reason: why})
+			for _, sess := range u.live {
+				if why := sess.expiryReason(now); why != 0 {
+					list.List = append(list.List, sessions.Info{Session: sess.key, Reason: why})
 				}
 			}
 		}
 
 		slices.SortFunc(list.List, func(a, b sessions.Info) int { return cmp.Compare(a.Session.Number, b.Session.Number) })
-		r = list
+		res = list
 	case KindFind:
 		h := savedHash(in.Token)
 		found := &sessions.Saved{Token: h}
@@ -111,43 +111,43 @@ func (s *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 		if kept := s.saved[h]; kept != nil && !kept.dropped && kept.until > now {
 			found.Found = true
 			found.Until = kept.until
-			found.Sealed = []byte(s.values[string(kept.ciphertext)])
+			found.Sealed = []byte(s.plaintexts[string(kept.ciphertext)])
 		}
-		r = found
+		res = found
 	default:
 		return fsm.Result{}, false
 	}
 
-	return fsm.Result{Body: r.Append(nil)}, true
+	return fsm.Result{Body: res.Append(nil)}, true
 }
 
-// about returns what is known of the session with an id.
-func (s *model) about(id string, now fsm.Time) (*sessions.Info, error) {
-	named, err := sessiontoken.ParseID(id)
+// sessionInfo returns the expected result of reading the session with the given ID.
+func (s *model) sessionInfo(id string, now fsm.Time) (*sessions.Info, error) {
+	parsed, err := sessiontoken.ParseID(id)
 	if err != nil {
 		return nil, err
 	}
 
-	i := &sessions.Info{Session: sessions.DecodeKey(named[:]), Verdict: sessions.UnknownToken}
-	switch l := s.all[i.Session]; {
-	case l == nil || (l.ended != 0 && !l.remembered):
-	case l.ended != 0:
-		i.Verdict = sessions.Ended
-		i.Reason = l.ended
-		i.Until = l.endedAt
-	case l.over(now) != 0:
-		i.Verdict, i.Reason, i.Until = sessions.Ended, l.over(now), l.end()
+	info := &sessions.Info{Session: sessions.DecodeKey(parsed[:]), Verdict: sessions.UnknownToken}
+	switch sess := s.sessionsByKey[info.Session]; {
+	case sess == nil || (sess.endReason != 0 && !sess.inHistory):
+	case sess.endReason != 0:
+		info.Verdict = sessions.Ended
+		info.Reason = sess.endReason
+		info.Until = sess.endedAt
+	case sess.expiryReason(now) != 0:
+		info.Verdict, info.Reason, info.Until = sessions.Ended, sess.expiryReason(now), sess.expiry()
 	default:
-		i.Verdict, i.Until, i.Version = sessions.Valid, l.accessEnd(), l.version
+		info.Verdict, info.Until, info.Version = sessions.Valid, sess.accessEnd(), sess.version
 	}
 
-	return i, nil
+	return info, nil
 }
 
-// hasDevice reports whether a session began on the device of this name. Shards store only a hash of the name.
+// hasDevice reports whether a session was created on the named device. Shards store only a hash of the name.
 func (s *model) hasDevice(k sessions.Key, name string) bool {
-	l := s.all[k]
-	return l != nil && l.device == hashOfName(name)
+	sess := s.sessionsByKey[k]
+	return sess != nil && sess.device == hashOfName(name)
 }
 
 func hashOfName(name string) uint64 {
@@ -158,8 +158,8 @@ func hashOfName(name string) uint64 {
 	return max(binary.BigEndian.Uint64(sum[:]), 1)
 }
 
-// verdicts are the reasons in responses, by verdict.
-var verdicts = map[sessions.Verdict]string{
+// reasonByVerdict maps the state machine's verdicts to the reasons that clients see.
+var reasonByVerdict = map[sessions.Verdict]string{
 	sessions.Valid: "", sessions.UnknownToken: "unknown", sessions.Ended: reasonEnded, sessions.IdleTooLong: "idle", sessions.TimeOver: "expired",
 	sessions.RotatedAway: "rotated", sessions.StepUp: "step_up_required", sessions.ReusedToken: reasonReused,
 }
@@ -180,117 +180,117 @@ func (s *model) Compare(op *history.Op, done []models.Execution) error {
 		return fmt.Errorf("it succeeded, but the model refuses it: %s", x.Result.Code)
 	}
 
-	want, err := s.expected(in, &x, out)
+	want, err := s.expectedResponse(in, &x, out)
 	if err != nil {
 		return err
 	}
-	if !want.same(out) {
+	if !want.matches(out) {
 		return fmt.Errorf("the answer is %+v, the model says %+v", out, want)
 	}
 	return nil
 }
 
-// same compares the fields that the model knows.
-func (a Answer) same(b Answer) bool {
+// matches compares the fields that the model can predict.
+func (a Answer) matches(b Answer) bool {
 	return a.Session == b.Session && a.Until == b.Until && a.Valid == b.Valid && a.Reason == b.Reason && a.N == b.N && a.Version == b.Version &&
 		a.Found == b.Found && a.Value == b.Value && a.Ended == b.Ended && a.Device == b.Device && slices.Equal(a.List, b.List) &&
 		slices.Equal(a.Devices, b.Devices) && slices.Equal(a.Ends, b.Ends)
 }
 
-// expected returns the response that follows from a command's result. out is the response that the client got: the log has
-// only hashes of its tokens.
-func (s *model) expected(in Op, x *models.Execution, out Answer) (want Answer, err error) {
-	read := func(r interface{ Decode([]byte) error }) { err = r.Decode(x.Result.Body) }
+// expectedResponse converts the model's result in x to the response that the client should have received. Values that the log
+// holds only as hashes or ciphertext, such as tokens and attributes, are verified against or copied from out, the actual response.
+func (s *model) expectedResponse(in Op, x *models.Execution, out Answer) (want Answer, err error) {
+	read := func(res interface{ Decode([]byte) error }) { err = res.Decode(x.Result.Body) }
 	switch in.Kind {
 	case KindLogin:
-		var r sessions.CreateResult
-		read(&r)
-		want.Session = idOfSession(r.Session)
-		want.Until = int64(r.Until)
-		want.N = int(r.Evicted)
+		var res sessions.CreateResult
+		read(&res)
+		want.Session = idOfSession(res.Session)
+		want.Until = int64(res.Until)
+		want.N = int(res.Evicted)
 
 		if err == nil {
-			err = s.given(r.Session, out)
+			err = s.checkIssuedTokens(res.Session, out)
 		}
 	case KindRefresh, KindRotate:
-		var r sessions.RefreshResult
-		read(&r)
+		var res sessions.RefreshResult
+		read(&res)
 		want.Session = in.Session
-		want.Reason = verdicts[r.Verdict]
-		want.Until = int64(r.Until)
+		want.Reason = reasonByVerdict[res.Verdict]
+		want.Until = int64(res.Until)
 
-		if k, _, bad := presented(in.Token); err == nil && bad == nil && r.Verdict == sessions.Valid {
-			err = s.given(k, out)
+		if k, _, parseErr := parseToken(in.Token); err == nil && parseErr == nil && res.Verdict == sessions.Valid {
+			err = s.checkIssuedTokens(k, out)
 		}
-		if r.Verdict != sessions.Valid {
+		if res.Verdict != sessions.Valid {
 			want.Session = ""
 		}
 	case KindLogout:
-		var r sessions.LogoutResult
-		read(&r)
-		want.N = int(r.Ended.N)
-		if r.Verdict == sessions.UnknownToken || r.Verdict == sessions.RotatedAway {
-			want.Reason = verdicts[r.Verdict]
+		var res sessions.LogoutResult
+		read(&res)
+		want.N = int(res.Ended.N)
+		if res.Verdict == sessions.UnknownToken || res.Verdict == sessions.RotatedAway {
+			want.Reason = reasonByVerdict[res.Verdict]
 		}
 	case KindRevoke, KindRevokeUser, KindErase:
-		var r sessions.Count
-		read(&r)
-		want.N = int(r.N)
+		var res sessions.Count
+		read(&res)
+		want.N = int(res.N)
 	case KindSet:
-		var r sessions.Version
-		read(&r)
-		want.Session, want.Version, want.Value = in.Session, uint32(r.V), out.Value // see judgeVersions
+		var res sessions.Version
+		read(&res)
+		want.Session, want.Version, want.Value = in.Session, uint32(res.V), out.Value // see judgeVersions
 	case KindSave, KindDrop:
-		var r sessions.Done
-		read(&r)
-		want.Found = r.Found
+		var res sessions.Done
+		read(&res)
+		want.Found = res.Found
 		if in.Kind == KindSave {
 			want.Found = out.Found // the SDK does not return it
 		}
 	case KindValidate:
-		var r sessions.Info
-		read(&r)
+		var res sessions.Info
+		read(&res)
 
-		want.Valid, want.Reason, want.Value, want.Ended = r.Verdict == sessions.Valid, verdicts[r.Verdict], out.Value, r.Reason.String()
+		want.Valid, want.Reason, want.Value, want.Ended = res.Verdict == sessions.Valid, reasonByVerdict[res.Verdict], out.Value, res.Reason.String()
 		if want.Valid {
-			want.Session = idOfSession(r.Session)
-			want.Until = int64(r.Until)
-			want.Version = uint32(r.Version)
+			want.Session = idOfSession(res.Session)
+			want.Until = int64(res.Until)
+			want.Version = uint32(res.Version)
 		}
 	case KindGet:
-		var r sessions.Info
-		read(&r)
-		if r.Verdict == sessions.UnknownToken {
+		var res sessions.Info
+		read(&res)
+		if res.Verdict == sessions.UnknownToken {
 			break
 		}
 
-		want.Session, want.Found, want.Ended, want.Until, want.Version = in.Session, true, r.Reason.String(), int64(r.Until), uint32(r.Version)
+		want.Session, want.Found, want.Ended, want.Until, want.Version = in.Session, true, res.Reason.String(), int64(res.Until), uint32(res.Version)
 		want.Value = out.Value // see judgeVersions
 
-		if s.hasDevice(r.Session, out.Device) {
+		if s.hasDevice(res.Session, out.Device) {
 			want.Device = out.Device
 		} else if err == nil {
 			err = fmt.Errorf("session %s did not begin on device %q", in.Session, out.Device)
 		}
 	case KindList, KindHistory:
-		var r sessions.Infos
-		read(&r)
+		var res sessions.Infos
+		read(&res)
 
-		for n, i := range r.List {
-			want.List = append(want.List, idOfSession(i.Session))
+		for n, info := range res.List {
+			want.List = append(want.List, idOfSession(info.Session))
 			if in.Kind == KindHistory {
-				want.Ends = append(want.Ends, i.Reason.String())
+				want.Ends = append(want.Ends, info.Reason.String())
 			}
-			if n < len(out.Devices) && s.hasDevice(i.Session, out.Devices[n]) {
+			if n < len(out.Devices) && s.hasDevice(info.Session, out.Devices[n]) {
 				want.Devices = append(want.Devices, out.Devices[n])
 			}
 		}
 	case KindFind:
-		var r sessions.Saved
-		read(&r)
-		want.Found = r.Found
-		want.Value = string(r.Sealed)
-		if r.Found && want.Value == "" { // the outcome of the save is unknown
+		var res sessions.Saved
+		read(&res)
+		want.Found = res.Found
+		want.Value = string(res.Sealed)
+		if res.Found && want.Value == "" { // the outcome of the save is unknown
 			want.Value = out.Value
 		}
 	}
@@ -298,23 +298,24 @@ func (s *model) expected(in Op, x *models.Execution, out Answer) (want Answer, e
 	return want, err
 }
 
-// given returns an error if the log does not have the tokens of a response.
-func (s *model) given(k sessions.Key, out Answer) error {
-	l := s.all[k]
+// checkIssuedTokens returns an error unless the log shows that session k issued the tokens in out.
+func (s *model) checkIssuedTokens(k sessions.Key, out Answer) error {
+	sess := s.sessionsByKey[k]
 	for _, text := range []string{out.Token, out.Refresh} {
 		if text == "" {
 			continue
 		}
 
-		named, h, err := presented(text)
+		parsed, h, err := parseToken(text)
 		switch {
 		case err != nil:
 			return fmt.Errorf("the answer has an invalid token: %w", err)
-		case named != k || l == nil:
+		case parsed != k || sess == nil:
 			return fmt.Errorf("the answer has a token of another session")
 		}
 
-		if l.access.of[h] == nil && l.refresh.of[h] == nil && l.ended == 0 { // after a lost response, a session that has ended does not accept the new tokens
+		// A retry after a lost response returns new tokens, which the session does not store if it has ended in the meantime.
+		if sess.access.of[h] == nil && sess.refresh.of[h] == nil && sess.endReason == 0 {
 			return fmt.Errorf("the answer has a token that the log does not have")
 		}
 	}
@@ -337,23 +338,23 @@ func (s *model) CheckResponse(op *history.Op) error {
 	return nil
 }
 
-// IsLocal implements models.LocalJudge: an SDK answers validations from its cache and rejects malformed tokens, and events
-// arrive without a request.
+// IsLocal implements models.LocalJudge: an SDK may serve a validation from its cache or reject a forged token itself, and
+// watch events arrive without a request.
 func (s *model) IsLocal(op *history.Op) bool {
 	in := op.Input.(Op)
 	return (in.Kind == KindValidate && (in.Stale > 0 || in.Forged)) || in.Kind == KindWatch
 }
 
-// JudgeLocal implements models.LocalJudge: cached responses are no older than their clients allow, and events match the
-// log.
-func (s *model) JudgeLocal(shard uint32, ops []*history.Op, _ func(*history.Op) ([16]byte, bool)) (judged int, broken []models.Violation) {
+// JudgeLocal implements models.LocalJudge. It checks that cached validations are no staler than the client allowed, and
+// that watch events match the log.
+func (s *model) JudgeLocal(shard uint32, ops []*history.Op, _ func(*history.Op) ([16]byte, bool)) (judged int, violations []models.Violation) {
 	violate := func(format string, args ...any) {
-		broken = append(broken, models.Violationf(models.BrokenLease, format, args...))
+		violations = append(violations, models.Violationf(models.BrokenLease, format, args...))
 	}
 
 	for _, op := range ops {
-		if told, is := op.Output.([]WatchedEvent); is {
-			broken = append(broken, s.judgeWatch(shard, told)...)
+		if events, is := op.Output.([]WatchedEvent); is {
+			violations = append(violations, s.judgeWatch(shard, events)...)
 		}
 
 		in := op.Input.(Op)
@@ -362,28 +363,28 @@ func (s *model) JudgeLocal(shard uint32, ops []*history.Op, _ func(*history.Op) 
 			continue
 		}
 
-		k, h, err := presented(in.Token)
-		l := s.all[k]
-		if err != nil || l == nil || !s.slots.Has(slotOf(k.User[:])) {
+		k, h, err := parseToken(in.Token)
+		sess := s.sessionsByKey[k]
+		if err != nil || sess == nil || !s.slots.Has(slotOf(k.User[:])) {
 			continue // the session is in another shard
 		}
 
 		judged++
-		if l.access.of[h] == nil {
+		if sess.access.of[h] == nil {
 			violate("a token that was never issued is accepted at %s", op.Call)
 		}
 
-		if at, replaced := l.replaced[h]; replaced && at < op.Call-in.Stale {
+		if at, replaced := sess.rotatedAt[h]; replaced && at < op.Call-in.Stale {
 			violate("a token is accepted at %s, but it was replaced at %s", op.Call, at.Round(time.Millisecond))
 		}
 
-		if l.ended != 0 && l.endedTold < op.Call-in.Stale {
+		if sess.endReason != 0 && sess.endCommittedAt < op.Call-in.Stale {
 			violate("session %s is valid for a call at %s that allows answers up to %s old, but it ended at %s (%s)",
-				in.Session, op.Call, in.Stale, l.endedTold.Round(time.Millisecond), l.ended)
+				in.Session, op.Call, in.Stale, sess.endCommittedAt.Round(time.Millisecond), sess.endReason)
 		}
 	}
 
-	return judged, broken
+	return judged, violations
 }
 
 // savedHash returns the hash under which a shard stores a saved session.

@@ -12,62 +12,62 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 )
 
-// request is implemented by every request of package sessions.
+// request is implemented by every request type of the state machine.
 type request interface{ Decode([]byte) error }
 
-// result is implemented by every result of package sessions.
+// result is implemented by every result type of the state machine.
 type result interface{ Append([]byte) []byte }
 
-// command returns an empty request for the command with this number, and the function that executes it once it is
-// decoded.
+// command returns an empty request for operation op, and a function that executes the request after the caller has decoded
+// into it. Both are nil for an unknown operation.
 func (s *model) command(m *models.Moment, op uint8) (request, func() (result, fsm.Code)) {
-	done := func(r result) (result, fsm.Code) { return r, fsm.OK }
+	done := func(res result) (result, fsm.Code) { return res, fsm.OK }
 	switch op {
 	case sessions.OpCreate:
-		q := &sessions.CreateRequest{}
-		return q, func() (result, fsm.Code) { return s.create(m, q) }
+		req := &sessions.CreateRequest{}
+		return req, func() (result, fsm.Code) { return s.create(m, req) }
 	case sessions.OpReissue:
-		q := &sessions.ReissueRequest{}
-		return q, func() (result, fsm.Code) { return s.reissue(m, q) }
+		req := &sessions.ReissueRequest{}
+		return req, func() (result, fsm.Code) { return s.reissue(m, req) }
 	case sessions.OpTouch:
-		q := &sessions.TouchRequest{}
-		return q, func() (result, fsm.Code) { return done(s.touch(m, q)) }
+		req := &sessions.TouchRequest{}
+		return req, func() (result, fsm.Code) { return done(s.touch(m, req)) }
 	case sessions.OpRefresh:
-		q := &sessions.RefreshRequest{}
-		return q, func() (result, fsm.Code) { return s.exchange(m, q) }
+		req := &sessions.RefreshRequest{}
+		return req, func() (result, fsm.Code) { return s.exchange(m, req) }
 	case sessions.OpRotate:
-		q := &sessions.RotateRequest{}
-		return q, func() (result, fsm.Code) { return done(s.rotate(m, q)) }
+		req := &sessions.RotateRequest{}
+		return req, func() (result, fsm.Code) { return done(s.rotate(m, req)) }
 	case sessions.OpLogout:
-		q := &sessions.LogoutRequest{}
-		return q, func() (result, fsm.Code) { return s.logout(m, q) }
+		req := &sessions.LogoutRequest{}
+		return req, func() (result, fsm.Code) { return s.logout(m, req) }
 	case sessions.OpRevoke:
-		q := &sessions.RevokeRequest{}
-		return q, func() (result, fsm.Code) { return done(s.revoke(m, q.Sessions, q.Reason)) }
+		req := &sessions.RevokeRequest{}
+		return req, func() (result, fsm.Code) { return done(s.revoke(m, req.Sessions, req.Reason)) }
 	case sessions.OpRevokeUser:
-		q := &sessions.RevokeUserRequest{}
-		return q, func() (result, fsm.Code) { return done(s.revokeUser(m, q)) }
+		req := &sessions.RevokeUserRequest{}
+		return req, func() (result, fsm.Code) { return done(s.revokeUser(m, req)) }
 	case sessions.OpPurgeUser:
-		q := &sessions.PurgeUserRequest{}
-		return q, func() (result, fsm.Code) { return done(s.purge(m, q)) }
+		req := &sessions.PurgeUserRequest{}
+		return req, func() (result, fsm.Code) { return done(s.purge(m, req)) }
 	case sessions.OpSetAttributes:
-		q := &sessions.SetAttributesRequest{}
-		return q, func() (result, fsm.Code) { return s.set(m, q) }
+		req := &sessions.SetAttributesRequest{}
+		return req, func() (result, fsm.Code) { return s.setAttributes(m, req) }
 	case sessions.OpMark:
-		q := &sessions.MarkRequest{}
-		return q, func() (result, fsm.Code) { return done(s.mark(m, q)) }
+		req := &sessions.MarkRequest{}
+		return req, func() (result, fsm.Code) { return done(s.mark(m, req)) }
 	case sessions.OpAmend:
-		q := &sessions.AmendRequest{}
-		return q, func() (result, fsm.Code) { return done(s.amend(m, q)) }
+		req := &sessions.AmendRequest{}
+		return req, func() (result, fsm.Code) { return done(s.amend(m, req)) }
 	case sessions.OpRequireStepUp:
-		q := &sessions.GetRequest{}
-		return q, func() (result, fsm.Code) { return done(s.requireStepUp(m, q)) }
+		req := &sessions.GetRequest{}
+		return req, func() (result, fsm.Code) { return done(s.requireStepUp(m, req)) }
 	case sessions.OpSave:
-		q := &sessions.SaveRequest{}
-		return q, func() (result, fsm.Code) { return s.save(m, q) }
+		req := &sessions.SaveRequest{}
+		return req, func() (result, fsm.Code) { return s.save(m, req) }
 	case sessions.OpDrop:
-		q := &sessions.DropRequest{}
-		return q, func() (result, fsm.Code) { return done(s.drop(m, q)) }
+		req := &sessions.DropRequest{}
+		return req, func() (result, fsm.Code) { return done(s.drop(m, req)) }
 	}
 
 	return nil, nil
@@ -75,433 +75,446 @@ func (s *model) command(m *models.Moment, op uint8) (request, func() (result, fs
 
 // Apply implements models.Model.
 func (s *model) Apply(m *models.Moment, call fsm.Call) (fsm.Result, error) {
-	q, execute := s.command(m, call.Op)
-	if q == nil {
+	req, execute := s.command(m, call.Op)
+	if req == nil {
 		return fsm.Result{}, fmt.Errorf("sessions have no command %d", call.Op)
 	}
 
-	if err := q.Decode(call.Body); err != nil {
+	if err := req.Decode(call.Body); err != nil {
 		return fsm.Result{}, fmt.Errorf("unreadable command in the log: %w", err)
 	}
 
-	r, code := execute()
+	res, code := execute()
 	if code != fsm.OK {
 		return fsm.Result{Code: code}, nil
 	}
-	return fsm.Result{Body: r.Append(nil)}, nil
+	return fsm.Result{Body: res.Append(nil)}, nil
 }
 
-func (s *model) create(m *models.Moment, q *sessions.CreateRequest) (result, fsm.Code) {
-	u := s.user(q.User)
-	most := int(q.Sessions)
-	if most == 0 {
-		most = sessions.MaxSessions
+// create creates a session. If that would exceed the user's session or device limit, it evicts sessions or rejects the
+// request.
+func (s *model) create(m *models.Moment, req *sessions.CreateRequest) (result, fsm.Code) {
+	u := s.user(req.User)
+	maxSessions := int(req.Sessions)
+	if maxSessions == 0 {
+		maxSessions = sessions.MaxSessions
 	}
 
-	var over, alive, leave []*login
-	for _, l := range u.live {
-		if l.over(m.Now) == 0 {
-			alive = append(alive, l)
+	var expired, alive, evicted []*session
+	for _, sess := range u.live {
+		if sess.expiryReason(m.Now) == 0 {
+			alive = append(alive, sess)
 		} else {
-			over = append(over, l)
+			expired = append(expired, sess)
 		}
 	}
 
-	if len(excess(u.live, q.Device, most, int(q.Devices))) > 0 {
-		counted := func(ofKind bool) []*login {
-			return slices.DeleteFunc(slices.Clone(alive), func(l *login) bool {
-				return l.guest || (ofKind && l.kind != q.Kind) || slices.Contains(leave, l)
+	// Expired sessions are ended here only if a limit would be exceeded with them. Guest sessions never count toward a limit.
+	if len(sessionsToEvict(u.live, req.Device, maxSessions, int(req.Devices))) > 0 {
+		counted := func(ofKind bool) []*session {
+			return slices.DeleteFunc(slices.Clone(alive), func(sess *session) bool {
+				return sess.guest || (ofKind && sess.kind != req.Kind) || slices.Contains(evicted, sess)
 			})
 		}
 
-		leave = excess(counted(q.DevicesOfKind), q.Device, sessions.MaxSessions+1, int(q.Devices))
-		leave = append(leave, excess(counted(q.SessionsOfKind), q.Device, most, 0)...)
-		if len(leave) > 0 && !q.Evict {
+		evicted = sessionsToEvict(counted(req.DevicesOfKind), req.Device, sessions.MaxSessions+1, int(req.Devices))
+		evicted = append(evicted, sessionsToEvict(counted(req.SessionsOfKind), req.Device, maxSessions, 0)...)
+		if len(evicted) > 0 && !req.Evict {
 			return nil, fsm.Exhausted
 		}
 
-		for _, l := range over {
-			s.end(m, l, l.over(m.Now))
+		for _, sess := range expired {
+			s.endSession(m, sess, sess.expiryReason(m.Now))
 		}
 	}
 
-	for _, l := range leave {
-		s.end(m, l, sessions.Evicted)
+	for _, sess := range evicted {
+		s.endSession(m, sess, sessions.Evicted)
 	}
 
-	l := &login{
-		key: sessions.Key{User: q.User, Number: m.ID()}, kind: q.Kind, device: q.Device, group: q.Login, created: m.Now, seen: m.Now, issued: m.Now,
-		idle: q.Idle, life: q.Life, until: m.Now + fsm.Time(q.Life), lines: 1, guest: q.Guest,
+	sess := &session{
+		key: sessions.Key{User: req.User, Number: m.ID()}, kind: req.Kind, device: req.Device, loginID: req.Login, created: m.Now, lastSeen: m.Now, issued: m.Now,
+		idleTimeout: req.Idle, accessTTL: req.Life, until: m.Now + fsm.Time(req.Life), chains: 1, guest: req.Guest,
 	}
 
-	l.access.give(q.Access, l.lines, l.until)
-	if q.RefreshLife > 0 {
-		l.refreshUntil = m.Now + fsm.Time(q.RefreshLife)
-		l.family = q.Family
-		l.refresh.give(q.Refresh, l.lines, 0)
+	sess.access.issue(req.Access, sess.chains, sess.until)
+	if req.RefreshLife > 0 {
+		sess.refreshUntil = m.Now + fsm.Time(req.RefreshLife)
+		sess.family = req.Family
+		sess.refresh.issue(req.Refresh, sess.chains, 0)
 	}
 
-	if len(q.Attributes) > 0 {
-		l.version = 1
+	if len(req.Attributes) > 0 {
+		sess.version = 1
 	}
-	if s.all[l.key] != nil {
-		s.violate("session %x was created twice", l.key.Append(nil))
+	if s.sessionsByKey[sess.key] != nil {
+		s.violate("session %x was created twice", sess.key.Append(nil))
 	}
 
-	s.all[l.key], s.counted = l, true
-	u.live = append(u.live, l)
-	s.happened(m, sdksessions.EventCreated, l.key, "")
-	look(m, storedKey('s', l.key), l.end())
+	s.sessionsByKey[sess.key], s.hasStatsRow = sess, true
+	u.live = append(u.live, sess)
+	s.emit(m, sdksessions.EventCreated, sess.key, "")
+	schedule(m, storedKey('s', sess.key), sess.expiry())
 
-	uncounted := func(l *login) bool { return l.guest || (q.SessionsOfKind && l.kind != q.Kind) }
-	if n := len(slices.DeleteFunc(alive, uncounted)) - len(leave) + 1; n > most {
-		s.violate("a user has %d sessions at entry %d, %d are allowed", n, m.Index, most)
+	uncounted := func(sess *session) bool { return sess.guest || (req.SessionsOfKind && sess.kind != req.Kind) }
+	if n := len(slices.DeleteFunc(alive, uncounted)) - len(evicted) + 1; n > maxSessions {
+		s.violate("a user has %d sessions at entry %d, %d are allowed", n, m.Index, maxSessions)
 	}
-	return &sessions.CreateResult{Session: l.key, Until: l.until, RefreshUntil: l.refreshUntil, Evicted: uint32(len(leave))}, fsm.OK
+	return &sessions.CreateResult{Session: sess.key, Until: sess.until, RefreshUntil: sess.refreshUntil, Evicted: uint32(len(evicted))}, fsm.OK
 }
 
-// excess returns the sessions that must end so that one more session, on device, fits the limits: first those of whole
-// devices, beginning with the device that has the oldest session, then the oldest sessions.
-func excess(list []*login, device uint64, sessions, devices int) (leave []*login) {
-	var others []uint64 // devices
+// sessionsToEvict returns the sessions in list that must end so that a new session on device fits the limits. It first
+// evicts whole devices, starting with the device that has the oldest session, and then the oldest remaining sessions. A
+// maxDevices of 0 means no device limit.
+func sessionsToEvict(list []*session, device uint64, maxSessions, maxDevices int) (evicted []*session) {
+	var otherDevices []uint64 // ordered by their oldest session
 	known := map[uint64]bool{0: true, device: true}
-	for _, l := range list {
-		if !known[l.device] {
-			known[l.device] = true
-			others = append(others, l.device)
+	for _, sess := range list {
+		if !known[sess.device] {
+			known[sess.device] = true
+			otherDevices = append(otherDevices, sess.device)
 		}
 	}
 
-	gone := make(map[uint64]bool)
-	if devices > 0 {
-		left := devices
+	evictedDevices := make(map[uint64]bool)
+	if maxDevices > 0 {
+		allowed := maxDevices
 		if device != 0 {
-			left--
+			allowed--
 		}
 
-		for len(others) > left {
-			gone[others[0]] = true
-			others = others[1:]
+		for len(otherDevices) > allowed {
+			evictedDevices[otherDevices[0]] = true
+			otherDevices = otherDevices[1:]
 		}
 	}
 
-	var stay []*login
-	for _, l := range list {
-		if gone[l.device] {
-			leave = append(leave, l)
+	var kept []*session
+	for _, sess := range list {
+		if evictedDevices[sess.device] {
+			evicted = append(evicted, sess)
 		} else {
-			stay = append(stay, l)
+			kept = append(kept, sess)
 		}
 	}
-	return append(leave, stay[:max(0, len(stay)-sessions+1)]...)
+	return append(evicted, kept[:max(0, len(kept)-maxSessions+1)]...)
 }
 
-func (s *model) reissue(m *models.Moment, q *sessions.ReissueRequest) (result, fsm.Code) {
-	l := s.find(q.Session, m.Now)
-	if l == nil {
+// reissue adds tokens to a session for a client that lost the response with the original ones.
+func (s *model) reissue(m *models.Moment, req *sessions.ReissueRequest) (result, fsm.Code) {
+	sess := s.activeSession(req.Session, m.Now)
+	if sess == nil {
 		return &sessions.Done{}, fsm.OK
 	}
 
-	both := q.Refresh != sessions.Hash{}
+	withRefresh := req.Refresh != sessions.Hash{}
 	switch {
-	case both && l.refreshUntil == 0:
+	case withRefresh && sess.refreshUntil == 0:
 		return nil, fsm.Conflict
-	case q.At < l.issued:
+	case req.At < sess.issued:
 		return nil, fsm.Conflict
 	}
 
-	if t := l.access.of[q.Access]; t != nil && !t.exchanged {
+	if t := sess.access.of[req.Access]; t != nil && !t.exchanged {
 		return &sessions.Done{Found: true}, fsm.OK
 	}
 
-	current := l.access.current()
-	if len(current) >= mostTokens || (both && len(l.refresh.current()) >= mostTokens) {
+	current := sess.access.current()
+	if len(current) >= maxCurrentTokens || (withRefresh && len(sess.refresh.current()) >= maxCurrentTokens) {
 		return nil, fsm.Exhausted
 	}
 
-	line := current[len(current)-1].line
-	if both {
-		l.lines++
-		line = l.lines
-		l.refresh.give(q.Refresh, line, 0)
+	chain := current[len(current)-1].chain
+	if withRefresh {
+		sess.chains++
+		chain = sess.chains
+		sess.refresh.issue(req.Refresh, chain, 0)
 	}
 
-	l.access.give(q.Access, line, l.until)
+	sess.access.issue(req.Access, chain, sess.until)
 	return &sessions.Done{Found: true}, fsm.OK
 }
 
-func (s *model) touch(m *models.Moment, q *sessions.TouchRequest) result {
-	c := &sessions.Count{}
-	for _, use := range q.Uses {
+// touch records uses of sessions, which postpones their idle timeouts.
+func (s *model) touch(m *models.Moment, req *sessions.TouchRequest) result {
+	count := &sessions.Count{}
+	for _, use := range req.Uses {
 		at := min(use.At, m.Now)
-		if l := s.find(use.Session, m.Now); l != nil && at > l.seen && m.Now < l.accessEnd() {
-			l.seen = at
-			c.N++
+		if sess := s.activeSession(use.Session, m.Now); sess != nil && at > sess.lastSeen && m.Now < sess.accessEnd() {
+			sess.lastSeen = at
+			count.N++
 		}
 	}
-	return c
+	return count
 }
 
-func (s *model) exchange(m *models.Moment, q *sessions.RefreshRequest) (result, fsm.Code) {
-	l := s.find(q.Session, m.Now)
-	if l != nil && l.family != q.Family && slices.Contains(l.exchanged, q.Family) {
-		if q.Again != 0 {
+// exchange trades a refresh token for new tokens. Reusing a refresh token after its grace period ends the session, unless
+// req.Again marks the request as a retry.
+func (s *model) exchange(m *models.Moment, req *sessions.RefreshRequest) (result, fsm.Code) {
+	sess := s.activeSession(req.Session, m.Now)
+	if sess != nil && sess.family != req.Family && slices.Contains(sess.exchanged, req.Family) {
+		if req.Again != 0 {
 			return nil, fsm.Conflict
 		}
 		return &sessions.RefreshResult{Verdict: sessions.RotatedAway}, fsm.OK
 	}
 
-	if l == nil || l.refreshUntil == 0 || l.family != q.Family {
+	if sess == nil || sess.refreshUntil == 0 || sess.family != req.Family {
 		return &sessions.RefreshResult{Verdict: sessions.UnknownToken}, fsm.OK
 	}
-	if m.Now >= l.refreshUntil {
+	if m.Now >= sess.refreshUntil {
 		return &sessions.RefreshResult{Verdict: sessions.TimeOver}, fsm.OK
 	}
 
-	presented := l.refresh.of[q.Token]
+	presented := sess.refresh.of[req.Token]
 	switch {
 	case presented.accepted(m.Now):
-	case q.Again == 0:
-		s.end(m, l, sessions.Reused)
+	case req.Again == 0:
+		s.endSession(m, sess, sessions.Reused)
 		return &sessions.RefreshResult{Verdict: sessions.ReusedToken}, fsm.OK
-	case q.Again < l.issued:
+	case req.Again < sess.issued:
 		return nil, fsm.Conflict
 	}
 
-	if idle := l.seen + fsm.Time(l.idle); l.idle > 0 && idle <= m.Now && !m.OldRules { // tokens that went idle stay invalid
-		for _, t := range l.access.list {
+	if idle := sess.lastSeen + fsm.Time(sess.idleTimeout); sess.idleTimeout > 0 && idle <= m.Now && !m.OldRules { // tokens that went idle stay invalid
+		for _, t := range sess.access.list {
 			if !t.exchanged {
 				t.end = min(t.end, idle)
 			}
 		}
 	}
 
-	line := l.lines + 1
+	chain := sess.chains + 1
 	if presented != nil && !presented.exchanged {
-		line = presented.line
-		end := m.Now + fsm.Time(cmp.Or(q.Grace[l.kind-1], sessions.Grace))
+		chain = presented.chain
+		end := m.Now + fsm.Time(cmp.Or(req.Grace[sess.kind-1], sessions.Grace))
 		presented.exchanged = true
 		presented.end = end
-		l.replace(end, func(t *sessionToken) bool { return t.line == line || t.end <= m.Now })
-		l.issued = m.Now
+		sess.replaceAccessTokens(end, func(t *sessionToken) bool { return t.chain == chain || t.end <= m.Now })
+		sess.issued = m.Now
 	}
 
-	s.happened(m, sdksessions.EventChanged, l.key, "")
-	l.lines = max(l.lines, line)
-	l.seen = m.Now
-	l.until = max(l.until, min(m.Now+fsm.Time(l.life), l.refreshUntil))
-	l.refresh.give(q.Next, line, 0)
-	l.access.give(q.Access, line, l.until)
-	return &sessions.RefreshResult{Verdict: sessions.Valid, Until: l.until, RefreshUntil: l.refreshUntil}, fsm.OK
+	s.emit(m, sdksessions.EventChanged, sess.key, "")
+	sess.chains = max(sess.chains, chain)
+	sess.lastSeen = m.Now
+	sess.until = max(sess.until, min(m.Now+fsm.Time(sess.accessTTL), sess.refreshUntil))
+	sess.refresh.issue(req.Next, chain, 0)
+	sess.access.issue(req.Access, chain, sess.until)
+	return &sessions.RefreshResult{Verdict: sessions.Valid, Until: sess.until, RefreshUntil: sess.refreshUntil}, fsm.OK
 }
 
-func (s *model) rotate(m *models.Moment, q *sessions.RotateRequest) result {
-	l := s.find(q.Session, m.Now)
-	if l == nil {
+// rotate replaces a session's tokens with new ones. Unlike exchange, it allows no grace period.
+func (s *model) rotate(m *models.Moment, req *sessions.RotateRequest) result {
+	sess := s.activeSession(req.Session, m.Now)
+	if sess == nil {
 		return &sessions.RefreshResult{Verdict: sessions.UnknownToken}
 	}
 
-	if worth := l.worth(q.Token, m.Now); worth != sessions.Valid && worth != sessions.StepUp {
-		return &sessions.RefreshResult{Verdict: worth}
+	if verdict := sess.tokenVerdict(req.Token, m.Now); verdict != sessions.Valid && verdict != sessions.StepUp {
+		return &sessions.RefreshResult{Verdict: verdict}
 	}
 
-	presented := l.access.of[q.Token]
+	presented := sess.access.of[req.Token]
 	if presented.exchanged {
 		return &sessions.RefreshResult{Verdict: sessions.RotatedAway}
 	}
-	if l.replaced == nil {
-		l.replaced = make(map[sessions.Hash]time.Duration)
+	if sess.rotatedAt == nil {
+		sess.rotatedAt = make(map[sessions.Hash]time.Duration)
 	}
 
-	for h := range l.access.of {
-		if _, before := l.replaced[h]; !before {
-			l.replaced[h] = m.Told
+	for h := range sess.access.of {
+		if _, prev := sess.rotatedAt[h]; !prev {
+			sess.rotatedAt[h] = m.Told
 		}
 	}
 
-	s.happened(m, sdksessions.EventChanged, l.key, "")
+	s.emit(m, sdksessions.EventChanged, sess.key, "")
 	end := presented.end
 
-	if l.refreshUntil != 0 && q.Family != (sessions.Hash{}) {
-		l.exchanged = append(l.exchanged, l.family)
-		l.family = q.Family
-		for _, t := range l.refresh.list {
+	if sess.refreshUntil != 0 && req.Family != (sessions.Hash{}) {
+		sess.exchanged = append(sess.exchanged, sess.family)
+		sess.family = req.Family
+		for _, t := range sess.refresh.list {
 			t.exchanged = true
 			t.end = m.Now
 		}
-		l.refresh.give(q.Refresh, presented.line, 0)
+		sess.refresh.issue(req.Refresh, presented.chain, 0)
 	}
 
-	l.replace(m.Now, func(*sessionToken) bool { return true })
-	for _, t := range l.access.list { // including tokens in their grace
+	sess.replaceAccessTokens(m.Now, func(*sessionToken) bool { return true })
+	for _, t := range sess.access.list { // including tokens in their grace period
 		t.end = min(t.end, m.Now)
 	}
 
-	l.access.give(q.Access, presented.line, end)
-	l.seen, l.issued, l.device = m.Now, m.Now, cmp.Or(q.Device, l.device)
-	if q.Proved {
-		l.stepUp = false
-		l.flagged = false
+	sess.access.issue(req.Access, presented.chain, end)
+	sess.lastSeen, sess.issued, sess.device = m.Now, m.Now, cmp.Or(req.Device, sess.device)
+	if req.Proved {
+		sess.stepUp = false
+		sess.flagged = false
 	}
-	return &sessions.RefreshResult{Verdict: sessions.Valid, Until: end, RefreshUntil: l.refreshUntil}
+	return &sessions.RefreshResult{Verdict: sessions.Valid, Until: end, RefreshUntil: sess.refreshUntil}
 }
 
-func (s *model) logout(m *models.Moment, q *sessions.LogoutRequest) (result, fsm.Code) {
-	l := s.all[q.Session]
-	r := &sessions.LogoutResult{Verdict: l.told(q.Token, m.Now)}
-	if r.Verdict == sessions.RotatedAway || (l != nil && l.ended == 0 && l.refreshUntil != 0 && q.Token == l.family) {
-		r.Verdict = sessions.Valid // any token of a session ends it
+func (s *model) logout(m *models.Moment, req *sessions.LogoutRequest) (result, fsm.Code) {
+	sess := s.sessionsByKey[req.Session]
+	res := &sessions.LogoutResult{Verdict: sess.verdict(req.Token, m.Now)}
+	if res.Verdict == sessions.RotatedAway || (sess != nil && sess.endReason == 0 && sess.refreshUntil != 0 && req.Token == sess.family) {
+		res.Verdict = sessions.Valid // any token of a session ends it
 	}
 
+	// The token of an ended session may log out other sessions only once, and only if it expired or was evicted.
 	switch {
-	case r.Verdict == sessions.Ended && !m.OldRules && (q.Scope == sessions.Everywhere || (q.Scope == sessions.WholeLogin && l.formerGroup != 0)):
-		others := &sessions.RevokeUserRequest{User: q.Session.User, Reason: sessions.LoggedOut}
-		if q.Scope == sessions.WholeLogin {
-			others.Login = l.group
+	case res.Verdict == sessions.Ended && !m.OldRules && (req.Scope == sessions.Everywhere || (req.Scope == sessions.WholeLogin && sess.historyLoginID != 0)):
+		rev := &sessions.RevokeUserRequest{User: req.Session.User, Reason: sessions.LoggedOut}
+		if req.Scope == sessions.WholeLogin {
+			rev.Login = sess.loginID
 		}
 
-		active := func(o *login) bool { return o.over(m.Now) == 0 && (others.Login == 0 || o.group == others.Login) }
-		if l.lapsed {
-			l.lapsed, r.Ended = false, *s.revokeUser(m, others)
-		} else if slices.ContainsFunc(s.user(q.Session.User).live, active) {
+		active := func(o *session) bool { return o.expiryReason(m.Now) == 0 && (rev.Login == 0 || o.loginID == rev.Login) }
+		if sess.mayLogoutOthers {
+			sess.mayLogoutOthers, res.Ended = false, *s.revokeUser(m, rev)
+		} else if slices.ContainsFunc(s.user(req.Session.User).live, active) {
 			return nil, fsm.Conflict
 		}
-	case r.Verdict == sessions.UnknownToken || r.Verdict == sessions.Ended:
-	case q.Scope == sessions.Everywhere:
-		r.Ended = *s.revokeUser(m, &sessions.RevokeUserRequest{User: q.Session.User, Reason: sessions.LoggedOut})
-	case q.Scope == sessions.WholeLogin && l.group != 0:
-		r.Ended = *s.revokeUser(m, &sessions.RevokeUserRequest{User: q.Session.User, Reason: sessions.LoggedOut, Login: l.group})
+	case res.Verdict == sessions.UnknownToken || res.Verdict == sessions.Ended:
+	case req.Scope == sessions.Everywhere:
+		res.Ended = *s.revokeUser(m, &sessions.RevokeUserRequest{User: req.Session.User, Reason: sessions.LoggedOut})
+	case req.Scope == sessions.WholeLogin && sess.loginID != 0:
+		res.Ended = *s.revokeUser(m, &sessions.RevokeUserRequest{User: req.Session.User, Reason: sessions.LoggedOut, Login: sess.loginID})
 	default:
-		r.Ended = *s.revoke(m, []sessions.Key{q.Session}, sessions.LoggedOut)
+		res.Ended = *s.revoke(m, []sessions.Key{req.Session}, sessions.LoggedOut)
 	}
 
-	return r, fsm.OK
+	return res, fsm.OK
 }
 
 func (s *model) revoke(m *models.Moment, keys []sessions.Key, reason sessions.Reason) *sessions.Count {
-	c := &sessions.Count{}
+	count := &sessions.Count{}
 	for _, k := range keys {
-		if l := s.find(k, m.Now); l != nil {
-			s.end(m, l, reason)
-			c.N++
+		if sess := s.activeSession(k, m.Now); sess != nil {
+			s.endSession(m, sess, reason)
+			count.N++
 		}
 	}
-	return c
+	return count
 }
 
-func (s *model) revokeUser(m *models.Moment, q *sessions.RevokeUserRequest) *sessions.Count {
-	c := &sessions.Count{}
-	for _, l := range append([]*login(nil), s.user(q.User).live...) {
-		if l.key.Number == q.Except || (q.Login != 0 && l.group != q.Login) {
+func (s *model) revokeUser(m *models.Moment, req *sessions.RevokeUserRequest) *sessions.Count {
+	count := &sessions.Count{}
+	for _, sess := range append([]*session(nil), s.user(req.User).live...) {
+		if sess.key.Number == req.Except || (req.Login != 0 && sess.loginID != req.Login) {
 			continue
 		}
 
-		reason := l.over(m.Now)
+		reason := sess.expiryReason(m.Now)
 		if reason == 0 {
-			reason = q.Reason
-			c.N++
+			reason = req.Reason
+			count.N++
 		}
-		s.end(m, l, reason)
+		s.endSession(m, sess, reason)
 	}
-	return c
+	return count
 }
 
-func (s *model) purge(m *models.Moment, q *sessions.PurgeUserRequest) result {
-	u := s.user(q.User)
-	c := &sessions.Count{}
-	for _, l := range append([]*login(nil), u.live...) {
-		if l.over(m.Now) == 0 {
-			c.N++
+// purge erases a user: it ends the active sessions and forgets the ended ones.
+func (s *model) purge(m *models.Moment, req *sessions.PurgeUserRequest) result {
+	u := s.user(req.User)
+	count := &sessions.Count{}
+	for _, sess := range append([]*session(nil), u.live...) {
+		if sess.expiryReason(m.Now) == 0 {
+			count.N++
 		}
-		s.end(m, l, sessions.Erased)
+		s.endSession(m, sess, sessions.Erased)
 	}
 
-	for _, l := range u.past {
-		l.remembered = false
+	for _, sess := range u.past {
+		sess.inHistory = false
 	}
 
 	u.past = nil
-	return c
+	return count
 }
 
-func (s *model) set(m *models.Moment, q *sessions.SetAttributesRequest) (result, fsm.Code) {
-	switch l := s.find(q.Session, m.Now); {
-	case l == nil:
+func (s *model) setAttributes(m *models.Moment, req *sessions.SetAttributesRequest) (result, fsm.Code) {
+	switch sess := s.activeSession(req.Session, m.Now); {
+	case sess == nil:
 		return nil, fsm.NotFound
-	case l.version != q.Version:
+	case sess.version != req.Version:
 		return nil, fsm.Conflict
 	default:
-		s.happened(m, sdksessions.EventChanged, l.key, "")
-		l.version++
-		return &sessions.Version{V: l.version}, fsm.OK
+		s.emit(m, sdksessions.EventChanged, sess.key, "")
+		sess.version++
+		return &sessions.Version{V: sess.version}, fsm.OK
 	}
 }
 
-func (s *model) mark(m *models.Moment, q *sessions.MarkRequest) result {
-	l := s.find(q.Session, m.Now)
-	if l == nil {
+// mark applies a risk signal to a session.
+func (s *model) mark(m *models.Moment, req *sessions.MarkRequest) result {
+	sess := s.activeSession(req.Session, m.Now)
+	if sess == nil {
 		return &sessions.Done{}
 	}
 
-	s.happened(m, sdksessions.EventSuspicious, l.key, signals[q.Signal])
-	if q.Action == sessions.EndSession {
-		s.end(m, l, sessions.Suspicious)
+	s.emit(m, sdksessions.EventSuspicious, sess.key, reasonBySignal[req.Signal])
+	if req.Action == sessions.EndSession {
+		s.endSession(m, sess, sessions.Suspicious)
 	} else {
-		s.happened(m, sdksessions.EventChanged, l.key, "")
-		l.flagged = true
-		l.stepUp = l.stepUp || q.Action == sessions.RequireStepUp
+		s.emit(m, sdksessions.EventChanged, sess.key, "")
+		sess.flagged = true
+		sess.stepUp = sess.stepUp || req.Action == sessions.RequireStepUp
 	}
 	return &sessions.Done{Found: true}
 }
 
-func (s *model) amend(m *models.Moment, q *sessions.AmendRequest) result {
-	l := s.find(q.Session, m.Now)
-	if l == nil {
+// amend models the only effect of an amendment that the model tracks: clearing the risk flag.
+func (s *model) amend(m *models.Moment, req *sessions.AmendRequest) result {
+	sess := s.activeSession(req.Session, m.Now)
+	if sess == nil {
 		return &sessions.Done{}
 	}
 
-	s.happened(m, sdksessions.EventChanged, l.key, "")
-	l.flagged = l.flagged && !q.Unflag
+	s.emit(m, sdksessions.EventChanged, sess.key, "")
+	sess.flagged = sess.flagged && !req.Unflag
 	return &sessions.Done{Found: true}
 }
 
-func (s *model) requireStepUp(m *models.Moment, q *sessions.GetRequest) result {
-	l := s.find(q.Session, m.Now)
-	if l == nil {
+func (s *model) requireStepUp(m *models.Moment, req *sessions.GetRequest) result {
+	sess := s.activeSession(req.Session, m.Now)
+	if sess == nil {
 		return &sessions.Done{}
 	}
 
-	s.happened(m, sdksessions.EventChanged, l.key, "")
-	l.stepUp = true
+	s.emit(m, sdksessions.EventChanged, sess.key, "")
+	sess.stepUp = true
 	return &sessions.Done{Found: true}
 }
 
-// savedLogin is a session that a web framework saved.
-type savedLogin struct {
-	dropped    bool
+// savedSession is a session that a web framework saved.
+type savedSession struct {
+	dropped    bool // the row is a tombstone, which prevents saving the token again
 	until      fsm.Time
 	ciphertext []byte
 }
 
-func (s *model) save(m *models.Moment, q *sessions.SaveRequest) (result, fsm.Code) {
-	before := s.saved[q.Token]
-	until := min(q.Until, m.Now+fsm.Time(sessions.MaxLife))
-	if before != nil && (before.dropped || before.until <= m.Now) {
+func (s *model) save(m *models.Moment, req *sessions.SaveRequest) (result, fsm.Code) {
+	prev := s.saved[req.Token]
+	until := min(req.Until, m.Now+fsm.Time(sessions.MaxLife))
+	if prev != nil && (prev.dropped || prev.until <= m.Now) {
 		return nil, fsm.Conflict
 	}
-	if before == nil || until < before.until {
-		look(m, savedKey(q.Token), until)
+	if prev == nil || until < prev.until {
+		schedule(m, savedKey(req.Token), until)
 	}
 
-	s.saved[q.Token] = &savedLogin{until: until, ciphertext: q.Sealed}
-	return &sessions.Done{Found: before != nil && before.until > m.Now}, fsm.OK
+	s.saved[req.Token] = &savedSession{until: until, ciphertext: req.Sealed}
+	return &sessions.Done{Found: prev != nil && prev.until > m.Now}, fsm.OK
 }
 
-func (s *model) drop(m *models.Moment, q *sessions.DropRequest) result {
-	before := s.saved[q.Token]
-	if before == nil || before.dropped {
+func (s *model) drop(m *models.Moment, req *sessions.DropRequest) result {
+	prev := s.saved[req.Token]
+	if prev == nil || prev.dropped {
 		return &sessions.Done{}
 	}
-	s.saved[q.Token] = &savedLogin{dropped: true, until: max(before.until, m.Now+keepDropped)}
-	return &sessions.Done{Found: before.until > m.Now}
+	s.saved[req.Token] = &savedSession{dropped: true, until: max(prev.until, m.Now+tombstoneTTLMs)}
+	return &sessions.Done{Found: prev.until > m.Now}
 }

@@ -10,47 +10,48 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 )
 
-// fate is what clients can infer about the lifetime of a session that one of them created.
-type fate struct {
+// lifetime is what the clients' responses prove about the lifetime of one session. All times are history times, and never
+// means that the event did not occur.
+type lifetime struct {
 	user  string
 	login *history.Op
-	// over is a time by which the session had definitely ended, because a client ended it or observed its end. by is that
+	// endedBy is a time by which the session had definitely ended, because a client ended it or observed its end. endOp is that
 	// operation.
-	over time.Duration
-	by   *history.Op
-	// safe is the time before which no operation can have ended the session or replaced its tokens.
-	safe time.Duration
-	// seen is the last time at which the session was definitely valid.
-	seen time.Duration
-	// spared is when a client was told that all other sessions of the user had ended.
-	spared time.Duration
-	// why has the reasons for which the session may have ended, with the earliest time of each.
-	why map[sessions.Reason]time.Duration
-	// erased is when a client was told that all data of the user had been erased. From mayErase on, it may have been.
-	erased, mayErase time.Duration
+	endedBy time.Duration
+	endOp   *history.Op
+	// validUntil is the time before which no operation can have ended the session or replaced its tokens.
+	validUntil time.Duration
+	// lastValidAt is the last time at which the session was definitely valid.
+	lastValidAt time.Duration
+	// exemptedAt is when a revocation of all of the user's sessions except this one was acknowledged.
+	exemptedAt time.Duration
+	// possibleReasons holds the reasons for which the session may have ended, each with its earliest possible time.
+	possibleReasons map[sessions.Reason]time.Duration
+	// erasedBy is when the user's erasure was acknowledged. mayBeErasedFrom is the earliest time that it can have taken effect.
+	erasedBy, mayBeErasedFrom time.Duration
 }
 
 const never = time.Duration(math.MaxInt64)
 
-// fates are the fates of all sessions, by session id.
-type fates struct {
-	of    map[string]*fate
-	users map[string][]string // session ids
-	// begun has the times at which logins of a user were called, including those of unknown outcome. over has the times
-	// at which its sessions had definitely ended. Both are sorted.
-	begun, over map[string][]time.Duration
-	erased      map[string]time.Duration // when the first session of a user was erased
+// lifetimes holds the lifetime of every session whose creation was acknowledged.
+type lifetimes struct {
+	byID  map[string]*lifetime
+	users map[string][]string // session IDs, by user
+	// For each user, loginTimes holds the call times of logins, including those with an unknown outcome, and endTimes holds the
+	// times by which sessions had definitely ended. Both are sorted.
+	loginTimes, endTimes map[string][]time.Duration
+	firstErasure         map[string]time.Duration // when each user's first erasure was acknowledged
 }
 
-func fatesOf(ops []history.Op) *fates {
-	f := &fates{
-		of: make(map[string]*fate), users: make(map[string][]string), begun: make(map[string][]time.Duration), over: make(map[string][]time.Duration),
-		erased: make(map[string]time.Duration),
+func lifetimesOf(ops []history.Op) *lifetimes {
+	ls := &lifetimes{
+		byID: make(map[string]*lifetime), users: make(map[string][]string), loginTimes: make(map[string][]time.Duration), endTimes: make(map[string][]time.Duration),
+		firstErasure: make(map[string]time.Duration),
 	}
 
 	for i := range ops {
 		if in, is := ops[i].Input.(Op); is && in.Kind == KindLogin && ops[i].Outcome != history.Failed {
-			f.begun[in.User] = append(f.begun[in.User], ops[i].Call)
+			ls.loginTimes[in.User] = append(ls.loginTimes[in.User], ops[i].Call)
 		}
 
 		in, out, ok := sessionOp(&ops[i])
@@ -58,35 +59,35 @@ func fatesOf(ops []history.Op) *fates {
 			continue
 		}
 
-		one := &fate{
-			user: in.User, login: &ops[i], over: never, safe: never, seen: ops[i].Return, spared: never, erased: never, mayErase: never,
-			why: make(map[sessions.Reason]time.Duration),
+		life := &lifetime{
+			user: in.User, login: &ops[i], endedBy: never, validUntil: never, lastValidAt: ops[i].Return, exemptedAt: never, erasedBy: never, mayBeErasedFrom: never,
+			possibleReasons: make(map[sessions.Reason]time.Duration),
 		}
 
 		if in.Brief {
-			one.safe = 0
-			one.why[sessions.Idle], one.why[sessions.Expired] = 0, 0
+			life.validUntil = 0
+			life.possibleReasons[sessions.Idle], life.possibleReasons[sessions.Expired] = 0, 0
 		}
 
-		f.of[out.Session] = one
-		f.users[in.User] = append(f.users[in.User], out.Session)
+		ls.byID[out.Session] = life
+		ls.users[in.User] = append(ls.users[in.User], out.Session)
 	}
 
 	for i := range ops {
-		f.note(&ops[i])
+		ls.record(&ops[i])
 	}
 
-	for user, ids := range f.users {
+	for user, ids := range ls.users {
 		for _, id := range ids {
-			if one := f.of[id]; one.over != never {
-				f.over[user] = append(f.over[user], one.over)
+			if life := ls.byID[id]; life.endedBy != never {
+				ls.endTimes[user] = append(ls.endTimes[user], life.endedBy)
 			}
 		}
-		slices.Sort(f.begun[user])
-		slices.Sort(f.over[user])
+		slices.Sort(ls.loginTimes[user])
+		slices.Sort(ls.endTimes[user])
 	}
 
-	return f
+	return ls
 }
 
 // sessionOp returns the input and the response of an operation. ok is false unless it is an operation on sessions with a
@@ -100,96 +101,99 @@ func sessionOp(op *history.Op) (in Op, out Answer, ok bool) {
 	return in, out, ok
 }
 
-// mayEnd records that an operation may have ended a session for a reason, or replaced its tokens if the reason is 0.
-func (f *fates) mayEnd(id string, op *history.Op, why sessions.Reason) {
-	one := f.of[id]
-	if one == nil {
+// recordPossibleEnd records that an operation may have ended a session for a reason, or replaced its tokens if the reason is 0.
+func (ls *lifetimes) recordPossibleEnd(id string, op *history.Op, why sessions.Reason) {
+	life := ls.byID[id]
+	if life == nil {
 		return
 	}
 
-	one.safe = min(one.safe, op.Call)
-	if since, known := one.why[why]; !known || op.Call < since {
-		one.why[why] = op.Call
+	life.validUntil = min(life.validUntil, op.Call)
+	if since, known := life.possibleReasons[why]; !known || op.Call < since {
+		life.possibleReasons[why] = op.Call
 	}
 }
 
-// ended records that a session had ended when the operation returned.
-func (f *fates) ended(id string, op *history.Op) {
-	if one := f.of[id]; one != nil && op.Return < one.over {
-		one.over = op.Return
-		one.by = op
+// recordEnded records that a session had ended by the time that op returned.
+func (ls *lifetimes) recordEnded(id string, op *history.Op) {
+	if life := ls.byID[id]; life != nil && op.Return < life.endedBy {
+		life.endedBy = op.Return
+		life.endOp = op
 	}
 }
 
-// after reports whether the session began after the operation had returned, so that the operation cannot have ended it.
-func (one *fate) after(op *history.Op) bool {
-	return op.Outcome == history.Definite && op.Return < one.login.Call
+// createdAfter reports whether the session's login was called after the operation had returned, so that the operation
+// cannot have ended it.
+func (life *lifetime) createdAfter(op *history.Op) bool {
+	return op.Outcome == history.Definite && op.Return < life.login.Call
 }
 
-// all records that an operation may have ended all sessions of a user except one, or those of one login. If sure is
-// set, it ended all that existed when it was called.
-func (f *fates) all(user, except, login string, op *history.Op, why sessions.Reason, sure bool) {
-	for _, id := range f.users[user] {
-		one := f.of[id]
-		if id == except || one.after(op) || (login != "" && one.login.Input.(Op).Login != login) {
+// recordBulkEnd records that op may have ended the user's sessions, other than the one with ID except. If login is not
+// empty, only sessions of that login are affected. If definite is set, op ended every affected session that existed when op
+// was called.
+func (ls *lifetimes) recordBulkEnd(user, except, login string, op *history.Op, why sessions.Reason, definite bool) {
+	for _, id := range ls.users[user] {
+		life := ls.byID[id]
+		if id == except || life.createdAfter(op) || (login != "" && life.login.Input.(Op).Login != login) {
 			continue
 		}
 
-		f.mayEnd(id, op, why)
-		if sure && one.login.Return < op.Call {
-			f.ended(id, op)
+		ls.recordPossibleEnd(id, op, why)
+		if definite && life.login.Return < op.Call {
+			ls.recordEnded(id, op)
 		}
 	}
 }
 
-// erase records that an operation may have erased all data of a user's sessions, including ended ones. If sure is set,
-// it did.
-func (f *fates) erase(user string, op *history.Op, sure bool) {
-	for _, id := range f.users[user] {
-		one := f.of[id]
-		if one.after(op) {
+// recordErasure records that an operation may have erased all data of a user's sessions, including ended ones. If definite is
+// set, the erasure was acknowledged.
+func (ls *lifetimes) recordErasure(user string, op *history.Op, definite bool) {
+	for _, id := range ls.users[user] {
+		life := ls.byID[id]
+		if life.createdAfter(op) {
 			continue
 		}
 
-		one.mayErase = min(one.mayErase, op.Call)
-		if sure && one.login.Return < op.Call {
-			one.erased = min(one.erased, op.Return)
-			if first, known := f.erased[user]; !known || one.erased < first {
-				f.erased[user] = one.erased
+		life.mayBeErasedFrom = min(life.mayBeErasedFrom, op.Call)
+		if definite && life.login.Return < op.Call {
+			life.erasedBy = min(life.erasedBy, op.Return)
+			if first, known := ls.firstErasure[user]; !known || life.erasedBy < first {
+				ls.firstErasure[user] = life.erasedBy
 			}
 		}
 	}
 }
 
-func (f *fates) note(op *history.Op) {
+// record updates the lifetimes with what one operation proves.
+func (ls *lifetimes) record(op *history.Op) {
 	in, ok := op.Input.(Op)
 	if !ok || op.Outcome == history.Failed {
 		return
 	}
 
-	_, out, told := sessionOp(op)
+	_, out, responded := sessionOp(op)
 	switch in.Kind {
 	case KindLogin:
 		if in.Evict {
-			f.all(in.User, out.Session, "", op, sessions.Evicted, false)
+			ls.recordBulkEnd(in.User, out.Session, "", op, sessions.Evicted, false)
 		}
 	case KindRotate:
-		f.mayEnd(in.Session, op, 0)
+		ls.recordPossibleEnd(in.Session, op, 0)
 	case KindRefresh:
-		f.mayEnd(in.Session, op, sessions.Reused)
-		if told && out.Reason == reasonReused {
-			f.ended(in.Session, op)
+		ls.recordPossibleEnd(in.Session, op, sessions.Reused)
+		if responded && out.Reason == reasonReused {
+			ls.recordEnded(in.Session, op)
 		}
 	case KindRevoke:
-		f.mayEnd(in.Session, op, sessions.Revoked)
-		if told {
-			f.ended(in.Session, op)
+		ls.recordPossibleEnd(in.Session, op, sessions.Revoked)
+		if responded {
+			ls.recordEnded(in.Session, op)
 		}
 	case KindLogout:
-		f.mayEnd(in.Session, op, sessions.LoggedOut)
-		counted := told && out.Reason == ""
-		if counted {
-			f.ended(in.Session, op)
+		ls.recordPossibleEnd(in.Session, op, sessions.LoggedOut)
+		accepted := responded && out.Reason == ""
+		if accepted {
+			ls.recordEnded(in.Session, op)
 		}
 
 		if in.Everywhere || (in.WholeLogin && in.Login != "") {
@@ -197,66 +201,66 @@ func (f *fates) note(op *history.Op) {
 			if in.Everywhere {
 				login = ""
 			}
-			f.all(in.User, "", login, op, sessions.LoggedOut, counted && out.N > 0)
+			ls.recordBulkEnd(in.User, "", login, op, sessions.LoggedOut, accepted && out.N > 0)
 		}
 	case KindRevokeUser:
-		f.all(in.User, in.Except, in.Login, op, sessions.Revoked, told)
-		if one := f.of[in.Except]; told && one != nil {
-			one.spared = min(one.spared, op.Return)
+		ls.recordBulkEnd(in.User, in.Except, in.Login, op, sessions.Revoked, responded)
+		if life := ls.byID[in.Except]; responded && life != nil {
+			life.exemptedAt = min(life.exemptedAt, op.Return)
 		}
 	case KindErase:
-		f.all(in.User, "", "", op, sessions.Erased, told)
-		f.erase(in.User, op, told)
+		ls.recordBulkEnd(in.User, "", "", op, sessions.Erased, responded)
+		ls.recordErasure(in.User, op, responded)
 	case KindValidate:
-		f.noteSeen(in.Session, op, told && out.Valid && in.Stale == 0, told && out.Reason == reasonEnded)
+		ls.recordObservation(in.Session, op, responded && out.Valid && in.Stale == 0, responded && out.Reason == reasonEnded)
 	case KindGet:
-		f.noteSeen(in.Session, op, told && out.lives(), told && out.Ended != "")
+		ls.recordObservation(in.Session, op, responded && out.isActive(), responded && out.Ended != "")
 	}
 }
 
-// noteSeen records that a client saw that a session was valid, or that it had ended.
-func (f *fates) noteSeen(id string, op *history.Op, lives, ended bool) {
+// recordObservation records that a client saw that a session was valid, or that it had ended.
+func (ls *lifetimes) recordObservation(id string, op *history.Op, active, ended bool) {
 	if ended {
-		f.ended(id, op)
+		ls.recordEnded(id, op)
 	}
-	if one := f.of[id]; lives && one != nil {
-		one.seen = max(one.seen, op.Call)
+	if life := ls.byID[id]; active && life != nil {
+		life.lastValidAt = max(life.lastValidAt, op.Call)
 	}
 }
 
-// sums compares the final sessions and counts with what clients know. listed has the ids of the sessions in the users'
-// lists.
-func (f *fates) sums(listed map[string]bool, active, created, ended int) (j models.Judged) {
+// judgeFinalState compares the cluster's final session lists and counters with the lifetimes. listed holds the IDs of the
+// sessions in the users' lists.
+func (ls *lifetimes) judgeFinalState(listed map[string]bool, active, created, ended int) (res models.Judged) {
 	add := func(format string, args ...any) {
-		j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, format, args...))
+		res.Violations = append(res.Violations, models.Violationf(models.BrokenSum, format, args...))
 	}
 
 	if active != created-ended || len(listed) > active {
 		add("%d sessions are listed and %d are counted as active, but %d were created and %d ended", len(listed), active, created, ended)
 	}
 
-	for id, one := range f.of {
+	for id, life := range ls.byID {
 		switch {
-		case listed[id] && one.over != never:
-			add("session %s is listed, but its end was acknowledged at %s", id, one.over)
-		case !listed[id] && one.safe == never:
+		case listed[id] && life.endedBy != never:
+			add("session %s is listed, but its end was acknowledged at %s", id, life.endedBy)
+		case !listed[id] && life.validUntil == never:
 			add("session %s is not listed, but nothing can have ended it", id)
 		}
 	}
-	return j
+	return res
 }
 
-// judgeCreated compares the number of created sessions with the number of logins that clients know of.
-func judgeCreated(ops []history.Op, created int) (j models.Judged) {
-	var b models.Bounds
+// judgeCreated compares the number of created sessions with the number of logins that succeeded or may have.
+func judgeCreated(ops []history.Op, created int) (res models.Judged) {
+	var bounds models.Bounds
 	for i := range ops {
 		if in, ok := ops[i].Input.(Op); ok && in.Kind == KindLogin {
-			b = b.With(1, ops[i].Outcome)
+			bounds = bounds.With(1, ops[i].Outcome)
 		}
 	}
 
-	if !b.Allow(uint64(created)) {
-		j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "%d sessions were created, but callers know of %d to %d logins", created, b.Least, b.Most))
+	if !bounds.Allow(uint64(created)) {
+		res.Violations = append(res.Violations, models.Violationf(models.BrokenSum, "%d sessions were created, but callers know of %d to %d logins", created, bounds.Least, bounds.Most))
 	}
-	return j
+	return res
 }

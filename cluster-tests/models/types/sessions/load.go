@@ -15,59 +15,59 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// There are few users, so that clients compete for the same sessions.
+// Roles of users. Each client group has one user for each role, so that its clients contend for the same sessions.
 const (
-	evictUser  = "ann" // a new session ends the oldest one
-	refuseUser = "bob" // has a limit of sessions, beyond which logins are rejected
-	briefUser  = "cid" // sessions expire during the test
-	stolenUser = "dot" // refresh tokens are stolen
-	groupUser  = "eve" // sessions at two services belong to one login
-	movingUser = "fay" // has a limit of devices; a new device ends the sessions of the oldest one
-	settled    = "gus" // has a limit of devices, beyond which logins are rejected
-	erasedUser = "hal" // all data of the user is erased
+	evictUser        = "ann" // a new session ends the oldest one
+	rejectUser       = "bob" // has a session limit, beyond which logins are rejected
+	shortLivedUser   = "cid" // sessions expire during the test
+	stolenUser       = "dot" // refresh tokens are stolen
+	multiServiceUser = "eve" // sessions at two services belong to one login
+	deviceEvictUser  = "fay" // has a device limit; a new device evicts the sessions of the oldest device
+	deviceRejectUser = "gus" // has a device limit, beyond which logins are rejected
+	erasedUser       = "hal" // all data of the user is erased
 )
 
 const (
-	mostSessions = 3
-	mostKnown    = 5 // sessions of a user, and saved sessions, that clients remember
-	// lasting is longer than any history, even if clocks jump.
-	lasting    = 30 * 24 * time.Hour
-	briefIdle  = 8 * time.Second
-	briefLife  = 20 * time.Second
-	attribute  = "value"
-	graceOver  = 11 * time.Second // longer than the grace period of an exchanged refresh token, with a margin for clocks
-	aloneUsers = 4
-	// Callers use more devices than a user may have at a time.
-	mostDevices = 2
-	devices     = 5
-	logins      = 3
+	sessionLimit = 3
+	maxTracked   = 5 // how many sessions per user, saved sessions and stolen tokens clients keep track of
+	// longTTL is longer than any history, even if clocks jump.
+	longTTL              = 30 * 24 * time.Hour
+	shortIdleTimeout     = 8 * time.Second
+	shortTTL             = 20 * time.Second
+	attributeName        = "value"
+	reuseDelay           = 11 * time.Second // longer than the grace period of an exchanged refresh token, with a margin for clocks
+	independentUserCount = 4
+	// Clients use more devices than a user may have at a time.
+	deviceLimit = 2
+	deviceCount = 5
+	loginCount  = 3
 )
 
 // load is the test workload for sessions. Clients are divided into groups that share no sessions, so that porcupine has few
 // concurrent operations to order regardless of the number of clients.
 type load struct {
-	together     bool // all crowds make their steps at the same time
-	clientGroups []*clientGroup
-	watch        *watch
+	concurrentGroups bool // all client groups run their steps concurrently
+	clientGroups     []*clientGroup
+	watch            *watch
 }
 
 // clientGroup is a group of clients with its own users. Its clients share all tokens that any of them received, and keep using them
 // after the sessions have ended.
 type clientGroup struct {
-	suffix string        // added to the names of its users
-	stale  time.Duration // how old answers may be if a client allows it
-	burst  int           // queries in one step of a client that only reads
+	suffix         string        // added to the names of its users
+	maxStale       time.Duration // maximum age of a cached response, for validations that allow one
+	queriesPerStep int           // number of queries in one step of a read-only client
 
-	mu     sync.Mutex
-	known  map[string][]*pass // by user, the newest last
-	saved  []*savedPass
-	spared []string // users of which all sessions but one were ended
-	stolen []theft  // the oldest first
-	next   int
+	mu          sync.Mutex
+	tracked     map[string][]*clientSession // by user, the newest last
+	saved       []*savedToken
+	oneOffUsers []string      // users created by revokeAllButNewest
+	stolen      []stolenToken // the oldest first
+	next        int           // counter for unique names
 }
 
-// pass is what clients know of a session.
-type pass struct {
+// clientSession is what clients have learned about a session.
+type clientSession struct {
 	user, id string
 	login    string   // name of the login, if it has one
 	tokens   []string // access tokens, the newest last
@@ -75,59 +75,59 @@ type pass struct {
 	version  uint32 // of the attributes, as last seen
 }
 
-type savedPass struct{ token string }
+type savedToken struct{ token string }
 
-// theft is a session whose first refresh token was exchanged at a time, and is known to a thief.
-type theft struct {
-	*pass
-	at time.Time
+// stolenToken is a session whose first refresh token has been exchanged and will be reused later, as an attacker would.
+type stolenToken struct {
+	*clientSession
+	exchangedAt time.Time
 }
 
-// An SDK that may answer from memory pings the leader four times within the allowed age. In virtual time, frequent
-// pings would cost more than everything else.
+// An SDK that caches sessions pings the leader four times per staleness bound. The simulation uses a longer bound, because
+// frequent pings would dominate its CPU time.
 func newSimLoad() models.Load   { return newLoad(1, 3*time.Second, 1) }
 func newChaosLoad() models.Load { return newLoad(4, 500*time.Millisecond, 20) }
 
 func newLoad(clientGroups int, stale time.Duration, burst int) *load {
 	l := &load{}
 	for i := range clientGroups {
-		l.clientGroups = append(l.clientGroups, &clientGroup{suffix: fmt.Sprint("-", i), stale: stale, burst: burst, known: make(map[string][]*pass)})
+		l.clientGroups = append(l.clientGroups, &clientGroup{suffix: fmt.Sprint("-", i), maxStale: stale, queriesPerStep: burst, tracked: make(map[string][]*clientSession)})
 	}
 	return l
 }
 
 // Prepare implements models.Preparer: it starts the watch of all sessions.
-func (l *load) Prepare(_ context.Context, by *models.Process) error {
-	l.watch = startWatch(by)
+func (l *load) Prepare(_ context.Context, proc *models.Process) error {
+	l.watch = startWatch(proc)
 	return nil
 }
 
-// named returns the name of a role's user in this group, and role returns the role of a user.
-func (c *clientGroup) named(role string) string { return role + c.suffix }
-func (c *clientGroup) role(user string) string  { return strings.TrimSuffix(user, c.suffix) }
+// userWithRole returns the name of a role's user in this group, and role returns the role of a user.
+func (c *clientGroup) userWithRole(role string) string { return role + c.suffix }
+func (c *clientGroup) role(user string) string         { return strings.TrimSuffix(user, c.suffix) }
 
 // users returns the names of all users.
 func (c *clientGroup) users() []string {
-	names := c.loners()
-	for _, role := range []string{evictUser, refuseUser, briefUser, stolenUser, groupUser, movingUser, settled, erasedUser} {
-		names = append(names, c.named(role))
+	names := c.independentUsers()
+	for _, role := range []string{evictUser, rejectUser, shortLivedUser, stolenUser, multiServiceUser, deviceEvictUser, deviceRejectUser, erasedUser} {
+		names = append(names, c.userWithRole(role))
 	}
 	return names
 }
 
-func (c *clientGroup) loners() (names []string) {
-	for i := range aloneUsers {
-		names = append(names, c.named(fmt.Sprint(aloneUser, i)))
+func (c *clientGroup) independentUsers() (names []string) {
+	for i := range independentUserCount {
+		names = append(names, c.userWithRole(fmt.Sprint(independentUserPrefix, i)))
 	}
 	return names
 }
 
 // Callers implements models.Load: in each group, one of four clients only reads.
 func (l *load) Callers() (all []models.Caller) {
-	if l.together {
+	if l.concurrentGroups {
 		each := func(step func(*clientGroup, *models.Process) error) func(*models.Process) error {
-			return func(by *models.Process) error {
-				return by.Together(len(l.clientGroups), func(by *models.Process, i int) error { return step(l.clientGroups[i], by) })
+			return func(proc *models.Process) error {
+				return proc.Together(len(l.clientGroups), func(proc *models.Process, i int) error { return step(l.clientGroups[i], proc) })
 			}
 		}
 		return []models.Caller{{Reads: true, Step: each((*clientGroup).read)}, {Step: each((*clientGroup).step)}, {Step: each((*clientGroup).step)}}
@@ -139,14 +139,14 @@ func (l *load) Callers() (all []models.Caller) {
 	return all
 }
 
-// pick returns a random session that clients know, or nil if there is none.
-func (c *clientGroup) pick(by *models.Process, user string) *pass {
+// pick returns a copy of a random tracked session of the user, or nil if there is none.
+func (c *clientGroup) pick(proc *models.Process, user string) *clientSession {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	if list := c.known[user]; len(list) > 0 {
-		p := *list[by.Rand.IntN(len(list))]
-		return &p
+	if list := c.tracked[user]; len(list) > 0 {
+		sess := *list[proc.Rand.IntN(len(list))]
+		return &sess
 	}
 	return nil
 }
@@ -161,53 +161,53 @@ func (c *clientGroup) learn(in Op, out Answer) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	list := c.known[user]
-	var p *pass
+	list := c.tracked[user]
+	var sess *clientSession
 	for _, other := range list {
 		if other.id == out.Session {
-			p = other
+			sess = other
 		}
 	}
 
-	if p == nil {
+	if sess == nil {
 		if out.Token == "" {
 			return
 		}
-		p = &pass{user: user, id: out.Session, login: in.Login}
-		c.known[user] = append(list, p)
+		sess = &clientSession{user: user, id: out.Session, login: in.Login}
+		c.tracked[user] = append(list, sess)
 	}
 
-	p.version = max(p.version, out.Version)
+	sess.version = max(sess.version, out.Version)
 	if out.Token != "" {
-		p.tokens = append(p.tokens, out.Token)
+		sess.tokens = append(sess.tokens, out.Token)
 	}
 	if out.Refresh != "" {
-		p.refresh = append(p.refresh, out.Refresh)
+		sess.refresh = append(sess.refresh, out.Refresh)
 	}
 }
 
-// one returns one of the tokens, mostly the newest.
-func one(by *models.Process, tokens []string) string {
+// pickToken returns a random token, usually the newest, or "" if there is none.
+func pickToken(proc *models.Process, tokens []string) string {
 	switch {
 	case len(tokens) == 0:
 		return ""
-	case by.Rand.IntN(4) > 0:
+	case proc.Rand.IntN(4) > 0:
 		return tokens[len(tokens)-1]
 	}
-	return tokens[by.Rand.IntN(len(tokens))]
+	return tokens[proc.Rand.IntN(len(tokens))]
 }
 
-// unique returns a text that is not used again.
-func (c *clientGroup) unique(what string, by *models.Process) string {
+// unique returns a unique string that starts with prefix.
+func (c *clientGroup) unique(prefix string, proc *models.Process) string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.next++
-	return fmt.Sprintf("%s-%s-%d", what, by.Name, c.next)
+	return fmt.Sprintf("%s-%s-%d", prefix, proc.Name, c.next)
 }
 
-// responded converts a rejected token from an error to a response.
-func responded(out Answer, err error) (Answer, error) {
-	for _, reason := range verdicts {
+// rejectionToResponse converts the error for a rejected token to a response with the reason. Other errors pass through.
+func rejectionToResponse(out Answer, err error) (Answer, error) {
+	for _, reason := range reasonByVerdict {
 		if reason != "" && err != nil && errors.Is(err, client.ErrToken) && strings.HasSuffix(err.Error(), reason) {
 			return Answer{Reason: reason}, nil
 		}
@@ -215,17 +215,17 @@ func responded(out Answer, err error) (Answer, error) {
 	return out, err
 }
 
-// do executes an operation and learns from the response.
-func (c *clientGroup) do(by *models.Process, in Op, call func(ctx context.Context, s *sessions.Sessions) (Answer, error)) error {
-	_, err := c.ask(by, in, call)
+// do calls doWithResponse and discards the response.
+func (c *clientGroup) do(proc *models.Process, in Op, call func(ctx context.Context, s *sessions.Sessions) (Answer, error)) error {
+	_, err := c.doWithResponse(proc, in, call)
 	return err
 }
 
-// ask is like do, and also returns the response.
-func (c *clientGroup) ask(by *models.Process, in Op, call func(ctx context.Context, s *sessions.Sessions) (Answer, error)) (out Answer, err error) {
-	err = by.Do(in, func(ctx context.Context) (any, error) {
+// doWithResponse runs an operation, records it in the history, and stores the tokens and the version from its response.
+func (c *clientGroup) doWithResponse(proc *models.Process, in Op, call func(ctx context.Context, s *sessions.Sessions) (Answer, error)) (out Answer, err error) {
+	err = proc.Do(in, func(ctx context.Context) (any, error) {
 		var err error
-		out, err = responded(call(ctx, by.Client.Sessions()))
+		out, err = rejectionToResponse(call(ctx, proc.Client.Sessions()))
 		return out, err
 	})
 	if err == nil {
@@ -234,96 +234,96 @@ func (c *clientGroup) ask(by *models.Process, in Op, call func(ctx context.Conte
 	return out, err
 }
 
-func given(t sessions.Tokens) Answer {
+func tokensResponse(t sessions.Tokens) Answer {
 	return Answer{Session: t.SessionID, Token: t.Token, Refresh: t.RefreshToken, Until: t.ExpiresAt.UnixMilli(), N: t.Evicted}
 }
 
 // login creates a session. If clients already track too many of the user's sessions, it ends the oldest, so that the number of
 // sessions stays bounded.
-func (c *clientGroup) login(by *models.Process, user string) error {
-	if _, err := c.begin(by, user); err != nil {
+func (c *clientGroup) login(proc *models.Process, user string) error {
+	if _, err := c.create(proc, user); err != nil {
 		return err
 	}
-	if old := c.forget(user); old != nil {
-		return c.revoke(by, old)
+	if old := c.untrackOldest(user); old != nil {
+		return c.revoke(proc, old)
 	}
 	return nil
 }
 
-// forget removes the oldest session that clients know and returns it. It returns nil if they do not know too many.
-func (c *clientGroup) forget(user string) *pass {
+// untrackOldest stops tracking the user's oldest session and returns it. It returns nil if no more than maxTracked are tracked.
+func (c *clientGroup) untrackOldest(user string) *clientSession {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	list := c.known[user]
-	if len(list) <= mostKnown {
+	list := c.tracked[user]
+	if len(list) <= maxTracked {
 		return nil
 	}
 
-	c.known[user] = list[1:]
+	c.tracked[user] = list[1:]
 	return list[0]
 }
 
-func (c *clientGroup) begin(by *models.Process, user string) (Answer, error) {
-	return c.beginAt(by, user, fmt.Sprint("login-", by.Rand.IntN(logins)))
+func (c *clientGroup) create(proc *models.Process, user string) (Answer, error) {
+	return c.createInLogin(proc, user, fmt.Sprint("login-", proc.Rand.IntN(loginCount)))
 }
 
-// beginAt begins a session. If the user has sessions at several services, it belongs to the given login.
-func (c *clientGroup) beginAt(by *models.Process, user, login string) (Answer, error) {
+// createInLogin creates a session with the settings of the user's role. login is used only for the role multiServiceUser.
+func (c *clientGroup) createInLogin(proc *models.Process, user, login string) (Answer, error) {
 	role := c.role(user)
-	in := Op{Kind: KindLogin, User: user, Brief: role == briefUser}
-	q := sessions.Login{UserID: user, RememberMe: true, IdleTimeout: sessions.NoIdleTimeout, AbsoluteTimeout: lasting, RefreshTimeout: lasting}
+	in := Op{Kind: KindLogin, User: user, Brief: role == shortLivedUser}
+	req := sessions.Login{UserID: user, RememberMe: true, IdleTimeout: sessions.NoIdleTimeout, AbsoluteTimeout: longTTL, RefreshTimeout: longTTL}
 
 	switch role {
 	case evictUser:
-		in.Most = mostSessions
+		in.Most = sessionLimit
 		in.Evict = true
-		q.MaxSessions = mostSessions
-		q.OnLimit = sessions.EvictOldest
-	case refuseUser:
-		in.Most = mostSessions
-		q.MaxSessions = mostSessions
-		q.OnLimit = sessions.RejectLogin
-	case briefUser:
-		q.IdleTimeout, q.AbsoluteTimeout, q.RefreshTimeout, q.RememberMe = briefIdle, briefLife, 2*briefLife, by.Rand.IntN(2) == 0
-		if !q.RememberMe {
-			q.RefreshTimeout = 0
+		req.MaxSessions = sessionLimit
+		req.OnLimit = sessions.EvictOldest
+	case rejectUser:
+		in.Most = sessionLimit
+		req.MaxSessions = sessionLimit
+		req.OnLimit = sessions.RejectLogin
+	case shortLivedUser:
+		req.IdleTimeout, req.AbsoluteTimeout, req.RefreshTimeout, req.RememberMe = shortIdleTimeout, shortTTL, 2*shortTTL, proc.Rand.IntN(2) == 0
+		if !req.RememberMe {
+			req.RefreshTimeout = 0
 		}
 	case stolenUser, erasedUser:
-	case groupUser:
+	case multiServiceUser:
 		in.Login = login
-		q.Login, q.Service = in.Login, fmt.Sprint("service-", by.Rand.IntN(2))
-	case movingUser, settled:
-		in.Device = fmt.Sprint("device-", by.Rand.IntN(devices))
-		in.MostDevices = mostDevices
-		in.Evict = role == movingUser
-		q.Device = map[string]any{"id": in.Device}
-		q.MaxDevices = mostDevices
-		q.OnLimit = sessions.RejectLogin
+		req.Login, req.Service = in.Login, fmt.Sprint("service-", proc.Rand.IntN(2))
+	case deviceEvictUser, deviceRejectUser:
+		in.Device = fmt.Sprint("device-", proc.Rand.IntN(deviceCount))
+		in.MostDevices = deviceLimit
+		in.Evict = role == deviceEvictUser
+		req.Device = map[string]any{"id": in.Device}
+		req.MaxDevices = deviceLimit
+		req.OnLimit = sessions.RejectLogin
 
 		if in.Evict {
-			q.OnLimit = sessions.EvictOldest
+			req.OnLimit = sessions.EvictOldest
 		}
 	default:
-		q.RememberMe = false
-		q.RefreshTimeout = 0
+		req.RememberMe = false
+		req.RefreshTimeout = 0
 	}
 
-	return c.ask(by, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
-		t, err := s.Create(ctx, q)
-		return given(t), err
+	return c.doWithResponse(proc, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+		t, err := s.Create(ctx, req)
+		return tokensResponse(t), err
 	})
 }
 
-func (c *clientGroup) validate(by *models.Process, p *pass, token string, forged bool) error {
-	in := Op{Kind: KindValidate, User: p.user, Session: p.id, Token: token, Forged: forged}
+func (c *clientGroup) validate(proc *models.Process, sess *clientSession, token string, forged bool) error {
+	in := Op{Kind: KindValidate, User: sess.user, Session: sess.id, Token: token, Forged: forged}
 	var options []sessions.ValidateOption
-	if by.Rand.IntN(3) == 0 && !forged {
-		in.Stale = c.stale
-		options = append(options, sessions.MaxStale(c.stale))
+	if proc.Rand.IntN(3) == 0 && !forged {
+		in.Stale = c.maxStale
+		options = append(options, sessions.MaxStale(c.maxStale))
 	}
 
-	return c.do(by, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+	return c.do(proc, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		v, err := s.Validate(ctx, token, options...)
 		out := Answer{Valid: v.Valid, Reason: string(v.Reason), Age: v.Age}
 		if v.Session != nil {
@@ -332,36 +332,36 @@ func (c *clientGroup) validate(by *models.Process, p *pass, token string, forged
 
 		if v.Valid {
 			out.Session, out.Until, out.Version = v.Session.ID, v.Session.ExpiresAt.UnixMilli(), v.Session.AttributesVersion
-			out.Value, _ = v.Session.Attributes[attribute].(string)
+			out.Value, _ = v.Session.Attributes[attributeName].(string)
 		}
 		return out, err
 	})
 }
 
-func (c *clientGroup) list(by *models.Process, user string) error {
-	return c.do(by, Op{Kind: KindList, User: user}, func(ctx context.Context, s *sessions.Sessions) (out Answer, err error) {
+func (c *clientGroup) list(proc *models.Process, user string) error {
+	return c.do(proc, Op{Kind: KindList, User: user}, func(ctx context.Context, s *sessions.Sessions) (out Answer, err error) {
 		list, err := s.List(ctx, user)
-		for _, one := range list {
-			out.List, out.Devices = append(out.List, one.ID), append(out.Devices, deviceOf(one))
+		for _, info := range list {
+			out.List, out.Devices = append(out.List, info.ID), append(out.Devices, deviceOf(info))
 		}
 		return out, err
 	})
 }
 
-func (c *clientGroup) history(by *models.Process, user string) error {
-	return c.do(by, Op{Kind: KindHistory, User: user}, func(ctx context.Context, s *sessions.Sessions) (out Answer, err error) {
+func (c *clientGroup) history(proc *models.Process, user string) error {
+	return c.do(proc, Op{Kind: KindHistory, User: user}, func(ctx context.Context, s *sessions.Sessions) (out Answer, err error) {
 		list, err := s.History(ctx, user)
-		for _, one := range list {
-			out.List, out.Devices, out.Ends = append(out.List, one.ID), append(out.Devices, deviceOf(one)), append(out.Ends, string(one.Ended))
+		for _, info := range list {
+			out.List, out.Devices, out.Ends = append(out.List, info.ID), append(out.Devices, deviceOf(info)), append(out.Ends, string(info.Ended))
 		}
 		return out, err
 	})
 }
 
-// get reads a session by its id. If there is none, that is a response too.
-func (c *clientGroup) get(by *models.Process, p *pass) error {
-	return c.do(by, Op{Kind: KindGet, User: p.user, Session: p.id}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
-		one, err := s.Get(ctx, p.id)
+// get reads a session by its id. A missing session is recorded as a response rather than an error.
+func (c *clientGroup) get(proc *models.Process, sess *clientSession) error {
+	return c.do(proc, Op{Kind: KindGet, User: sess.user, Session: sess.id}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+		info, err := s.Get(ctx, sess.id)
 		if errors.Is(err, client.ErrNotFound) {
 			return Answer{}, nil
 		}
@@ -369,12 +369,12 @@ func (c *clientGroup) get(by *models.Process, p *pass) error {
 			return Answer{}, err
 		}
 
-		out := Answer{Session: one.ID, Found: true, Device: deviceOf(one), Version: one.AttributesVersion, Until: one.ExpiresAt.UnixMilli()}
-		if out.Ended = string(one.Ended); out.Ended != "" {
-			out.Until = one.EndedAt.UnixMilli()
+		out := Answer{Session: info.ID, Found: true, Device: deviceOf(info), Version: info.AttributesVersion, Until: info.ExpiresAt.UnixMilli()}
+		if out.Ended = string(info.Ended); out.Ended != "" {
+			out.Until = info.EndedAt.UnixMilli()
 		}
 
-		out.Value, _ = one.Attributes[attribute].(string)
+		out.Value, _ = info.Attributes[attributeName].(string)
 		return out, nil
 	})
 }
@@ -394,8 +394,8 @@ func forge(token string) (string, bool) {
 	return t.String(), true
 }
 
-func (c *clientGroup) find(by *models.Process, token string) error {
-	return c.do(by, Op{Kind: KindFind, Token: token}, func(ctx context.Context, s *sessions.Sessions) (out Answer, err error) {
+func (c *clientGroup) find(proc *models.Process, token string) error {
+	return c.do(proc, Op{Kind: KindFind, Token: token}, func(ctx context.Context, s *sessions.Sessions) (out Answer, err error) {
 		data, found, err := s.Saved().Find(ctx, token)
 		return Answer{Found: found, Value: string(data)}, err
 	})
@@ -403,13 +403,13 @@ func (c *clientGroup) find(by *models.Process, token string) error {
 
 func (l *load) users() (names []string) {
 	for _, c := range l.clientGroups {
-		names = append(append(names, c.users()...), c.spared...)
+		names = append(append(names, c.users()...), c.oneOffUsers...)
 	}
 	return names
 }
 
-// MayFail implements models.FailureAllower: the user has too many sessions, another client changed the attributes first, the
-// saved session was deleted, or a session that was ended tries to end others.
+// MayFail implements models.FailureAllower. An operation may fail because the user is at a limit, another client changed the
+// attributes first, the saved session was deleted, or a logout of several sessions used the token of an ended session.
 func (l *load) MayFail(op *history.Op) bool {
 	in, ok := op.Input.(Op)
 	full := in.Kind == KindLogin && in.Most+in.MostDevices > 0 && !in.Evict
@@ -417,32 +417,32 @@ func (l *load) MayFail(op *history.Op) bool {
 }
 
 // Finish implements models.Finisher: it compares the listed and counted sessions with the responses to clients.
-func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged) {
-	l.watch.end(by)
-	ops := by.History.Ops()
-	f := fatesOf(ops)
+func (l *load) Finish(ctx context.Context, proc *models.Process) (res models.Judged) {
+	l.watch.stopAndRecord(proc)
+	ops := proc.History.Ops()
+	ls := lifetimesOf(ops)
 
 	// The sessions are counted first, because some may expire before they are listed.
-	stats, err := pb.NewSessionsClient(by.Client.Conn()).Stats(ctx, &pb.SessionStatsRequest{})
+	stats, err := pb.NewSessionsClient(proc.Client.Conn()).Stats(ctx, &pb.SessionStatsRequest{})
 	if err != nil {
-		j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "count the sessions: %v", err))
-		return j
+		res.Violations = append(res.Violations, models.Violationf(models.BrokenSum, "count the sessions: %v", err))
+		return res
 	}
 
 	listed := make(map[string]bool)
 	for _, user := range l.users() {
-		list, err := by.Client.Sessions().List(ctx, user)
+		list, err := proc.Client.Sessions().List(ctx, user)
 		if err != nil {
-			j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "list the sessions of %s: %v", user, err))
+			res.Violations = append(res.Violations, models.Violationf(models.BrokenSum, "list the sessions of %s: %v", user, err))
 		}
-		for _, one := range list {
-			listed[one.ID] = true
+		for _, info := range list {
+			listed[info.ID] = true
 		}
 	}
 
-	j.Add(f.sums(listed, sumOf(stats.Active), sumOf(stats.Created), sumOf(stats.Ended)))
-	j.Add(judgeCreated(ops, sumOf(stats.Created)))
-	return j
+	res.Add(ls.judgeFinalState(listed, sumOf(stats.Active), sumOf(stats.Created), sumOf(stats.Ended)))
+	res.Add(judgeCreated(ops, sumOf(stats.Created)))
+	return res
 }
 
 func sumOf(counts map[string]float64) (n int) {

@@ -9,133 +9,134 @@ import (
 )
 
 // judgeRead checks one response about sessions: which ones exist, which were erased, and why they ended.
-func (f *fates) judgeRead(j *models.Judged, op *history.Op, in Op, out Answer) {
+func (ls *lifetimes) judgeRead(res *models.Judged, op *history.Op, in Op, out Answer) {
 	switch in.Kind {
 	case KindValidate:
-		f.judgeErased(j, op, in, in.Session, out.Valid || out.Ended != "")
-		f.judgeReason(j, op, in.Session, out.Ended)
+		ls.judgeErased(res, op, in, in.Session, out.Valid || out.Ended != "")
+		ls.judgeReason(res, op, in.Session, out.Ended)
 	case KindGet:
-		f.judgeThere(j, op, in.Session, out.lives())
-		f.judgeErased(j, op, in, in.Session, out.Found)
-		f.judgeReason(j, op, in.Session, out.Ended)
-		f.judgeRemembered(j, op, in.Session, out.Found)
+		ls.judgeExists(res, op, in.Session, out.isActive())
+		ls.judgeErased(res, op, in, in.Session, out.Found)
+		ls.judgeReason(res, op, in.Session, out.Ended)
+		ls.judgeInHistory(res, op, in.Session, out.Found)
 	case KindList:
-		f.judgeLimits(j, op, in, out)
-		f.judgeMany(j, op, in, out, f.judgeThere)
+		ls.judgeLimits(res, op, in, out)
+		ls.judgeListing(res, op, in, out, ls.judgeExists)
 	case KindHistory:
 		for i, id := range out.List {
-			f.judgeReason(j, op, id, out.Ends[i])
+			ls.judgeReason(res, op, id, out.Ends[i])
 		}
-		f.judgeMany(j, op, in, out, f.judgeRemembered)
+		ls.judgeListing(res, op, in, out, ls.judgeInHistory)
 	}
 }
 
-// judgeMany checks a response about all sessions of a user. None of them may have been erased, and must checks each
-// known session.
-func (f *fates) judgeMany(j *models.Judged, op *history.Op, in Op, out Answer, must func(j *models.Judged, op *history.Op, id string, found bool)) {
-	if first, known := f.erased[in.User]; known && first < op.Call {
-		j.Looked[lookedErased]++
+// judgeListing checks a response that lists a user's sessions. No listed session may have been erased. judgeOne is called
+// for each known session of the user, with whether it is listed.
+func (ls *lifetimes) judgeListing(res *models.Judged, op *history.Op, in Op, out Answer, judgeOne func(res *models.Judged, op *history.Op, id string, found bool)) {
+	if first, known := ls.firstErasure[in.User]; known && first < op.Call {
+		res.Looked[examinedAfterErasure]++
 	}
 
 	found := make(map[string]bool, len(out.List))
 	for _, id := range out.List {
 		found[id] = true
-		if one := f.of[id]; one != nil && one.erased < op.Call {
-			report(j, op, "session %s is in the answer, but all data of its user had been erased at %s", id, one.erased)
+		if life := ls.byID[id]; life != nil && life.erasedBy < op.Call {
+			report(res, op, "session %s is in the answer, but all data of its user had been erased at %s", id, life.erasedBy)
 		}
 	}
 
-	for _, id := range f.users[in.User] {
-		must(j, op, id, found[id])
+	for _, id := range ls.users[in.User] {
+		judgeOne(res, op, id, found[id])
 	}
 }
 
 // judgeErased checks a response about one session, which must not be found after it was erased.
-func (f *fates) judgeErased(j *models.Judged, op *history.Op, in Op, id string, found bool) {
-	one := f.of[id]
-	if one == nil || in.Forged || one.erased >= op.Call-in.Stale {
+func (ls *lifetimes) judgeErased(res *models.Judged, op *history.Op, in Op, id string, found bool) {
+	life := ls.byID[id]
+	if life == nil || in.Forged || life.erasedBy >= op.Call-in.Stale {
 		return
 	}
 
-	j.Looked[lookedErased]++
+	res.Looked[examinedAfterErasure]++
 	if found {
-		report(j, op, "session %s is in the answer, but all data of its user had been erased at %s", id, one.erased)
+		report(res, op, "session %s is in the answer, but all data of its user had been erased at %s", id, life.erasedBy)
 	}
 }
 
-// judgeThere checks that a session is found while nothing can have ended it.
-func (f *fates) judgeThere(j *models.Judged, op *history.Op, id string, found bool) {
-	one := f.of[id]
-	if one == nil || one.login.Return >= op.Call || op.Return >= one.safe {
+// judgeExists checks that a session is found if no operation can have ended it yet.
+func (ls *lifetimes) judgeExists(res *models.Judged, op *history.Op, id string, found bool) {
+	life := ls.byID[id]
+	if life == nil || life.login.Return >= op.Call || op.Return >= life.validUntil {
 		return
 	}
 
-	j.Looked[lookedThere]++
+	res.Looked[examinedMustExist]++
 	if !found {
-		report(j, op, "session %s is missing, but nothing can have ended it before %s", id, one.safe)
+		report(res, op, "session %s is missing, but nothing can have ended it before %s", id, life.validUntil)
 	}
 }
 
-// judgeReason checks that some operation can have ended the session for the given reason.
-func (f *fates) judgeReason(j *models.Judged, op *history.Op, id, told string) {
-	one := f.of[id]
-	if one == nil || told == "" {
+// judgeReason checks that some operation can have ended the session for the reported reason.
+func (ls *lifetimes) judgeReason(res *models.Judged, op *history.Op, id, reported string) {
+	life := ls.byID[id]
+	if life == nil || reported == "" {
 		return
 	}
 
-	j.Looked[lookedWhy]++
-	for why, since := range one.why {
-		if why.String() == told && why != sessions.Erased && since <= op.Return {
+	res.Looked[examinedEndReasons]++
+	for why, since := range life.possibleReasons {
+		if why.String() == reported && why != sessions.Erased && since <= op.Return {
 			return
 		}
 	}
 
-	report(j, op, "session %s ended with reason %q, but no operation can have caused that", id, told)
+	report(res, op, "session %s ended with reason %q, but no operation can have caused that", id, reported)
 }
 
-// judgeRemembered checks that a session whose end was acknowledged is in its user's history, unless the history was
+// judgeInHistory checks that a session whose end was acknowledged is in its user's history, unless the history was
 // erased or is full of sessions that ended later.
-func (f *fates) judgeRemembered(j *models.Judged, op *history.Op, id string, found bool) {
-	one := f.of[id]
-	if one == nil || one.over >= op.Call || one.mayErase <= op.Return {
+func (ls *lifetimes) judgeInHistory(res *models.Judged, op *history.Op, id string, found bool) {
+	life := ls.byID[id]
+	if life == nil || life.endedBy >= op.Call || life.mayBeErasedFrom <= op.Return {
 		return
 	}
 
-	begun, _ := slices.BinarySearch(f.begun[one.user], op.Return)
-	over, _ := slices.BinarySearch(f.over[one.user], one.login.Call)
-	if begun-over > mostPast { // the session itself, and others that may have ended after it
+	// Every session that was created before op returned, and had not ended before this one began, may have displaced it.
+	created, _ := slices.BinarySearch(ls.loginTimes[life.user], op.Return)
+	endedEarlier, _ := slices.BinarySearch(ls.endTimes[life.user], life.login.Call)
+	if created-endedEarlier > maxEndedSessions {
 		return
 	}
 
-	j.Looked[lookedHistory]++
+	res.Looked[examinedHistory]++
 	if !found {
-		report(j, op, "session %s is missing in the history, but its end had been acknowledged at %s to %s (%s)", id, one.over, one.by.Process, one.by.Input.Describe())
+		report(res, op, "session %s is missing in the history, but its end had been acknowledged at %s to %s (%s)", id, life.endedBy, life.endOp.Process, life.endOp.Input.Describe())
 	}
 }
 
 // judgeLimits checks that a list has no more sessions or devices than the user may have.
-func (f *fates) judgeLimits(j *models.Judged, op *history.Op, in Op, out Answer) {
-	sessions, devices := f.mayHave(in.User)
+func (ls *lifetimes) judgeLimits(res *models.Judged, op *history.Op, in Op, out Answer) {
+	sessions, devices := ls.limitsOf(in.User)
 	distinct := slices.Compact(slices.Sorted(slices.Values(out.Devices)))
 	for _, limit := range []struct {
-		what, looked string
-		has, most    int
-	}{{"sessions", lookedMost, len(out.List), sessions}, {"devices", lookedDevices, len(distinct), devices}} {
-		if limit.most == 0 || limit.has < limit.most {
+		what, examinedKey string
+		actual, allowed   int
+	}{{"sessions", examinedSessionLimit, len(out.List), sessions}, {"devices", examinedDeviceLimit, len(distinct), devices}} {
+		if limit.allowed == 0 || limit.actual < limit.allowed {
 			continue
 		}
-		j.Looked[limit.looked]++
-		if limit.has > limit.most {
-			report(j, op, "%s has %d %s, %d are allowed", in.User, limit.has, limit.what, limit.most)
+		res.Looked[limit.examinedKey]++
+		if limit.actual > limit.allowed {
+			report(res, op, "%s has %d %s, %d are allowed", in.User, limit.actual, limit.what, limit.allowed)
 		}
 	}
 }
 
-// mayHave returns how many sessions and devices a user may have. It returns 0 if the logins set no limit or different
-// ones.
-func (f *fates) mayHave(user string) (sessions, devices int) {
-	for i, id := range f.users[user] {
-		switch in := f.of[id].login.Input.(Op); {
+// limitsOf returns a user's session limit and device limit. It returns zeros if the user's logins set no limits or
+// disagree about them.
+func (ls *lifetimes) limitsOf(user string) (sessions, devices int) {
+	for i, id := range ls.users[user] {
+		switch in := ls.byID[id].login.Input.(Op); {
 		case i == 0:
 			sessions = in.Most
 			devices = in.MostDevices

@@ -20,8 +20,8 @@ type Op struct {
 	// device.
 	Login  string `json:"login,omitempty"`
 	Device string `json:"device,omitempty"`
-	// Most and MostDevices are how many sessions and devices the user may have, including the new one; 0 for any
-	// number.
+	// Most and MostDevices are how many sessions and devices the user may have, including the new one; 0 means no
+	// limit.
 	Most        int `json:"most,omitempty"`
 	MostDevices int `json:"most_devices,omitempty"`
 	// Evict ends the oldest sessions if the user has too many.
@@ -30,16 +30,16 @@ type Op struct {
 	Brief bool `json:"brief,omitempty"`
 	// Forged is set if the token was never issued.
 	Forged bool `json:"forged,omitempty"`
-	// Stale is how old the response may be.
+	// Stale is the maximum age that the client allows for a cached response.
 	Stale time.Duration `json:"stale,omitempty"`
 	// Except is the id of a session that must not end. With Everywhere, a logout ends all sessions of the user; with
 	// WholeLogin, it ends those of the same login.
 	Except     string `json:"except,omitempty"`
 	Everywhere bool   `json:"everywhere,omitempty"`
 	WholeLogin bool   `json:"whole_login,omitempty"`
-	// Version is the version of the attributes that Value must replace, nil for any.
+	// Version is the expected version of the attributes in a compare-and-set, or nil for an unconditional write.
 	Version *uint32 `json:"version,omitempty"`
-	Value   string  `json:"value,omitempty"` // unique
+	Value   string  `json:"value,omitempty"` // unique, so that a read identifies its write
 }
 
 // DataType implements history.Input.
@@ -68,32 +68,33 @@ const (
 	KindWatch      = "watch" // all events that a watch received during the history; the Output is []WatchedEvent
 )
 
-// Answer is the result of an operation on sessions. Reason says why a token was not accepted: that is a response too.
+// Answer is the result of an operation on sessions. A rejected token is a result rather than an error, and
+// Reason says why it was rejected.
 type Answer struct {
 	Session string        `json:"session,omitempty"`
 	Token   string        `json:"token,omitempty"`
 	Refresh string        `json:"refresh,omitempty"`
-	Until   int64         `json:"until,omitempty"` // in milliseconds
+	Until   int64         `json:"until,omitempty"` // expiry or end time, in Unix milliseconds
 	Valid   bool          `json:"valid,omitempty"`
 	Reason  string        `json:"reason,omitempty"`
 	Age     time.Duration `json:"age,omitempty"`
-	N       int           `json:"n,omitempty"` // sessions that ended
+	N       int           `json:"n,omitempty"` // number of sessions that the operation ended
 	Version uint32        `json:"version,omitempty"`
 	Value   string        `json:"value,omitempty"`
 	Found   bool          `json:"found,omitempty"`
 	// Ended is why the session has ended, and Device the device on which it began.
 	Ended  string `json:"ended,omitempty"`
 	Device string `json:"device,omitempty"`
-	// List has the ids of sessions. Devices and Ends have the Device and Ended of each.
+	// List holds session IDs. Devices and Ends are parallel to it and hold each session's device and end reason.
 	List    []string `json:"list,omitempty"`
 	Devices []string `json:"devices,omitempty"`
 	Ends    []string `json:"ends,omitempty"`
 }
 
-// lives reports whether the response to a KindGet is a session that has not ended.
-func (a Answer) lives() bool { return a.Found && a.Ended == "" }
+// isActive reports whether the response to a KindGet is a session that has not ended.
+func (a Answer) isActive() bool { return a.Found && a.Ended == "" }
 
-// The reasons that the checks know.
+// Values of Answer.Reason that the checks treat specially.
 const (
 	reasonEnded  = "ended"
 	reasonReused = "refresh_reuse"

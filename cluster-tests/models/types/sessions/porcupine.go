@@ -10,31 +10,31 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// aloneUser is the prefix of users whose sessions are independent: clients end them one by one and do not change their
-// tokens. So porcupine can check each session by itself.
-const aloneUser = "alone-"
+// independentUserPrefix starts the names of users whose sessions do not affect each other: clients end them individually and
+// never change their tokens. Porcupine can therefore check each session separately.
+const independentUserPrefix = "alone-"
 
 // phase is the state of a session.
 type phase uint8
 
 const (
-	absent phase = iota
-	living
-	ended
+	phaseAbsent phase = iota
+	phaseActive
+	phaseEnded
 )
 
 var phaseNames = [...]string{"absent", "living", "ended"}
 
-// sessionSequences has a sequence for each session of these users.
+// sessionSequences configures porcupine with one key for each session of the independent users.
 func sessionSequences() models.Sequences {
 	return models.Sequences{
 		Key: func(op *history.Op) (string, bool) {
 			in, ok := op.Input.(Op)
 			id := in.Session
-			if out, told := op.Output.(Answer); told && in.Kind == KindLogin {
+			if out, responded := op.Output.(Answer); responded && in.Kind == KindLogin {
 				id = out.Session
 			}
-			return id, ok && id != "" && strings.HasPrefix(in.User, aloneUser) && in.Stale == 0 && !in.Forged
+			return id, ok && id != "" && strings.HasPrefix(in.User, independentUserPrefix) && in.Stale == 0 && !in.Forged
 		},
 		Model: func(_ string, ops []*history.Op) (porcupine.Model, bool) {
 			for _, op := range ops {
@@ -49,18 +49,18 @@ func sessionSequences() models.Sequences {
 	}
 }
 
-// SessionSequence models one session. It is for checks that use only what clients saw: inputs are *history.Op, and
-// those of unknown outcome may take effect at any time.
+// SessionSequence returns the porcupine model of one session. Its inputs are of type *history.Op. An operation with an
+// unknown outcome may take effect at any time after its call.
 func SessionSequence() porcupine.Model {
 	return porcupine.Model{
-		Init: func() any { return absent },
+		Init: func() any { return phaseAbsent },
 		Step: func(state, input, _ any) (bool, any) { return state.(phase).step(input.(*history.Op)) },
 		DescribeOperation: func(input, _ any) string {
 			op := input.(*history.Op)
 			in, _ := op.Input.(Op)
 
-			out, told := op.Output.(Answer)
-			if !told {
+			out, responded := op.Output.(Answer)
+			if !responded {
 				return fmt.Sprintf("%s → %s", in.Kind, op.Outcome)
 			}
 			return fmt.Sprintf("%s → valid %v %s, found %v %s, %d ended", in.Kind, out.Valid, out.Reason, out.Found, out.Ended, out.N)
@@ -69,22 +69,23 @@ func SessionSequence() porcupine.Model {
 	}
 }
 
+// step reports whether op's response is legal in phase p, and returns the next phase.
 func (p phase) step(op *history.Op) (bool, any) {
 	in, _ := op.Input.(Op)
-	out, told := op.Output.(Answer)
+	out, responded := op.Output.(Answer)
 
 	switch {
 	case op.Outcome == history.Failed:
 		return true, p
 	case in.Kind == KindLogin:
-		return p == absent, living
+		return p == phaseAbsent, phaseActive
 	case in.Kind == KindValidate:
-		return !told || out.Valid == (p == living), p
+		return !responded || out.Valid == (p == phaseActive), p
 	case in.Kind == KindGet:
-		return !told || out.lives() == (p == living), p
-	case p == living: // a revocation or a logout
-		return !told || out.N == 1, ended
+		return !responded || out.isActive() == (p == phaseActive), p
+	case p == phaseActive: // a revocation or a logout
+		return !responded || out.N == 1, phaseEnded
 	}
 
-	return !told || out.N == 0, p
+	return !responded || out.N == 0, p
 }

@@ -11,163 +11,165 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 )
 
-// What judgeSessions checks, as described in models.Judged.
+// Keys of models.Judged.Looked, one for each check that judgeSessions makes.
 const (
-	lookedAfter    = "uses of sessions after an acknowledged end"
-	lookedSafe     = "validations of sessions that must be valid"
-	lookedForged   = "validations of forged tokens"
-	lookedAtOnce   = "logins of users with a session limit"
-	lookedOld      = "refreshes with tokens whose grace had ended"
-	lookedRotated  = "refreshes with tokens from before a rotation"
-	lookedVersions = "versions of session attributes"
-	lookedSaved    = "uses of saved sessions after an acknowledged deletion"
-	lookedKept     = "reads of saved sessions that must exist"
-	lookedThere    = "reads of sessions that must exist"
-	lookedErased   = "reads of users or sessions after an acknowledged erasure"
-	lookedGroup    = "uses of sessions whose login was ended at another service"
-	lookedSpared   = "validations of the only session that was not ended"
-	lookedMost     = "session lists of users who have reached their session limit"
-	lookedDevices  = "session lists of users who have reached their device limit"
-	lookedWhy      = "reasons why sessions ended"
-	lookedHistory  = "ended sessions that must be in their user's history"
-	lookedWatched  = "session events that watchers received"
-	lookedTold     = "acknowledged starts and ends of sessions that watchers must hear of"
+	examinedAfterEnd       = "uses of sessions after an acknowledged end"
+	examinedMustBeValid    = "validations of sessions that must be valid"
+	examinedForged         = "validations of forged tokens"
+	examinedLimitedLogins  = "logins of users with a session limit"
+	examinedAfterGrace     = "refreshes with tokens whose grace had ended"
+	examinedAfterRotation  = "refreshes with tokens from before a rotation"
+	examinedVersions       = "versions of session attributes"
+	examinedAfterDrop      = "uses of saved sessions after an acknowledged deletion"
+	examinedSavedReads     = "reads of saved sessions that must exist"
+	examinedMustExist      = "reads of sessions that must exist"
+	examinedAfterErasure   = "reads of users or sessions after an acknowledged erasure"
+	examinedCrossService   = "uses of sessions whose login was ended at another service"
+	examinedExempted       = "validations of the only session that was not ended"
+	examinedSessionLimit   = "session lists of users who have reached their session limit"
+	examinedDeviceLimit    = "session lists of users who have reached their device limit"
+	examinedEndReasons     = "reasons why sessions ended"
+	examinedHistory        = "ended sessions that must be in their user's history"
+	examinedEvents         = "session events that watchers received"
+	examinedRequiredEvents = "acknowledged starts and ends of sessions that watchers must hear of"
 )
 
-// judgeSessions checks the responses to clients about sessions, without the logs.
+// judgeSessions checks the responses that clients received, without reading the logs.
 func judgeSessions(ops []history.Op) models.Judged {
-	j := models.Judged{Looked: map[string]int{
-		lookedAfter: 0, lookedSafe: 0, lookedForged: 0, lookedAtOnce: 0, lookedVersions: 0, lookedSaved: 0, lookedKept: 0,
-		lookedThere: 0, lookedErased: 0, lookedGroup: 0, lookedSpared: 0, lookedMost: 0, lookedDevices: 0, lookedWhy: 0, lookedHistory: 0, lookedWatched: 0,
+	res := models.Judged{Looked: map[string]int{
+		examinedAfterEnd: 0, examinedMustBeValid: 0, examinedForged: 0, examinedLimitedLogins: 0, examinedVersions: 0, examinedAfterDrop: 0, examinedSavedReads: 0,
+		examinedMustExist: 0, examinedAfterErasure: 0, examinedCrossService: 0, examinedExempted: 0, examinedSessionLimit: 0, examinedDeviceLimit: 0, examinedEndReasons: 0, examinedHistory: 0, examinedEvents: 0,
 	}}
 
+	// A count of 0 marks a check as vacuous, so these checks are required only if the history is long enough for them.
 	if len(ops) > 0 && ops[len(ops)-1].Call > longHistory {
-		j.Looked[lookedTold] = 0
+		res.Looked[examinedRequiredEvents] = 0
 	}
-	if len(ops) > 0 && ops[len(ops)-1].Call > 3*graceOver { // long enough to use stolen tokens
-		j.Looked[lookedOld] = 0
+	if len(ops) > 0 && ops[len(ops)-1].Call > 3*reuseDelay { // long enough to use stolen tokens
+		res.Looked[examinedAfterGrace] = 0
 	}
 
-	f := fatesOf(ops)
+	ls := lifetimesOf(ops)
 	for i := range ops {
 		if in, out, ok := sessionOp(&ops[i]); ok {
-			f.judge(&j, &ops[i], in, out)
-			f.judgeRead(&j, &ops[i], in, out)
+			ls.judgeValidity(&res, &ops[i], in, out)
+			ls.judgeRead(&res, &ops[i], in, out)
 		}
 	}
 
-	f.judgeNumbers(&j)
-	judgeRefreshes(&j, ops)
-	judgeRotations(&j, ops)
-	judgeVersions(&j, ops)
-	judgeSaved(&j, ops)
-	f.judgeWatches(&j, ops)
-	return j
+	ls.judgeConcurrentSessions(&res)
+	judgeRefreshes(&res, ops)
+	judgeRotations(&res, ops)
+	judgeVersions(&res, ops)
+	judgeSaved(&res, ops)
+	ls.judgeWatches(&res, ops)
+	return res
 }
 
-func report(j *models.Judged, op *history.Op, format string, args ...any) {
-	j.Violations = append(j.Violations, models.Violation{Kind: models.BrokenSession, Detail: fmt.Sprintf(format, args...), Op: op})
+func report(res *models.Judged, op *history.Op, format string, args ...any) {
+	res.Violations = append(res.Violations, models.Violation{Kind: models.BrokenSession, Detail: fmt.Sprintf(format, args...), Op: op})
 }
 
-// judge checks one response: a session that has ended is not valid, and one that nothing can have ended is.
-func (f *fates) judge(j *models.Judged, op *history.Op, in Op, out Answer) {
+// judgeValidity checks one response. A session must be rejected after its end was acknowledged, and must be accepted while
+// no operation can have ended it.
+func (ls *lifetimes) judgeValidity(res *models.Judged, op *history.Op, in Op, out Answer) {
 	used := []string{in.Session}
-	counts := out.Reason == ""
+	accepted := out.Reason == ""
 
 	switch in.Kind {
 	case KindList:
 		used = out.List
 	case KindValidate:
-		counts = out.Valid
+		accepted = out.Valid
 	case KindGet:
-		counts = out.lives()
+		accepted = out.isActive()
 	case KindRefresh, KindRotate, KindSet:
 	default:
 		return
 	}
 
 	if in.Forged {
-		j.Looked[lookedForged]++
-		if counts {
-			report(j, op, "a token that was never issued is accepted")
+		res.Looked[examinedForged]++
+		if accepted {
+			report(res, op, "a token that was never issued is accepted")
 		}
 		return
 	}
 
 	for _, id := range used {
-		one := f.of[id]
-		if one == nil {
+		life := ls.byID[id]
+		if life == nil {
 			continue
 		}
 
-		if one.over < op.Call-in.Stale {
-			j.Looked[lookedAfter]++
-			if by := one.by.Input.(Op); by.WholeLogin && by.Session != id {
-				j.Looked[lookedGroup]++
+		if life.endedBy < op.Call-in.Stale {
+			res.Looked[examinedAfterEnd]++
+			if by := life.endOp.Input.(Op); by.WholeLogin && by.Session != id {
+				res.Looked[examinedCrossService]++
 			}
-			if counts {
-				report(j, op, "session %s is valid, but its end had been acknowledged at %s to %s (%s)", id, one.over, one.by.Process, one.by.Input.Describe())
+			if accepted {
+				report(res, op, "session %s is valid, but its end had been acknowledged at %s to %s (%s)", id, life.endedBy, life.endOp.Process, life.endOp.Input.Describe())
 			}
 		}
 
-		if in.Kind == KindValidate && op.Return < one.safe {
-			j.Looked[lookedSafe]++
-			if one.spared < op.Call {
-				j.Looked[lookedSpared]++
+		if in.Kind == KindValidate && op.Return < life.validUntil {
+			res.Looked[examinedMustBeValid]++
+			if life.exemptedAt < op.Call {
+				res.Looked[examinedExempted]++
 			}
-			if !counts {
-				report(j, op, "session %s is not valid (%s), but nothing can have ended it before %s", id, out.Reason, one.safe)
+			if !accepted {
+				report(res, op, "session %s is not valid (%s), but nothing can have ended it before %s", id, out.Reason, life.validUntil)
 			}
 		}
 	}
 }
 
-// judgeNumbers checks how many sessions users definitely had at the same time. Each session definitely existed from the return
-// of its login until the last call that found it valid.
-func (f *fates) judgeNumbers(j *models.Judged) {
-	type turn struct {
+// judgeConcurrentSessions checks that no user had more concurrent sessions than the limit allows. A session definitely
+// existed from the return of its login until the last call that found it valid.
+func (ls *lifetimes) judgeConcurrentSessions(res *models.Judged) {
+	type boundary struct {
 		at    time.Duration
 		begin bool
 		login *history.Op
 	}
 
-	for user, ids := range f.users {
-		most := f.of[ids[0]].login.Input.(Op).Most
-		var turns []turn
+	for user, ids := range ls.users {
+		limit := ls.byID[ids[0]].login.Input.(Op).Most
+		var boundaries []boundary
 		for _, id := range ids {
-			one := f.of[id]
-			if one.login.Input.(Op).Most != most {
-				most = 0 // the limit of the newest login applies, and it is not known which one that is
+			life := ls.byID[id]
+			if life.login.Input.(Op).Most != limit {
+				limit = 0 // the limit of the newest login applies, and it is not known which one that is
 			}
-			if one.seen > one.login.Return {
-				turns = append(turns, turn{one.login.Return, true, one.login}, turn{one.seen, false, one.login})
+			if life.lastValidAt > life.login.Return {
+				boundaries = append(boundaries, boundary{life.login.Return, true, life.login}, boundary{life.lastValidAt, false, life.login})
 			}
 		}
 
-		if most == 0 {
+		if limit == 0 {
 			continue
 		}
 
-		slices.SortFunc(turns, func(a, b turn) int {
+		slices.SortFunc(boundaries, func(a, b boundary) int {
 			switch {
 			case a.at != b.at:
 				return cmp.Compare(a.at, b.at)
-			case b.begin: // sessions that end at this moment are gone
+			case b.begin: // at equal times, ends sort before starts
 				return -1
 			}
 			return 1
 		})
 
-		had := 0
-		for _, t := range turns {
+		active := 0
+		for _, t := range boundaries {
 			if !t.begin {
-				had--
+				active--
 				continue
 			}
 
-			j.Looked[lookedAtOnce]++
-			if had++; had > most {
-				report(j, t.login, "%s has %d sessions at %s, %d are allowed", user, had, t.at, most)
+			res.Looked[examinedLimitedLogins]++
+			if active++; active > limit {
+				report(res, t.login, "%s has %d sessions at %s, %d are allowed", user, active, t.at, limit)
 			}
 		}
 	}
@@ -175,7 +177,7 @@ func (f *fates) judgeNumbers(j *models.Judged) {
 
 // judgeRefreshes checks that no refresh token is accepted after the grace period that begins with its first exchange, in shard
 // time.
-func judgeRefreshes(j *models.Judged, ops []history.Op) {
+func judgeRefreshes(res *models.Judged, ops []history.Op) {
 	first := make(map[string]time.Time) // time of the first exchange, by token
 	for i := range ops {
 		in, out, ok := sessionOp(&ops[i])
@@ -195,16 +197,16 @@ func judgeRefreshes(j *models.Judged, ops []history.Op) {
 
 		at, exchanged := first[in.Token]
 		if since := ops[i].Trace.Time.Sub(at); exchanged && since >= time.Duration(sessions.Grace)*time.Millisecond {
-			j.Looked[lookedOld]++
+			res.Looked[examinedAfterGrace]++
 			if out.Reason == "" {
-				report(j, &ops[i], "a refresh token is accepted %s after it was exchanged", since)
+				report(res, &ops[i], "a refresh token is accepted %s after it was exchanged", since)
 			}
 		}
 	}
 }
 
 // judgeRotations checks that no refresh token is accepted after a rotation that began when the token was already issued.
-func judgeRotations(j *models.Judged, ops []history.Op) {
+func judgeRotations(res *models.Judged, ops []history.Op) {
 	issued := make(map[string]time.Duration)    // by refresh token
 	rotations := make(map[string][]*history.Op) // by session
 	for i := range ops {
@@ -224,22 +226,22 @@ func judgeRotations(j *models.Judged, ops []history.Op) {
 			continue
 		}
 
-		j.Looked[lookedRotated]++
+		res.Looked[examinedAfterRotation]++
 		if out.Reason == "" {
-			report(j, &ops[i], "a refresh token from before a rotation is accepted")
+			report(res, &ops[i], "a refresh token from before a rotation is accepted")
 		}
 	}
 }
 
-// judgeVersions checks that each version of a session's attributes is written only once, and that all readers see the
-// same.
-func judgeVersions(j *models.Judged, ops []history.Op) {
+// judgeVersions checks that each version of a session's attributes is written only once, and that all readers of a
+// version see the value that was written.
+func judgeVersions(res *models.Judged, ops []history.Op) {
 	type version struct {
 		session string
 		number  uint32
 	}
 
-	made := make(map[version]*history.Op)
+	writes := make(map[version]*history.Op)
 	for i := range ops {
 		in, out, ok := sessionOp(&ops[i])
 		if !ok || in.Kind != KindSet {
@@ -247,33 +249,34 @@ func judgeVersions(j *models.Judged, ops []history.Op) {
 		}
 
 		v := version{in.Session, out.Version}
-		j.Looked[lookedVersions]++
-		if other := made[v]; other != nil {
-			report(j, &ops[i], "version %d of the attributes was written twice, also by %s", v.number, other.Process)
+		res.Looked[examinedVersions]++
+		if other := writes[v]; other != nil {
+			report(res, &ops[i], "version %d of the attributes was written twice, also by %s", v.number, other.Process)
 		}
 
-		made[v] = &ops[i]
+		writes[v] = &ops[i]
 		if in.Version != nil && out.Version != *in.Version+1 {
-			report(j, &ops[i], "version %d of the attributes replaced version %d", out.Version, *in.Version)
+			report(res, &ops[i], "version %d of the attributes replaced version %d", out.Version, *in.Version)
 		}
 	}
 
 	for i := range ops {
 		in, out, ok := sessionOp(&ops[i])
-		if !ok || (in.Kind != KindValidate && in.Kind != KindGet) || (!out.Valid && !out.lives()) {
+		if !ok || (in.Kind != KindValidate && in.Kind != KindGet) || (!out.Valid && !out.isActive()) {
 			continue
 		}
-		if op := made[version{in.Session, out.Version}]; op != nil && op.Input.(Op).Value != out.Value {
-			report(j, &ops[i], "version %d of the attributes is %q, but was written as %q", out.Version, out.Value, op.Input.(Op).Value)
+		if op := writes[version{in.Session, out.Version}]; op != nil && op.Input.(Op).Value != out.Value {
+			report(res, &ops[i], "version %d of the attributes is %q, but was written as %q", out.Version, out.Value, op.Input.(Op).Value)
 		}
 	}
 }
 
 // judgeSaved checks that deleted sessions are neither found nor saved again, and that saved sessions are found until
 // they are deleted.
-func judgeSaved(j *models.Judged, ops []history.Op) {
-	type known struct{ saved, dropped, safe time.Duration }
-	of := make(map[string]*known)
+func judgeSaved(res *models.Judged, ops []history.Op) {
+	// These are the first acknowledged save, the first acknowledged deletion, and the call of the first deletion.
+	type tokenTimes struct{ saved, dropped, firstDropCall time.Duration }
+	byToken := make(map[string]*tokenTimes)
 	for i := range ops {
 		op := &ops[i]
 		in, ok := op.Input.(Op)
@@ -281,43 +284,43 @@ func judgeSaved(j *models.Judged, ops []history.Op) {
 			continue
 		}
 
-		k := of[in.Token]
-		if k == nil {
-			k = &known{never, never, never}
-			of[in.Token] = k
+		times := byToken[in.Token]
+		if times == nil {
+			times = &tokenTimes{never, never, never}
+			byToken[in.Token] = times
 		}
 
-		_, out, told := sessionOp(op)
+		_, out, responded := sessionOp(op)
 		switch {
 		case in.Kind == KindDrop:
-			k.safe = min(k.safe, op.Call)
-			if told && out.Found { // deleting a session that does not exist has no effect on later ones
-				k.dropped = min(k.dropped, op.Return)
+			times.firstDropCall = min(times.firstDropCall, op.Call)
+			if responded && out.Found { // deleting a session that does not exist has no effect on later ones
+				times.dropped = min(times.dropped, op.Return)
 			}
-		case told:
-			k.saved = min(k.saved, op.Return)
+		case responded:
+			times.saved = min(times.saved, op.Return)
 		}
 	}
 
 	for i := range ops {
 		op := &ops[i]
 		in, out, ok := sessionOp(op)
-		k := of[in.Token]
-		if !ok || k == nil || (in.Kind != KindFind && in.Kind != KindSave) {
+		times := byToken[in.Token]
+		if !ok || times == nil || (in.Kind != KindFind && in.Kind != KindSave) {
 			continue
 		}
 
-		if k.dropped < op.Call {
-			j.Looked[lookedSaved]++
+		if times.dropped < op.Call {
+			res.Looked[examinedAfterDrop]++
 			if in.Kind == KindSave || out.Found {
-				report(j, op, "a saved session exists, but its deletion had been acknowledged at %s", k.dropped)
+				report(res, op, "a saved session exists, but its deletion had been acknowledged at %s", times.dropped)
 			}
 		}
 
-		if in.Kind == KindFind && k.saved < op.Call && op.Return < k.safe {
-			j.Looked[lookedKept]++
+		if in.Kind == KindFind && times.saved < op.Call && op.Return < times.firstDropCall {
+			res.Looked[examinedSavedReads]++
 			if !out.Found {
-				report(j, op, "a session that was saved at %s is not found, but nobody deleted it", k.saved)
+				report(res, op, "a session that was saved at %s is not found, but nobody deleted it", times.saved)
 			}
 		}
 	}

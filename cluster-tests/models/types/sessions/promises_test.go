@@ -12,80 +12,83 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// saidAt returns an operation on sessions that is called at a time in milliseconds and takes one millisecond.
-func saidAt(at int, in Op, out Answer) history.Op {
+// opAt returns a successful operation that is called at millisecond at and takes one millisecond. The other helpers whose
+// names end in At build specific operations with it.
+func opAt(at int, in Op, out Answer) history.Op {
 	call := time.Duration(at) * time.Millisecond
 	return history.Op{Process: "p", Call: call, Return: call + time.Millisecond, Outcome: history.Definite, Input: in, Output: out}
 }
 
-// silent returns the operation with an unknown outcome.
-func silent(op history.Op) history.Op {
+// withLostResponse returns op with an unknown outcome.
+func withLostResponse(op history.Op) history.Op {
 	op.Outcome = history.Unknown
 	op.Output = nil
 	op.Return = time.Hour
 	return op
 }
 
-const theUser = aloneUser + "0"
+const testUser = independentUserPrefix + "0"
 
 func loginAt(at int, id string) history.Op {
-	return saidAt(at, Op{Kind: KindLogin, User: theUser}, Answer{Session: id})
+	return opAt(at, Op{Kind: KindLogin, User: testUser}, Answer{Session: id})
 }
 
-func oneOfTwoAt(at int, id string) history.Op {
-	return saidAt(at, Op{Kind: KindLogin, User: theUser, Most: 2, Evict: true}, Answer{Session: id})
+// limitedLoginAt returns a login that allows two sessions and evicts the oldest.
+func limitedLoginAt(at int, id string) history.Op {
+	return opAt(at, Op{Kind: KindLogin, User: testUser, Most: 2, Evict: true}, Answer{Session: id})
 }
 
 func validAt(at int, id string) history.Op {
-	return saidAt(at, Op{Kind: KindValidate, User: theUser, Session: id}, Answer{Session: id, Valid: true})
+	return opAt(at, Op{Kind: KindValidate, User: testUser, Session: id}, Answer{Session: id, Valid: true})
 }
 
 func invalidAt(at int, id, reason string) history.Op {
-	return saidAt(at, Op{Kind: KindValidate, User: theUser, Session: id}, Answer{Reason: reason})
+	return opAt(at, Op{Kind: KindValidate, User: testUser, Session: id}, Answer{Reason: reason})
 }
 
-func rememberedAt(at int, id string, stale time.Duration) history.Op {
-	return saidAt(at, Op{Kind: KindValidate, User: theUser, Session: id, Stale: stale}, Answer{Session: id, Valid: true})
+// cachedValidAt returns a successful validation that allows a cached response up to maxStale old.
+func cachedValidAt(at int, id string, maxStale time.Duration) history.Op {
+	return opAt(at, Op{Kind: KindValidate, User: testUser, Session: id, Stale: maxStale}, Answer{Session: id, Valid: true})
 }
 
 func revokeAt(at int, id string, n int) history.Op {
-	return saidAt(at, Op{Kind: KindRevoke, User: theUser, Session: id}, Answer{N: n})
+	return opAt(at, Op{Kind: KindRevoke, User: testUser, Session: id}, Answer{N: n})
 }
 
-func readSession(at int, id string, found bool, ended string) history.Op {
-	return saidAt(at, Op{Kind: KindGet, User: theUser, Session: id}, Answer{Found: found, Ended: ended})
+func getAt(at int, id string, found bool, ended string) history.Op {
+	return opAt(at, Op{Kind: KindGet, User: testUser, Session: id}, Answer{Found: found, Ended: ended})
 }
 
 func refreshAt(at int, id, token, next, reason string) history.Op {
-	op := saidAt(at, Op{Kind: KindRefresh, User: theUser, Session: id, Token: token}, Answer{Refresh: next, Reason: reason})
+	op := opAt(at, Op{Kind: KindRefresh, User: testUser, Session: id, Token: token}, Answer{Refresh: next, Reason: reason})
 	op.Trace.Time = time.UnixMilli(int64(at))
 	return op
 }
 
 func setAt(at int, id string, from *uint32, version uint32, value string) history.Op {
-	return saidAt(at, Op{Kind: KindSet, User: theUser, Session: id, Version: from, Value: value}, Answer{Session: id, Version: version})
+	return opAt(at, Op{Kind: KindSet, User: testUser, Session: id, Version: from, Value: value}, Answer{Session: id, Version: version})
 }
 
 func savedAt(at int, kind string, found bool) history.Op {
-	return saidAt(at, Op{Kind: kind, Token: "t"}, Answer{Found: found})
+	return opAt(at, Op{Kind: kind, Token: "t"}, Answer{Found: found})
 }
 
 // The responses to clients are enough to find violations; no log is needed.
-func TestWrongAnswersAboutSessionsAreFound(t *testing.T) {
+func TestJudgeSessionsDetectsWrongResponses(t *testing.T) {
 	logout := func(at int, id string, everywhere bool, n int) history.Op {
-		return saidAt(at, Op{Kind: KindLogout, User: theUser, Session: id, Everywhere: everywhere}, Answer{N: n})
+		return opAt(at, Op{Kind: KindLogout, User: testUser, Session: id, Everywhere: everywhere}, Answer{N: n})
 	}
 
 	revokeUser := func(at int, except string) history.Op {
-		return saidAt(at, Op{Kind: KindRevokeUser, User: theUser, Except: except}, Answer{N: 1})
+		return opAt(at, Op{Kind: KindRevokeUser, User: testUser, Except: except}, Answer{N: 1})
 	}
 
 	list := func(at int, ids ...string) history.Op {
-		return saidAt(at, Op{Kind: KindList, User: theUser}, Answer{List: ids})
+		return opAt(at, Op{Kind: KindList, User: testUser}, Answer{List: ids})
 	}
 
 	forged := validAt(10, "a")
-	forged.Input = Op{Kind: KindValidate, User: theUser, Session: "a", Forged: true}
+	forged.Input = Op{Kind: KindValidate, User: testUser, Session: "a", Forged: true}
 
 	readAt := func(at int, version uint32, value string) history.Op {
 		op := validAt(at, "a")
@@ -94,7 +97,7 @@ func TestWrongAnswersAboutSessionsAreFound(t *testing.T) {
 	}
 
 	eraseAt := func(at int) history.Op {
-		return saidAt(at, Op{Kind: KindErase, User: theUser}, Answer{})
+		return opAt(at, Op{Kind: KindErase, User: testUser}, Answer{})
 	}
 
 	historyAt := func(at int, pairs ...string) history.Op {
@@ -102,77 +105,77 @@ func TestWrongAnswersAboutSessionsAreFound(t *testing.T) {
 		for i := 0; i < len(pairs); i += 2 {
 			out.List, out.Ends = append(out.List, pairs[i]), append(out.Ends, pairs[i+1])
 		}
-		return saidAt(at, Op{Kind: KindHistory, User: theUser}, out)
+		return opAt(at, Op{Kind: KindHistory, User: testUser}, out)
 	}
 
 	loginOf := func(at int, id, login string) history.Op {
-		return saidAt(at, Op{Kind: KindLogin, User: theUser, Login: login}, Answer{Session: id})
+		return opAt(at, Op{Kind: KindLogin, User: testUser, Login: login}, Answer{Session: id})
 	}
 
-	wholeAt := func(at int, id, login string, n int) history.Op {
-		return saidAt(at, Op{Kind: KindLogout, User: theUser, Session: id, Login: login, WholeLogin: true}, Answer{N: n})
+	logoutWholeLoginAt := func(at int, id, login string, n int) history.Op {
+		return opAt(at, Op{Kind: KindLogout, User: testUser, Session: id, Login: login, WholeLogin: true}, Answer{N: n})
 	}
 
-	ofLogin := func(at int, login string) history.Op {
-		return saidAt(at, Op{Kind: KindRevokeUser, User: theUser, Login: login}, Answer{N: 1})
+	revokeLoginAt := func(at int, login string) history.Op {
+		return opAt(at, Op{Kind: KindRevokeUser, User: testUser, Login: login}, Answer{N: 1})
 	}
 
-	oneOfTwoDevices := func(at int, id, device string) history.Op {
-		return saidAt(at, Op{Kind: KindLogin, User: theUser, Device: device, MostDevices: 2, Evict: true}, Answer{Session: id})
+	deviceLimitedLoginAt := func(at int, id, device string) history.Op {
+		return opAt(at, Op{Kind: KindLogin, User: testUser, Device: device, MostDevices: 2, Evict: true}, Answer{Session: id})
 	}
 
 	devicesAt := func(at int, devices ...string) history.Op {
-		return saidAt(at, Op{Kind: KindList, User: theUser}, Answer{List: []string{"a", "b", "c"}[:len(devices)], Devices: devices})
+		return opAt(at, Op{Kind: KindList, User: testUser}, Answer{List: []string{"a", "b", "c"}[:len(devices)], Devices: devices})
 	}
 
-	many := []history.Op{loginAt(0, "a"), revokeAt(2, "a", 1)}
-	for i := range mostPast {
-		many = append(many, loginAt(10+i, fmt.Sprint("b", i)))
+	fullHistory := []history.Op{loginAt(0, "a"), revokeAt(2, "a", 1)}
+	for i := range maxEndedSessions {
+		fullHistory = append(fullHistory, loginAt(10+i, fmt.Sprint("b", i)))
 	}
 
 	for _, test := range []struct {
-		name   string
-		ops    []history.Op
-		broken bool
+		name          string
+		ops           []history.Op
+		wantViolation bool
 	}{
-		{"found", []history.Op{loginAt(0, "a"), readSession(10, "a", true, ""), list(20, "a"), revokeAt(30, "a", 1)}, false},
-		{"not found, but nothing ended it", []history.Op{loginAt(0, "a"), readSession(10, "a", false, ""), revokeAt(30, "a", 1)}, true},
+		{"found", []history.Op{loginAt(0, "a"), getAt(10, "a", true, ""), list(20, "a"), revokeAt(30, "a", 1)}, false},
+		{"not found, but nothing ended it", []history.Op{loginAt(0, "a"), getAt(10, "a", false, ""), revokeAt(30, "a", 1)}, true},
 		{"not listed, but nothing ended it", []history.Op{loginAt(0, "a"), list(10), revokeAt(30, "a", 1)}, true},
-		{"found active after its end", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), readSession(30, "a", true, "")}, true},
-		{"seen as ended, then valid", []history.Op{loginAt(0, "a"), silent(revokeAt(20, "a", 1)), readSession(30, "a", true, "revoked"), validAt(40, "a")}, true},
-		{"not found after its end", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), readSession(30, "a", false, "")}, true},
+		{"found active after its end", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), getAt(30, "a", true, "")}, true},
+		{"seen as ended, then valid", []history.Op{loginAt(0, "a"), withLostResponse(revokeAt(20, "a", 1)), getAt(30, "a", true, "revoked"), validAt(40, "a")}, true},
+		{"not found after its end", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), getAt(30, "a", false, "")}, true},
 		{"ended, but not in the history", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), historyAt(30)}, true},
 		{"ended and in the history", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), historyAt(30, "a", "revoked")}, false},
 		{"in the history with the wrong reason", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), historyAt(30, "a", "logged_out")}, true},
 		{"ended before anybody ended it", []history.Op{loginAt(0, "a"), historyAt(10, "a", "revoked"), revokeAt(20, "a", 1)}, true},
-		{"ended by one of two operations of unknown outcome", []history.Op{loginAt(0, "a"), silent(logout(10, "a", false, 1)), silent(revokeAt(20, "a", 1)), readSession(30, "a", true, "logged_out")}, false},
-		{"evicted without a new login", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), readSession(30, "a", true, "evicted")}, true},
-		{"pushed out of the history by later sessions", append(slices.Clone(many), historyAt(1000)), false},
-		{"missing although the history has room", append(slices.Clone(many[:len(many)-1]), historyAt(1000)), true},
-		{"erased", []history.Op{loginAt(0, "a"), loginAt(2, "b"), revokeAt(5, "a", 1), eraseAt(10), historyAt(20), list(30), readSession(40, "a", false, ""), readSession(50, "b", false, "")}, false},
+		{"ended by one of two operations of unknown outcome", []history.Op{loginAt(0, "a"), withLostResponse(logout(10, "a", false, 1)), withLostResponse(revokeAt(20, "a", 1)), getAt(30, "a", true, "logged_out")}, false},
+		{"evicted without a new login", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), getAt(30, "a", true, "evicted")}, true},
+		{"pushed out of the history by later sessions", append(slices.Clone(fullHistory), historyAt(1000)), false},
+		{"missing although the history has room", append(slices.Clone(fullHistory[:len(fullHistory)-1]), historyAt(1000)), true},
+		{"erased", []history.Op{loginAt(0, "a"), loginAt(2, "b"), revokeAt(5, "a", 1), eraseAt(10), historyAt(20), list(30), getAt(40, "a", false, ""), getAt(50, "b", false, "")}, false},
 		{"erased, but valid", []history.Op{loginAt(0, "a"), eraseAt(10), validAt(20, "a")}, true},
-		{"erased, but found", []history.Op{loginAt(0, "a"), eraseAt(10), readSession(20, "a", true, "erased")}, true},
+		{"erased, but found", []history.Op{loginAt(0, "a"), eraseAt(10), getAt(20, "a", true, "erased")}, true},
 		{"erased, but in the history", []history.Op{loginAt(0, "a"), revokeAt(5, "a", 1), eraseAt(10), historyAt(20, "a", "revoked")}, true},
 		{"erased, but in the list", []history.Op{loginAt(0, "a"), eraseAt(10), list(20, "a")}, true},
-		{"possibly erased", []history.Op{loginAt(0, "a"), revokeAt(5, "a", 1), silent(eraseAt(10)), historyAt(20, "a", "revoked"), historyAt(30)}, false},
+		{"possibly erased", []history.Op{loginAt(0, "a"), revokeAt(5, "a", 1), withLostResponse(eraseAt(10)), historyAt(20, "a", "revoked"), historyAt(30)}, false},
 		{"login during an erasure", []history.Op{loginAt(10, "a"), eraseAt(10), validAt(20, "a")}, false},
 		{"began after an erasure, but missing in the history", []history.Op{eraseAt(0), loginAt(10, "a"), revokeAt(20, "a", 1), historyAt(30)}, true},
-		{"logout of a whole login", []history.Op{loginOf(0, "a", "x"), loginOf(5, "b", "x"), wholeAt(20, "a", "x", 2), invalidAt(30, "b", reasonEnded)}, false},
-		{"logout of a whole login, but valid at another service", []history.Op{loginOf(0, "a", "x"), loginOf(5, "b", "x"), wholeAt(20, "a", "x", 1), validAt(30, "b")}, true},
-		{"logout of a whole login leaves other logins", []history.Op{loginOf(0, "a", "x"), loginOf(5, "b", "y"), wholeAt(20, "a", "x", 1), validAt(30, "b")}, false},
-		{"logout of a whole login ends another login", []history.Op{loginOf(0, "a", "x"), loginOf(5, "b", "y"), wholeAt(20, "a", "x", 1), readSession(30, "b", false, "")}, true},
-		{"logout of a whole login by a session that had ended", []history.Op{loginOf(0, "a", "x"), loginOf(5, "b", "x"), logout(10, "a", false, 1), wholeAt(20, "a", "x", 0), validAt(30, "b")}, false},
-		{"revocation of a login", []history.Op{loginOf(0, "a", "x"), loginOf(5, "b", "y"), ofLogin(20, "x"), validAt(30, "b"), invalidAt(30, "a", reasonEnded)}, false},
-		{"revocation of a login, but a session is valid", []history.Op{loginOf(0, "a", "x"), ofLogin(20, "x"), validAt(30, "a")}, true},
+		{"logout of a whole login", []history.Op{loginOf(0, "a", "x"), loginOf(5, "b", "x"), logoutWholeLoginAt(20, "a", "x", 2), invalidAt(30, "b", reasonEnded)}, false},
+		{"logout of a whole login, but valid at another service", []history.Op{loginOf(0, "a", "x"), loginOf(5, "b", "x"), logoutWholeLoginAt(20, "a", "x", 1), validAt(30, "b")}, true},
+		{"logout of a whole login leaves other logins", []history.Op{loginOf(0, "a", "x"), loginOf(5, "b", "y"), logoutWholeLoginAt(20, "a", "x", 1), validAt(30, "b")}, false},
+		{"logout of a whole login ends another login", []history.Op{loginOf(0, "a", "x"), loginOf(5, "b", "y"), logoutWholeLoginAt(20, "a", "x", 1), getAt(30, "b", false, "")}, true},
+		{"logout of a whole login by a session that had ended", []history.Op{loginOf(0, "a", "x"), loginOf(5, "b", "x"), logout(10, "a", false, 1), logoutWholeLoginAt(20, "a", "x", 0), validAt(30, "b")}, false},
+		{"revocation of a login", []history.Op{loginOf(0, "a", "x"), loginOf(5, "b", "y"), revokeLoginAt(20, "x"), validAt(30, "b"), invalidAt(30, "a", reasonEnded)}, false},
+		{"revocation of a login, but a session is valid", []history.Op{loginOf(0, "a", "x"), revokeLoginAt(20, "x"), validAt(30, "a")}, true},
 		{"the excepted session is not valid", []history.Op{loginAt(0, "a"), loginAt(2, "b"), revokeUser(10, "a"), invalidAt(20, "a", "unknown"), revokeAt(30, "a", 1)}, true},
-		{"two devices, two allowed", []history.Op{oneOfTwoDevices(0, "a", "x"), oneOfTwoDevices(5, "b", "y"), devicesAt(10, "x", "y", "y")}, false},
-		{"three devices, two allowed", []history.Op{oneOfTwoDevices(0, "a", "x"), oneOfTwoDevices(5, "b", "y"), devicesAt(10, "x", "y", "z")}, true},
-		{"three sessions in a list, two allowed", []history.Op{oneOfTwoAt(0, "a"), list(10, "u", "v", "w")}, true},
+		{"two devices, two allowed", []history.Op{deviceLimitedLoginAt(0, "a", "x"), deviceLimitedLoginAt(5, "b", "y"), devicesAt(10, "x", "y", "y")}, false},
+		{"three devices, two allowed", []history.Op{deviceLimitedLoginAt(0, "a", "x"), deviceLimitedLoginAt(5, "b", "y"), devicesAt(10, "x", "y", "z")}, true},
+		{"three sessions in a list, two allowed", []history.Op{limitedLoginAt(0, "a"), list(10, "u", "v", "w")}, true},
 		{"a session and its end", []history.Op{loginAt(0, "a"), validAt(10, "a"), revokeAt(20, "a", 1), invalidAt(30, "a", reasonEnded)}, false},
 		{"valid after its end", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), validAt(30, "a")}, true},
 		{"valid while it is being ended", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), validAt(20, "a")}, false},
-		{"possibly ended", []history.Op{loginAt(0, "a"), silent(revokeAt(20, "a", 1)), validAt(30, "a"), invalidAt(40, "a", reasonEnded)}, false},
-		{"refused as ended, then valid", []history.Op{loginAt(0, "a"), silent(revokeAt(20, "a", 1)), invalidAt(40, "a", reasonEnded), validAt(50, "a")}, true},
+		{"possibly ended", []history.Op{loginAt(0, "a"), withLostResponse(revokeAt(20, "a", 1)), validAt(30, "a"), invalidAt(40, "a", reasonEnded)}, false},
+		{"refused as ended, then valid", []history.Op{loginAt(0, "a"), withLostResponse(revokeAt(20, "a", 1)), invalidAt(40, "a", reasonEnded), validAt(50, "a")}, true},
 		{"valid after a logout", []history.Op{loginAt(0, "a"), logout(20, "a", false, 1), validAt(30, "a")}, true},
 		{"logout everywhere, but another session is valid", []history.Op{loginAt(0, "a"), loginAt(5, "b"), logout(20, "a", true, 2), validAt(30, "b")}, true},
 		{"logout everywhere by a session that had ended", []history.Op{loginAt(0, "a"), loginAt(5, "b"), logout(10, "a", false, 1), logout(20, "a", true, 0), validAt(30, "b")}, false},
@@ -181,8 +184,8 @@ func TestWrongAnswersAboutSessionsAreFound(t *testing.T) {
 		{"revocation of a user during a login", []history.Op{loginAt(20, "a"), revokeUser(20, ""), validAt(30, "a")}, false},
 		{"listed after its end", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), list(30, "a")}, true},
 		{"refreshed after its end", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), refreshAt(30, "a", "r", "s", "")}, true},
-		{"cached as long as allowed", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), rememberedAt(70, "a", 50*time.Millisecond)}, false},
-		{"cached for too long", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), rememberedAt(72, "a", 50*time.Millisecond)}, true},
+		{"cached as long as allowed", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), cachedValidAt(70, "a", 50*time.Millisecond)}, false},
+		{"cached for too long", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), cachedValidAt(72, "a", 50*time.Millisecond)}, true},
 		{"refused, but nothing ended it", []history.Op{loginAt(0, "a"), invalidAt(10, "a", "unknown"), revokeAt(20, "a", 1)}, true},
 		{"a forged token is accepted", []history.Op{loginAt(0, "a"), forged}, true},
 		{"a refresh token used twice at about the same time", []history.Op{loginAt(0, "a"), refreshAt(10, "a", "r", "s", ""), refreshAt(12, "a", "r", "t", ""), refreshAt(20, "a", "s", "u", "")}, false},
@@ -190,8 +193,8 @@ func TestWrongAnswersAboutSessionsAreFound(t *testing.T) {
 		{"a refresh token after its grace", []history.Op{loginAt(0, "a"), refreshAt(10, "a", "r", "s", ""), refreshAt(10_010, "a", "r", "t", "")}, true},
 		{"a refresh token after its grace that ends the session", []history.Op{loginAt(0, "a"), refreshAt(10, "a", "r", "s", ""), refreshAt(10_010, "a", "r", "", reasonReused)}, false},
 		{"valid after a reused refresh token", []history.Op{loginAt(0, "a"), refreshAt(30, "a", "r", "", reasonReused), validAt(40, "a")}, true},
-		{"two sessions, two allowed", []history.Op{oneOfTwoAt(0, "a"), oneOfTwoAt(2, "b"), oneOfTwoAt(10, "c"), validAt(9, "a"), validAt(20, "b"), validAt(20, "c")}, false},
-		{"three sessions, two allowed", []history.Op{oneOfTwoAt(0, "a"), oneOfTwoAt(2, "b"), oneOfTwoAt(10, "c"), validAt(20, "a"), validAt(20, "b"), validAt(20, "c")}, true},
+		{"two sessions, two allowed", []history.Op{limitedLoginAt(0, "a"), limitedLoginAt(2, "b"), limitedLoginAt(10, "c"), validAt(9, "a"), validAt(20, "b"), validAt(20, "c")}, false},
+		{"three sessions, two allowed", []history.Op{limitedLoginAt(0, "a"), limitedLoginAt(2, "b"), limitedLoginAt(10, "c"), validAt(20, "a"), validAt(20, "b"), validAt(20, "c")}, true},
 		{"attributes that replace the current version", []history.Op{setAt(0, "a", nil, 1, "x"), setAt(10, "a", new(uint32(1)), 2, "y"), readAt(20, 2, "y")}, false},
 		{"attributes that overwrite an unseen change", []history.Op{setAt(0, "a", new(uint32(1)), 2, "x"), setAt(10, "a", new(uint32(1)), 2, "y")}, true},
 		{"attributes that skip a version", []history.Op{setAt(0, "a", new(uint32(1)), 3, "x")}, true},
@@ -204,8 +207,8 @@ func TestWrongAnswersAboutSessionsAreFound(t *testing.T) {
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			j := judgeSessions(test.ops)
-			if (len(j.Violations) > 0) != test.broken {
-				t.Errorf("broken is %v, want %v: %v", !test.broken, test.broken, j.Violations)
+			if (len(j.Violations) > 0) != test.wantViolation {
+				t.Errorf("violation found = %v, want %v; violations: %v", !test.wantViolation, test.wantViolation, j.Violations)
 			}
 
 			for _, v := range j.Violations {
@@ -218,13 +221,13 @@ func TestWrongAnswersAboutSessionsAreFound(t *testing.T) {
 }
 
 // The final list and counts of sessions must match the responses to clients.
-func TestWrongSumsOfSessionsAreFound(t *testing.T) {
-	ops := []history.Op{loginAt(0, "a"), loginAt(2, "b"), revokeAt(20, "b", 1), silent(loginAt(30, ""))}
+func TestJudgeFinalStateDetectsWrongCounts(t *testing.T) {
+	ops := []history.Op{loginAt(0, "a"), loginAt(2, "b"), revokeAt(20, "b", 1), withLostResponse(loginAt(30, ""))}
 	for _, test := range []struct {
 		name                   string
 		listed                 []string
 		active, created, ended int
-		broken                 bool
+		wantViolation          bool
 	}{
 		{"all is well", []string{"a"}, 1, 2, 1, false},
 		{"the login of unknown outcome was executed", []string{"a", "c"}, 2, 3, 1, false},
@@ -240,17 +243,17 @@ func TestWrongSumsOfSessionsAreFound(t *testing.T) {
 				listed[id] = true
 			}
 
-			j := fatesOf(ops).sums(listed, test.active, test.created, test.ended)
+			j := lifetimesOf(ops).judgeFinalState(listed, test.active, test.created, test.ended)
 			j.Add(judgeCreated(ops, test.created))
-			if (len(j.Violations) > 0) != test.broken {
-				t.Errorf("broken is %v, want %v: %v", !test.broken, test.broken, j.Violations)
+			if (len(j.Violations) > 0) != test.wantViolation {
+				t.Errorf("violation found = %v, want %v; violations: %v", !test.wantViolation, test.wantViolation, j.Violations)
 			}
 		})
 	}
 }
 
 // To porcupine, a session is first absent, then active, then ended.
-func TestASessionIsCreatedAndEndedOnce(t *testing.T) {
+func TestPorcupineModelEnforcesSessionLifecycle(t *testing.T) {
 	for _, test := range []struct {
 		name string
 		ops  []history.Op
@@ -258,13 +261,13 @@ func TestASessionIsCreatedAndEndedOnce(t *testing.T) {
 	}{
 		{"created, used and ended", []history.Op{loginAt(0, "a"), validAt(10, "a"), revokeAt(20, "a", 1), invalidAt(30, "a", reasonEnded), revokeAt(40, "a", 0)}, true},
 		{"ended during a validation", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), validAt(20, "a")}, true},
-		{"read before and after its end", []history.Op{loginAt(0, "a"), readSession(10, "a", true, ""), revokeAt(20, "a", 1), readSession(30, "a", true, "revoked"), readSession(40, "a", false, "")}, true},
-		{"active in a read after its end", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), readSession(30, "a", true, "")}, false},
+		{"read before and after its end", []history.Op{loginAt(0, "a"), getAt(10, "a", true, ""), revokeAt(20, "a", 1), getAt(30, "a", true, "revoked"), getAt(40, "a", false, "")}, true},
+		{"active in a read after its end", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), getAt(30, "a", true, "")}, false},
 		{"valid after its end", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), validAt(30, "a")}, false},
 		{"ended twice", []history.Op{loginAt(0, "a"), revokeAt(20, "a", 1), revokeAt(30, "a", 1)}, false},
 		{"refused before it ended", []history.Op{loginAt(0, "a"), invalidAt(10, "a", "unknown"), validAt(20, "a")}, false},
-		{"possibly ended", []history.Op{loginAt(0, "a"), silent(revokeAt(20, "a", 1)), validAt(30, "a"), invalidAt(40, "a", reasonEnded)}, true},
-		{"possibly ended, refused, then valid", []history.Op{loginAt(0, "a"), silent(revokeAt(20, "a", 1)), invalidAt(40, "a", reasonEnded), validAt(50, "a")}, false},
+		{"possibly ended", []history.Op{loginAt(0, "a"), withLostResponse(revokeAt(20, "a", 1)), validAt(30, "a"), invalidAt(40, "a", reasonEnded)}, true},
+		{"possibly ended, refused, then valid", []history.Op{loginAt(0, "a"), withLostResponse(revokeAt(20, "a", 1)), invalidAt(40, "a", reasonEnded), validAt(50, "a")}, false},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			var list []porcupine.Operation
@@ -280,7 +283,7 @@ func TestASessionIsCreatedAndEndedOnce(t *testing.T) {
 
 			model, ok := sessionSequences().Model("a", all)
 			if !ok || porcupine.CheckOperations(model, list) != test.ok {
-				t.Errorf("the sequence is supported: %v; it should be accepted: %v", ok, test.ok)
+				t.Errorf("wrong linearizability verdict (model available: %v); want linearizable = %v", ok, test.ok)
 			}
 		})
 	}

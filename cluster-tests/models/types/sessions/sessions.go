@@ -1,3 +1,13 @@
+// Package sessions checks sessions in three ways:
+//
+//   - The reference model (model) replays a shard's log and computes the result of every command and query.
+//   - The history checker (judgeSessions) uses only the responses that clients saw. It derives bounds on each session's
+//     lifetime and checks every response against them.
+//   - Porcupine checks the operations on independent sessions for linearizability.
+//
+// The workload (load) generates the operations. In this package, a session "ends" when it expires or is revoked, evicted or
+// logged out. A "saved session" is an opaque value that a web framework's session store saves under its own token. "History
+// time" is an offset from the start of the test's history, as opposed to shard time.
 package sessions
 
 import (
@@ -16,12 +26,12 @@ func Type() models.Type {
 	return models.Type{Name: sessionsName, ID: sessions.TypeID, Model: newModel, Sim: newSimLoad, Chaos: newChaosLoad}
 }
 
-// InBursts returns the data type with a load in which size groups of users act at the same time.
+// InBursts returns the data type with a workload in which size client groups run their steps concurrently.
 func InBursts(size int) models.Type {
 	t := Type()
 	t.Sim = func() models.Load {
 		l := newLoad(size, time.Second, 4)
-		l.together = true
+		l.concurrentGroups = true
 		return l
 	}
 
@@ -29,232 +39,236 @@ func InBursts(size int) models.Type {
 	return t
 }
 
-// model is the reference model of sessions. It has every session that ever existed, when and why it ended, and every
+// model is the reference model of sessions. It retains every session that ever existed, when and why it ended, and every
 // token that was issued.
 type model struct {
-	all     map[sessions.Key]*login // shared with the other halves of splits, like values
-	slots   fsm.Slots
-	counted bool // the shard has a row of statistics
-	users   map[sessions.UserKey]*holder
-	saved   map[sessions.Hash]*savedLogin
-	values  map[string]string // contents of saved sessions, by their encrypted bytes
-	events  []Event           // in the order of the log
-	broken  []string
+	sessionsByKey map[sessions.Key]*session // this map and plaintexts are shared by the shards that result from splits
+	slots         fsm.Slots
+	hasStatsRow   bool // the shard's statistics row exists
+	users         map[sessions.UserKey]*userSessions
+	saved         map[sessions.Hash]*savedSession
+	plaintexts    map[string]string // contents of saved sessions, by ciphertext
+	events        []Event           // in log order
+	violations    []string
 }
 
 func newModel() models.Model {
 	return &model{
-		all: make(map[sessions.Key]*login), users: make(map[sessions.UserKey]*holder), saved: make(map[sessions.Hash]*savedLogin),
-		values: make(map[string]string), slots: models.AllSlots(),
+		sessionsByKey: make(map[sessions.Key]*session), users: make(map[sessions.UserKey]*userSessions), saved: make(map[sessions.Hash]*savedSession),
+		plaintexts: make(map[string]string), slots: models.AllSlots(),
 	}
 }
 
-// login is a session.
-type login struct {
-	key           sessions.Key
-	kind          sessions.Kind
-	device, group uint64
-	created, seen fsm.Time
-	idle, life    fsm.Millis
-	until         fsm.Time // of the access token
-	issued        fsm.Time // when tokens were last made or exchanged
-	access        sessionTokens
-	refreshUntil  fsm.Time // 0 without refresh tokens
-	family        sessions.Hash
-	refresh       sessionTokens
-	lines         int             // how many lines of tokens there are; see sessionToken
-	exchanged     []sessions.Hash // the last access tokens and families that were replaced, newest last
-	guest         bool
-	flagged       bool
-	stepUp        bool
-	version       uint64 // of the attributes
+// session is the model's state of one session. Times are shard times unless noted.
+type session struct {
+	key                    sessions.Key
+	kind                   sessions.Kind
+	device, loginID        uint64 // hashes of the device ID and of the login that the session belongs to; 0 for none
+	created, lastSeen      fsm.Time
+	idleTimeout, accessTTL fsm.Millis
+	until                  fsm.Time // absolute expiry of the newest access token
+	issued                 fsm.Time // when tokens were last issued or exchanged
+	access                 sessionTokens
+	refreshUntil           fsm.Time      // 0 without refresh tokens
+	family                 sessions.Hash // hash of the secret that all refresh tokens since the last rotation share
+	refresh                sessionTokens
+	chains                 int             // number of token chains; see sessionToken.chain
+	exchanged              []sessions.Hash // the most recently replaced access tokens and families, newest last
+	guest                  bool
+	flagged                bool   // a risk signal was raised
+	stepUp                 bool   // the user must authenticate again
+	version                uint64 // of the attributes
 
-	// replaced has the access tokens that were no longer accepted from a time on, on the clock of the history.
-	replaced map[sessions.Hash]time.Duration
+	// rotatedAt holds the history time at which a rotation invalidated each access token.
+	rotatedAt map[sessions.Hash]time.Duration
 
-	ended       sessions.Reason // 0 if it was not ended
-	endedAt     fsm.Time
-	endedTold   time.Duration // on the clock of the history
-	remembered  bool          // in its user's history
-	formerGroup uint64        // the login, as far as the history has it
-	lapsed      bool          // it has ended by itself, and its tokens have not ended others since
+	endReason       sessions.Reason // 0 if it was not ended
+	endedAt         fsm.Time
+	endCommittedAt  time.Duration // history time at which the ending entry was committed
+	inHistory       bool          // the session is in its user's list of ended sessions
+	historyLoginID  uint64        // loginID as stored in that list; 0 at the old feature level
+	mayLogoutOthers bool          // the session expired or was evicted, and its tokens may still log out other sessions once
 }
 
-// holder is a user: its active sessions, oldest first, and the ended ones in its history, in the order of their ends.
-type holder struct{ live, past []*login }
+// userSessions holds a user's sessions: in live those that no command or sweep has ended, oldest first, and in past the
+// retained ended sessions, in the order in which they ended.
+type userSessions struct{ live, past []*session }
 
-// Bounds of what a shard stores. Times are in milliseconds.
+// Limits on what a shard stores. They mirror those of the state machine.
 const (
-	mostPast        = 100
-	longestAgo      = 30 * 24 * 3600 * 1000
-	mostTokens      = 64 // current tokens of a session
-	maxHashPrefixes = 8
-	// Stored rows are checked for expiry at least every lookEvery. Deleted saved sessions leave a tombstone for
-	// keepDropped.
-	lookEvery   = 24 * 3600 * 1000
-	keepDropped = 3600 * 1000
+	maxEndedSessions = 100 // ended sessions that are retained for each user
+	endedRetentionMs = 30 * 24 * 3600 * 1000
+	maxCurrentTokens = 64 // current tokens of a session
+	maxHashPrefixes  = 8  // replaced tokens that a session still recognizes
+	// Stored rows are checked for expiry at least every recheckMs. A deleted saved session leaves a tombstone
+	// for tombstoneTTLMs.
+	recheckMs      = 24 * 3600 * 1000
+	tombstoneTTLMs = 3600 * 1000
 )
 
-// look schedules a sweep of something that may expire at a time.
-func look(m *models.Moment, key string, end fsm.Time) { m.Expire(key, min(end, m.Now+lookEvery)) }
+// schedule schedules a sweep of key at time t, or after recheckMs if that is earlier.
+func schedule(m *models.Moment, key string, t fsm.Time) { m.Expire(key, min(t, m.Now+recheckMs)) }
 
-// accessEnd returns when the access token expires, and end when the session does.
-func (l *login) accessEnd() fsm.Time {
-	if idle := l.seen + fsm.Time(l.idle); l.idle > 0 && idle < l.until {
+// accessEnd returns when the access token expires, by the idle timeout or the absolute timeout.
+func (sess *session) accessEnd() fsm.Time {
+	if idle := sess.lastSeen + fsm.Time(sess.idleTimeout); sess.idleTimeout > 0 && idle < sess.until {
 		return idle
 	}
-	return l.until
+	return sess.until
 }
 
 // tokenEnd returns when an access token expires, including one in its grace period.
-func (l *login) tokenEnd(h sessions.Hash) fsm.Time { return min(l.accessEnd(), l.access.of[h].end) }
+func (s *session) tokenEnd(h sessions.Hash) fsm.Time { return min(s.accessEnd(), s.access.of[h].end) }
 
-func (l *login) end() fsm.Time { return max(l.accessEnd(), l.refreshUntil) }
+// expiry returns when the session expires, which is when neither access nor refresh tokens are valid.
+func (sess *session) expiry() fsm.Time { return max(sess.accessEnd(), sess.refreshUntil) }
 
-// over returns the reason for which a session has expired by a time, or 0 if it has not.
-func (l *login) over(t fsm.Time) sessions.Reason {
+// expiryReason returns why the session has expired by time t, or 0 if it has not.
+func (sess *session) expiryReason(t fsm.Time) sessions.Reason {
 	switch {
-	case t < l.end():
+	case t < sess.expiry():
 		return 0
-	case l.refreshUntil == 0 && l.accessEnd() < l.until:
+	case sess.refreshUntil == 0 && sess.accessEnd() < sess.until:
 		return sessions.Idle
 	}
 	return sessions.Expired
 }
 
-// worth returns the verdict on an access token of a session that no command has ended.
-func (l *login) worth(h sessions.Hash, t fsm.Time) sessions.Verdict {
-	given := l.access.of[h]
+// tokenVerdict validates the access token with hash h at time t. The session must not have been ended by a command.
+func (sess *session) tokenVerdict(h sessions.Hash, t fsm.Time) sessions.Verdict {
+	token := sess.access.of[h]
 	switch {
-	case !given.accepted(t) && slices.Contains(l.exchanged, h):
+	case !token.accepted(t) && slices.Contains(sess.exchanged, h):
 		return sessions.RotatedAway
-	case !given.accepted(t):
+	case !token.accepted(t):
 		return sessions.UnknownToken
-	case t >= l.until || t >= given.end:
+	case t >= sess.until || t >= token.end:
 		return sessions.TimeOver
-	case t >= l.accessEnd():
+	case t >= sess.accessEnd():
 		return sessions.IdleTooLong
-	case l.stepUp:
+	case sess.stepUp:
 		return sessions.StepUp
 	}
 
 	return sessions.Valid
 }
 
-// told returns the verdict for a client that presents a token.
-func (l *login) told(h sessions.Hash, t fsm.Time) sessions.Verdict {
+// verdict returns the result of validating the token with hash h at time t. The session may be nil or have ended.
+func (sess *session) verdict(h sessions.Hash, t fsm.Time) sessions.Verdict {
 	switch {
-	case l == nil || (l.ended != 0 && !l.remembered):
+	case sess == nil || (sess.endReason != 0 && !sess.inHistory):
 		return sessions.UnknownToken
-	case l.ended == 0:
-		return l.worth(h, t)
-	case slices.Contains(l.proofs(), h):
+	case sess.endReason == 0:
+		return sess.tokenVerdict(h, t)
+	case slices.Contains(sess.recognizedTokens(), h):
 		return sessions.Ended
 	}
 	return sessions.UnknownToken
 }
 
-// find returns a session that is active at a time, or nil if there is none.
-func (s *model) find(k sessions.Key, t fsm.Time) *login {
-	if l := s.all[k]; l != nil && l.ended == 0 && l.over(t) == 0 {
-		return l
+// activeSession returns the session with key k if it is active at time t, and nil otherwise.
+func (s *model) activeSession(k sessions.Key, t fsm.Time) *session {
+	if sess := s.sessionsByKey[k]; sess != nil && sess.endReason == 0 && sess.expiryReason(t) == 0 {
+		return sess
 	}
 	return nil
 }
 
-func (s *model) user(k sessions.UserKey) *holder {
+// user returns the sessions of a user, and creates an empty record if there is none.
+func (s *model) user(k sessions.UserKey) *userSessions {
 	if s.users[k] == nil {
-		s.users[k] = &holder{}
+		s.users[k] = &userSessions{}
 	}
 	return s.users[k]
 }
 
-// end ends a session that has not been ended before.
-func (s *model) end(m *models.Moment, l *login, reason sessions.Reason) {
-	s.happened(m, sdksessions.EventEnded, l.key, reason.String())
-	s.counted = true
-	u := s.user(l.key.User)
-	u.live = slices.DeleteFunc(u.live, func(other *login) bool { return other == l })
-	l.ended = reason
-	l.endedAt = m.Now
-	l.endedTold = m.Told
-	l.version = 0
+// endSession ends a session that has not been ended before.
+func (s *model) endSession(m *models.Moment, sess *session, reason sessions.Reason) {
+	s.emit(m, sdksessions.EventEnded, sess.key, reason.String())
+	s.hasStatsRow = true
+	u := s.user(sess.key.User)
+	u.live = slices.DeleteFunc(u.live, func(other *session) bool { return other == sess })
+	sess.endReason = reason
+	sess.endedAt = m.Now
+	sess.endCommittedAt = m.Told
+	sess.version = 0
 
 	if reason == sessions.Erased {
 		return
 	}
 
-	l.remembered = true
-	l.lapsed = !m.OldRules && !l.guest && (reason == sessions.Idle || reason == sessions.Expired || reason == sessions.Evicted)
+	sess.inHistory = true
+	sess.mayLogoutOthers = !m.OldRules && !sess.guest && (reason == sessions.Idle || reason == sessions.Expired || reason == sessions.Evicted)
 
-	if m.OldRules { // the history does not keep it
-		l.formerGroup = 0
+	if m.OldRules { // the old feature level does not store the login of an ended session
+		sess.historyLoginID = 0
 	} else {
-		l.formerGroup = l.group
+		sess.historyLoginID = sess.loginID
 	}
 
-	look(m, storedKey('e', l.key), m.Now+longestAgo)
-	if u.past = append(u.past, l); len(u.past) > mostPast {
-		u.past[0].remembered = false
+	schedule(m, storedKey('e', sess.key), m.Now+endedRetentionMs)
+	if u.past = append(u.past, sess); len(u.past) > maxEndedSessions {
+		u.past[0].inHistory = false
 		u.past = u.past[1:]
 	}
 }
 
-// storedKey returns the key under which the state machine stores what is due. The order of these keys matters: a sweep
-// handles only a limited number of rows, and those due at the same time come in the order of their keys.
+// storedKey returns the sweep key of a session's row: prefix is 's' for an active session and 'e' for an ended one. Keys
+// must sort as in the state machine, because a sweep handles a limited number of rows and breaks ties by key.
 func storedKey(prefix byte, k sessions.Key) string { return string(k.Append([]byte{prefix})) }
 
+// savedKey returns the sweep key of a saved session.
 func savedKey(h sessions.Hash) string { return "x" + string(h[:]) }
 
 // Sweep implements models.Sweeper.
 func (s *model) Sweep(m *models.Moment, key string) {
 	rest := []byte(key[1:])
 	if key[0] == 'x' {
-		kept := s.saved[sessions.Hash(rest)]
-		if kept != nil && !kept.dropped && kept.until <= m.Now { // like a deleted session, an expired one cannot be saved again
-			kept = &savedLogin{dropped: true, until: kept.until + keepDropped}
-			s.saved[sessions.Hash(rest)] = kept
+		saved := s.saved[sessions.Hash(rest)]
+		if saved != nil && !saved.dropped && saved.until <= m.Now { // like a deleted session, an expired one cannot be saved again
+			saved = &savedSession{dropped: true, until: saved.until + tombstoneTTLMs}
+			s.saved[sessions.Hash(rest)] = saved
 		}
 
 		switch {
-		case kept == nil:
-		case kept.until > m.Now:
-			look(m, key, kept.until)
+		case saved == nil:
+		case saved.until > m.Now:
+			schedule(m, key, saved.until)
 		default:
 			delete(s.saved, sessions.Hash(rest))
 		}
 		return
 	}
 
-	l := s.all[sessions.DecodeKey(rest)]
+	sess := s.sessionsByKey[sessions.DecodeKey(rest)]
 	if key[0] == 'e' {
-		switch end := l.endedAt + longestAgo; {
-		case !l.remembered:
+		switch end := sess.endedAt + endedRetentionMs; {
+		case !sess.inHistory:
 		case end > m.Now:
-			look(m, key, end)
+			schedule(m, key, end)
 		default:
-			l.remembered = false
-			u := s.user(l.key.User)
-			u.past = slices.DeleteFunc(u.past, func(other *login) bool { return other == l })
+			sess.inHistory = false
+			u := s.user(sess.key.User)
+			u.past = slices.DeleteFunc(u.past, func(other *session) bool { return other == sess })
 		}
 		return
 	}
 
-	if l.ended != 0 {
+	if sess.endReason != 0 {
 		return
 	}
 
-	if reason := l.over(m.Now); reason != 0 {
-		s.end(m, l, reason)
+	if reason := sess.expiryReason(m.Now); reason != 0 {
+		s.endSession(m, sess, reason)
 	} else {
-		look(m, key, l.end())
+		schedule(m, key, sess.expiry())
 	}
 }
 
 // Rows implements models.Model. There are rows for active sessions, their attributes, histories, users, saved sessions,
 // and one for the statistics.
 func (s *model) Rows() (n int) {
-	if s.counted {
+	if s.hasStatsRow {
 		n++
 	}
 
@@ -264,8 +278,8 @@ func (s *model) Rows() (n int) {
 			n++
 		}
 
-		for _, l := range u.live {
-			if l.version > 0 {
+		for _, sess := range u.live {
+			if sess.version > 0 {
 				n++
 			}
 		}
@@ -275,8 +289,8 @@ func (s *model) Rows() (n int) {
 }
 
 // BrokenInvariants implements models.InvariantChecker.
-func (s *model) BrokenInvariants() []string { return s.broken }
+func (s *model) BrokenInvariants() []string { return s.violations }
 
 func (s *model) violate(format string, args ...any) {
-	s.broken = append(s.broken, fmt.Sprintf(format, args...))
+	s.violations = append(s.violations, fmt.Sprintf(format, args...))
 }

@@ -10,15 +10,15 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// slotOf returns the slot with which the key of a user or of a saved session begins.
+// slotOf returns the slot stored in the first two bytes of a user key or of a saved session's hash.
 func slotOf(key []byte) uint16 { return binary.BigEndian.Uint16(key) }
 
 // Divide implements models.Divider.
 func (s *model) Divide(at uint16) (models.Model, func(string) bool) {
 	child := &model{
-		all: s.all, values: s.values, slots: fsm.Slots{First: at, Last: s.slots.Last},
-		users: models.Extract(s.users, func(k sessions.UserKey, _ *holder) bool { return slotOf(k[:]) >= at }),
-		saved: models.Extract(s.saved, func(h sessions.Hash, _ *savedLogin) bool { return slotOf(h[:]) >= at }),
+		sessionsByKey: s.sessionsByKey, plaintexts: s.plaintexts, slots: fsm.Slots{First: at, Last: s.slots.Last},
+		users: models.Extract(s.users, func(k sessions.UserKey, _ *userSessions) bool { return slotOf(k[:]) >= at }),
+		saved: models.Extract(s.saved, func(h sessions.Hash, _ *savedSession) bool { return slotOf(h[:]) >= at }),
 	}
 
 	s.slots.Last = at - 1
@@ -27,45 +27,45 @@ func (s *model) Divide(at uint16) (models.Model, func(string) bool) {
 
 // CommandSlots implements models.Divider.
 func (s *model) CommandSlots(call fsm.Call) (slots []uint16) {
-	q, _ := s.command(nil, call.Op)
-	if q == nil || q.Decode(call.Body) != nil {
-		return nil // Apply reports it
+	req, _ := s.command(nil, call.Op)
+	if req == nil || req.Decode(call.Body) != nil {
+		return nil // Apply reports the invalid command
 	}
 
 	add := func(user sessions.UserKey) { slots = append(slots, slotOf(user[:])) }
-	switch q := q.(type) {
+	switch req := req.(type) {
 	case *sessions.CreateRequest:
-		add(q.User)
+		add(req.User)
 	case *sessions.RevokeUserRequest:
-		add(q.User)
+		add(req.User)
 	case *sessions.PurgeUserRequest:
-		add(q.User)
+		add(req.User)
 	case *sessions.ReissueRequest:
-		add(q.Session.User)
+		add(req.Session.User)
 	case *sessions.RefreshRequest:
-		add(q.Session.User)
+		add(req.Session.User)
 	case *sessions.RotateRequest:
-		add(q.Session.User)
+		add(req.Session.User)
 	case *sessions.LogoutRequest:
-		add(q.Session.User)
+		add(req.Session.User)
 	case *sessions.SetAttributesRequest:
-		add(q.Session.User)
+		add(req.Session.User)
 	case *sessions.MarkRequest:
-		add(q.Session.User)
+		add(req.Session.User)
 	case *sessions.AmendRequest:
-		add(q.Session.User)
+		add(req.Session.User)
 	case *sessions.TouchRequest:
-		for _, use := range q.Uses {
+		for _, use := range req.Uses {
 			add(use.Session.User)
 		}
 	case *sessions.RevokeRequest:
-		for _, k := range q.Sessions {
+		for _, k := range req.Sessions {
 			add(k.User)
 		}
 	case *sessions.SaveRequest:
-		return []uint16{slotOf(q.Token[:])}
+		return []uint16{slotOf(req.Token[:])}
 	case *sessions.DropRequest:
-		return []uint16{slotOf(q.Token[:])}
+		return []uint16{slotOf(req.Token[:])}
 	}
 
 	return slots

@@ -10,328 +10,328 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// read is one step of a client that changes nothing.
-func (c *clientGroup) read(by *models.Process) (err error) {
-	for range c.burst {
-		if err = c.question(by); err != nil {
+// read is one step of a read-only client.
+func (c *clientGroup) read(proc *models.Process) (err error) {
+	for range c.queriesPerStep {
+		if err = c.randomQuery(proc); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (c *clientGroup) question(by *models.Process) error {
+func (c *clientGroup) randomQuery(proc *models.Process) error {
 	names := c.users()
-	user := names[by.Rand.IntN(len(names))]
+	user := names[proc.Rand.IntN(len(names))]
 
-	p := c.pick(by, user)
-	switch n := by.Rand.IntN(20); {
-	case p == nil || n < 3:
-		return c.list(by, user)
+	sess := c.pick(proc, user)
+	switch n := proc.Rand.IntN(20); {
+	case sess == nil || n < 3:
+		return c.list(proc, user)
 	case n < 5:
-		return c.history(by, user)
+		return c.history(proc, user)
 	case n < 8:
-		return c.get(by, p)
+		return c.get(proc, sess)
 	case n < 10:
-		if token, ok := forge(p.tokens[0]); ok {
-			return c.validate(by, p, token, true)
+		if token, ok := forge(sess.tokens[0]); ok {
+			return c.validate(proc, sess, token, true)
 		}
 	}
 
-	return c.validate(by, p, one(by, p.tokens), false)
+	return c.validate(proc, sess, pickToken(proc, sess.tokens), false)
 }
 
-// step is one step of a client.
-func (c *clientGroup) step(by *models.Process) error {
-	switch by.Rand.IntN(13) {
+// step is one step of a read-write client. It runs a random scenario.
+func (c *clientGroup) step(proc *models.Process) error {
+	switch proc.Rand.IntN(13) {
 	case 0, 1, 2:
-		names := c.loners()
-		return c.alone(by, names[by.Rand.IntN(len(names))])
+		names := c.independentUsers()
+		return c.independentStep(proc, names[proc.Rand.IntN(len(names))])
 	case 3, 11:
-		return c.framework(by)
+		return c.savedSessionStep(proc)
 	case 4, 5:
-		return c.shared(by, evictUser)
+		return c.roleStep(proc, evictUser)
 	case 6:
-		return c.shared(by, refuseUser)
+		return c.roleStep(proc, rejectUser)
 	case 7:
-		if by.Rand.IntN(3) == 0 {
-			return c.steal(by)
+		if proc.Rand.IntN(3) == 0 {
+			return c.reuseStolenToken(proc)
 		}
-		return c.shared(by, briefUser)
+		return c.roleStep(proc, shortLivedUser)
 	case 8:
-		if by.Rand.IntN(2) == 0 {
-			return c.leave(by)
+		if proc.Rand.IntN(2) == 0 {
+			return c.logoutAcrossServices(proc)
 		}
-		return c.shared(by, groupUser)
+		return c.roleStep(proc, multiServiceUser)
 	case 9:
-		return c.shared(by, movingUser)
+		return c.roleStep(proc, deviceEvictUser)
 	case 10:
-		return c.shared(by, settled)
+		return c.roleStep(proc, deviceRejectUser)
 	}
 
-	switch by.Rand.IntN(6) {
+	switch proc.Rand.IntN(6) {
 	case 0:
-		return c.erase(by)
+		return c.erase(proc)
 	case 1:
-		return c.spare(by)
+		return c.revokeAllButNewest(proc)
 	}
-	return c.shared(by, erasedUser)
+	return c.roleStep(proc, erasedUser)
 }
 
-// erase erases all data of a user and then looks for it.
-func (c *clientGroup) erase(by *models.Process) error {
-	user := c.named(erasedUser)
-	ended, err := c.begin(by, user)
+// erase erases all data of a user and then tries to read the data back.
+func (c *clientGroup) erase(proc *models.Process) error {
+	user := c.userWithRole(erasedUser)
+	ended, err := c.create(proc, user)
 	if err != nil {
 		return err
 	}
 
-	if err := c.revoke(by, &pass{user: user, id: ended.Session}); err != nil { // so that the user has a history to erase
+	if err := c.revoke(proc, &clientSession{user: user, id: ended.Session}); err != nil { // so that the user has a history to erase
 		return err
 	}
 
-	c.forget(user)
-	p := c.pick(by, user)
+	c.untrackOldest(user)
+	sess := c.pick(proc, user)
 
-	err = c.do(by, Op{Kind: KindErase, User: user}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+	err = c.do(proc, Op{Kind: KindErase, User: user}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		n, err := s.EraseUser(ctx, user)
 		return Answer{N: n}, err
 	})
-	if err != nil || p == nil {
+	if err != nil || sess == nil {
 		return err
 	}
 
-	time.Sleep(time.Millisecond)
-	if err := c.get(by, p); err != nil {
+	time.Sleep(time.Millisecond) // so that the recorded reads start strictly after the erasure returned
+	if err := c.get(proc, sess); err != nil {
 		return err
 	}
 
-	if err := c.validate(by, p, one(by, p.tokens), false); err != nil {
+	if err := c.validate(proc, sess, pickToken(proc, sess.tokens), false); err != nil {
 		return err
 	}
-	return c.history(by, user)
+	return c.history(proc, user)
 }
 
-// leave begins one login at two services, logs out of the whole login at the first, and tries to use the session at the
-// second.
-func (c *clientGroup) leave(by *models.Process) error {
-	user := c.named(groupUser)
-	login := fmt.Sprint("login-", by.Rand.IntN(logins))
-	var there [2]Answer
-	for i := range there {
+// logoutAcrossServices creates sessions of one login at two services, logs out of the whole login at the first, and
+// tries to use the session at the second.
+func (c *clientGroup) logoutAcrossServices(proc *models.Process) error {
+	user := c.userWithRole(multiServiceUser)
+	login := fmt.Sprint("login-", proc.Rand.IntN(loginCount))
+	var created [2]Answer
+	for i := range created {
 		var err error
-		if there[i], err = c.beginAt(by, user, login); err != nil {
+		if created[i], err = c.createInLogin(proc, user, login); err != nil {
 			return err
 		}
 	}
 
-	here := &pass{user: user, id: there[0].Session, login: login}
-	other := &pass{user: user, id: there[1].Session, login: login}
+	first := &clientSession{user: user, id: created[0].Session, login: login}
+	other := &clientSession{user: user, id: created[1].Session, login: login}
 	time.Sleep(time.Millisecond) // so that by the recorded times, the logins returned before the logout
-	if err := c.logoutOf(by, here, there[0].Token, sessions.WholeLogin); err != nil {
+	if err := c.logoutWithScopes(proc, first, created[0].Token, sessions.WholeLogin); err != nil {
 		return err
 	}
 
 	time.Sleep(time.Millisecond)
-	if err := c.validate(by, other, there[1].Token, false); err != nil {
+	if err := c.validate(proc, other, created[1].Token, false); err != nil {
 		return err
 	}
 
-	if err := c.get(by, other); err != nil {
+	if err := c.get(proc, other); err != nil {
 		return err
 	}
 
-	for range there {
-		c.forget(user)
+	for range created {
+		c.untrackOldest(user)
 	}
-	return c.list(by, user)
+	return c.list(proc, user)
 }
 
-// spare ends all sessions of a user except the newest. The user is new: for any other, an earlier command of unknown
-// outcome might end this session too.
-func (c *clientGroup) spare(by *models.Process) error {
-	user := c.unique("spared", by)
+// revokeAllButNewest revokes all sessions of a user except the newest, and validates that session. It uses a new user, because
+// for an existing user an earlier command with an unknown outcome might still end the newest session.
+func (c *clientGroup) revokeAllButNewest(proc *models.Process) error {
+	user := c.unique("spared", proc)
 	c.mu.Lock()
-	c.spared = append(c.spared, user)
+	c.oneOffUsers = append(c.oneOffUsers, user)
 	c.mu.Unlock()
 
-	if _, err := c.begin(by, user); err != nil {
+	if _, err := c.create(proc, user); err != nil {
 		return err
 	}
 
-	newest, err := c.begin(by, user)
+	newest, err := c.create(proc, user)
 	if err != nil {
 		return err
 	}
 
-	p := &pass{user: user, id: newest.Session}
-	if err := c.revokeUser(by, p, p.id, ""); err != nil {
+	sess := &clientSession{user: user, id: newest.Session}
+	if err := c.revokeUser(proc, sess, sess.id, ""); err != nil {
 		return err
 	}
 
 	time.Sleep(time.Millisecond)
-	return c.validate(by, p, newest.Token, false)
+	return c.validate(proc, sess, newest.Token, false)
 }
 
-// steal uses a stolen refresh token whose grace period has ended, which ends the session. If there is none yet, it exchanges a
-// token for later.
-func (c *clientGroup) steal(by *models.Process) error {
-	p, enough := c.takeStolenToken()
+// reuseStolenToken uses a stolen refresh token whose grace period has ended, which ends the session. If no such token
+// exists yet, it exchanges a token and keeps the old one for a later step.
+func (c *clientGroup) reuseStolenToken(proc *models.Process) error {
+	sess, enough := c.takeStolenToken()
 	switch {
-	case p != nil:
-		_, err := c.exchange(by, p, p.refresh[0])
+	case sess != nil:
+		_, err := c.exchange(proc, sess, sess.refresh[0])
 		return err
 	case enough:
-		return c.shared(by, briefUser)
+		return c.roleStep(proc, shortLivedUser)
 	}
 
-	user := c.named(stolenUser)
-	first, err := c.begin(by, user)
+	user := c.userWithRole(stolenUser)
+	first, err := c.create(proc, user)
 	if err != nil || first.Refresh == "" {
 		return err
 	}
 
-	c.forget(user)
-	p = &pass{user: user, id: first.Session, refresh: []string{first.Refresh}}
-	if _, err = c.exchange(by, p, first.Refresh); err != nil {
+	c.untrackOldest(user)
+	sess = &clientSession{user: user, id: first.Session, refresh: []string{first.Refresh}}
+	if _, err = c.exchange(proc, sess, first.Refresh); err != nil {
 		return err
 	}
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.stolen = append(c.stolen, theft{p, time.Now()})
+	c.stolen = append(c.stolen, stolenToken{sess, time.Now()})
 	return nil
 }
 
-// takeStolenToken removes the oldest stolen token whose grace period has ended and returns it, or nil. It also reports whether enough
-// tokens were stolen.
-func (c *clientGroup) takeStolenToken() (p *pass, enough bool) {
+// takeStolenToken removes the oldest stolen token whose grace period has ended and returns it, or nil. It also reports whether maxTracked
+// stolen tokens are already waiting.
+func (c *clientGroup) takeStolenToken() (sess *clientSession, enough bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	if len(c.stolen) > 0 && time.Since(c.stolen[0].at) > graceOver {
-		p = c.stolen[0].pass
+	if len(c.stolen) > 0 && time.Since(c.stolen[0].exchangedAt) > reuseDelay {
+		sess = c.stolen[0].clientSession
 		c.stolen = c.stolen[1:]
 	}
-	return p, len(c.stolen) >= mostKnown
+	return sess, len(c.stolen) >= maxTracked
 }
 
-// alone does a random operation that porcupine can check.
-func (c *clientGroup) alone(by *models.Process, user string) error {
-	p := c.pick(by, user)
-	switch n := by.Rand.IntN(10); {
-	case p == nil || n < 2:
-		return c.login(by, user)
+// independentStep runs a random operation on a session of an independent user, which porcupine can check.
+func (c *clientGroup) independentStep(proc *models.Process, user string) error {
+	sess := c.pick(proc, user)
+	switch n := proc.Rand.IntN(10); {
+	case sess == nil || n < 2:
+		return c.login(proc, user)
 	case n < 7:
-		return c.validate(by, p, p.tokens[0], false)
+		return c.validate(proc, sess, sess.tokens[0], false)
 	case n < 8:
-		return c.get(by, p)
+		return c.get(proc, sess)
 	case n < 9:
-		return c.revoke(by, p)
+		return c.revoke(proc, sess)
 	default:
-		return c.logout(by, p, p.tokens[0], false)
+		return c.logout(proc, sess, sess.tokens[0], false)
 	}
 }
 
-// shared does a random operation on a user's sessions.
-func (c *clientGroup) shared(by *models.Process, role string) error {
-	user := c.named(role)
-	p := c.pick(by, user)
-	switch n := by.Rand.IntN(100); {
-	case p == nil || n < 15:
-		err := c.login(by, user)
-		if role == movingUser || role == settled { // the user has or had reached its limit
-			return c.list(by, user)
+// roleStep runs a random operation on the sessions of the user with the given role.
+func (c *clientGroup) roleStep(proc *models.Process, role string) error {
+	user := c.userWithRole(role)
+	sess := c.pick(proc, user)
+	switch n := proc.Rand.IntN(100); {
+	case sess == nil || n < 15:
+		err := c.login(proc, user)
+		if role == deviceEvictUser || role == deviceRejectUser { // list even after a rejected login, to check the device limit
+			return c.list(proc, user)
 		}
 		return err
-	case n < 22 && role != briefUser:
-		return c.list(by, user)
+	case n < 22 && role != shortLivedUser:
+		return c.list(proc, user)
 	case n < 55:
-		return c.validate(by, p, one(by, p.tokens), false)
-	case n < 72 && len(p.refresh) > 0:
-		return c.refresh(by, p)
+		return c.validate(proc, sess, pickToken(proc, sess.tokens), false)
+	case n < 72 && len(sess.refresh) > 0:
+		return c.refresh(proc, sess)
 	case n < 76:
-		return c.rotate(by, p)
-	case n < 80 || (role == groupUser && n < 85):
-		token := one(by, p.tokens)
-		if len(p.refresh) > 0 && by.Rand.IntN(3) == 0 {
-			token = one(by, p.refresh)
+		return c.rotate(proc, sess)
+	case n < 80 || (role == multiServiceUser && n < 85):
+		token := pickToken(proc, sess.tokens)
+		if len(sess.refresh) > 0 && proc.Rand.IntN(3) == 0 {
+			token = pickToken(proc, sess.refresh)
 		}
-		return c.logout(by, p, token, by.Rand.IntN(3) == 0)
+		return c.logout(proc, sess, token, proc.Rand.IntN(3) == 0)
 	case n < 84:
-		return c.revoke(by, p)
+		return c.revoke(proc, sess)
 	case n < 87:
-		switch by.Rand.IntN(3) {
+		switch proc.Rand.IntN(3) {
 		case 0:
-			return c.revokeUser(by, p, p.id, "")
+			return c.revokeUser(proc, sess, sess.id, "")
 		case 1:
-			return c.revokeUser(by, p, "", p.login)
+			return c.revokeUser(proc, sess, "", sess.login)
 		}
-		return c.revokeUser(by, p, "", "")
+		return c.revokeUser(proc, sess, "", "")
 	case n < 89:
-		return c.history(by, user)
+		return c.history(proc, user)
 	case n < 92:
-		return c.get(by, p)
+		return c.get(proc, sess)
 	default:
-		return c.set(by, p)
+		return c.setAttribute(proc, sess)
 	}
 }
 
-func (c *clientGroup) refresh(by *models.Process, p *pass) error {
-	_, err := c.exchange(by, p, one(by, p.refresh))
+func (c *clientGroup) refresh(proc *models.Process, sess *clientSession) error {
+	_, err := c.exchange(proc, sess, pickToken(proc, sess.refresh))
 	return err
 }
 
-func (c *clientGroup) exchange(by *models.Process, p *pass, token string) (Answer, error) {
-	return c.ask(by, Op{Kind: KindRefresh, User: p.user, Session: p.id, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+func (c *clientGroup) exchange(proc *models.Process, sess *clientSession, token string) (Answer, error) {
+	return c.doWithResponse(proc, Op{Kind: KindRefresh, User: sess.user, Session: sess.id, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		t, err := s.Refresh(ctx, token)
-		return given(t), err
+		return tokensResponse(t), err
 	})
 }
 
-func (c *clientGroup) rotate(by *models.Process, p *pass) error {
-	token := one(by, p.tokens)
-	out, err := c.ask(by, Op{Kind: KindRotate, User: p.user, Session: p.id, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+func (c *clientGroup) rotate(proc *models.Process, sess *clientSession) error {
+	token := pickToken(proc, sess.tokens)
+	out, err := c.doWithResponse(proc, Op{Kind: KindRotate, User: sess.user, Session: sess.id, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		t, err := s.Rotate(ctx, token)
-		return given(t), err
+		return tokensResponse(t), err
 	})
-	if err != nil || out.Refresh == "" || len(p.refresh) == 0 {
+	if err != nil || out.Refresh == "" || len(sess.refresh) == 0 {
 		return err
 	}
 
 	time.Sleep(time.Millisecond)
-	return c.refresh(by, p) // with a token from before
+	return c.refresh(proc, sess) // p is a copy, so the token predates the rotation and must be rejected
 }
 
-func (c *clientGroup) logout(by *models.Process, p *pass, token string, everywhere bool) error {
+func (c *clientGroup) logout(proc *models.Process, sess *clientSession, token string, everywhere bool) error {
 	switch {
 	case everywhere:
-		return c.logoutOf(by, p, token, sessions.Everywhere)
-	case p.login != "" && by.Rand.IntN(3) > 0:
-		return c.logoutOf(by, p, token, sessions.WholeLogin)
+		return c.logoutWithScopes(proc, sess, token, sessions.Everywhere)
+	case sess.login != "" && proc.Rand.IntN(3) > 0:
+		return c.logoutWithScopes(proc, sess, token, sessions.WholeLogin)
 	}
-	return c.logoutOf(by, p, token)
+	return c.logoutWithScopes(proc, sess, token)
 }
 
-// logoutOf ends the session of a token, and others if also says so.
-func (c *clientGroup) logoutOf(by *models.Process, p *pass, token string, also ...sessions.LogoutScope) error {
-	in := Op{Kind: KindLogout, User: p.user, Session: p.id, Token: token, Everywhere: slices.Contains(also, sessions.Everywhere)}
-	if slices.Contains(also, sessions.WholeLogin) {
+// logoutWithScopes logs out the token's session, and the further sessions that scopes select.
+func (c *clientGroup) logoutWithScopes(proc *models.Process, sess *clientSession, token string, scopes ...sessions.LogoutScope) error {
+	in := Op{Kind: KindLogout, User: sess.user, Session: sess.id, Token: token, Everywhere: slices.Contains(scopes, sessions.Everywhere)}
+	if slices.Contains(scopes, sessions.WholeLogin) {
 		in.WholeLogin = true
-		in.Login = p.login
+		in.Login = sess.login
 	}
 
-	return c.do(by, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
-		n, err := s.Logout(ctx, token, also...)
+	return c.do(proc, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+		n, err := s.Logout(ctx, token, scopes...)
 		return Answer{N: n}, err
 	})
 }
 
-func (c *clientGroup) revoke(by *models.Process, p *pass) error {
-	return c.do(by, Op{Kind: KindRevoke, User: p.user, Session: p.id}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
-		there, err := s.Revoke(ctx, p.id)
+func (c *clientGroup) revoke(proc *models.Process, sess *clientSession) error {
+	return c.do(proc, Op{Kind: KindRevoke, User: sess.user, Session: sess.id}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+		found, err := s.Revoke(ctx, sess.id)
 		out := Answer{}
-		if there {
+		if found {
 			out.N = 1
 		}
 		return out, err
@@ -339,66 +339,66 @@ func (c *clientGroup) revoke(by *models.Process, p *pass) error {
 }
 
 // revokeUser ends the sessions of a user: all of them, all except one, or those of one login.
-func (c *clientGroup) revokeUser(by *models.Process, p *pass, except, login string) error {
-	in := Op{Kind: KindRevokeUser, User: p.user, Except: except, Login: login}
+func (c *clientGroup) revokeUser(proc *models.Process, sess *clientSession, except, login string) error {
+	in := Op{Kind: KindRevokeUser, User: sess.user, Except: except, Login: login}
 	options := []sessions.RevokeOption{sessions.Except(except), sessions.OfLogin(login)}
-	return c.do(by, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
-		n, err := s.RevokeUser(ctx, p.user, options...)
+	return c.do(proc, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+		n, err := s.RevokeUser(ctx, sess.user, options...)
 		return Answer{N: n}, err
 	})
 }
 
-// set changes an attribute, mostly on condition that the version is still the one last seen.
-func (c *clientGroup) set(by *models.Process, p *pass) error {
-	in := Op{Kind: KindSet, User: p.user, Session: p.id, Value: c.unique("value", by)}
-	change := sessions.AttributeChange{Set: map[string]any{attribute: in.Value}}
-	if by.Rand.IntN(3) > 0 {
-		in.Version = &p.version
-		change.IfVersion = &p.version
+// setAttribute changes an attribute, usually as a compare-and-set on the last version that clients saw.
+func (c *clientGroup) setAttribute(proc *models.Process, sess *clientSession) error {
+	in := Op{Kind: KindSet, User: sess.user, Session: sess.id, Value: c.unique("value", proc)}
+	change := sessions.AttributeChange{Set: map[string]any{attributeName: in.Value}}
+	if proc.Rand.IntN(3) > 0 {
+		in.Version = &sess.version
+		change.IfVersion = &sess.version
 	}
 
-	return c.do(by, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
-		a, err := s.SetAttributes(ctx, p.id, change)
-		return Answer{Session: p.id, Version: a.Version, Value: in.Value}, err
+	return c.do(proc, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+		a, err := s.SetAttributes(ctx, sess.id, change)
+		return Answer{Session: sess.id, Version: a.Version, Value: in.Value}, err
 	})
 }
 
-func (c *clientGroup) save(by *models.Process, token string) error {
-	value := c.unique("data", by)
-	return c.do(by, Op{Kind: KindSave, Token: token, Value: value}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
-		return Answer{}, s.Saved().Save(ctx, sessions.KeyOf(token), []byte(value), time.Now().Add(lasting))
+func (c *clientGroup) save(proc *models.Process, token string) error {
+	value := c.unique("data", proc)
+	return c.do(proc, Op{Kind: KindSave, Token: token, Value: value}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+		return Answer{}, s.Saved().Save(ctx, sessions.KeyOf(token), []byte(value), time.Now().Add(longTTL))
 	})
 }
 
-// framework does what the session store of a web framework does: it finds and saves the session of a token, and deletes
-// it at some time. Other clients may go on using it.
-func (c *clientGroup) framework(by *models.Process) error {
+// savedSessionStep imitates a web framework's session store: it finds, saves or deletes a saved session. Other clients may
+// keep using the token after the deletion.
+func (c *clientGroup) savedSessionStep(proc *models.Process) error {
 	c.mu.Lock()
-	if len(c.saved) == 0 || by.Rand.IntN(6) == 0 {
+	if len(c.saved) == 0 || proc.Rand.IntN(6) == 0 {
 		c.next++
-		c.saved = append(c.saved, &savedPass{token: by.Name + time.Now().Format(time.RFC3339Nano)})
-		c.saved = c.saved[max(0, len(c.saved)-mostKnown):]
+		c.saved = append(c.saved, &savedToken{token: proc.Name + time.Now().Format(time.RFC3339Nano)})
+		c.saved = c.saved[max(0, len(c.saved)-maxTracked):]
 	}
 
-	token := c.saved[by.Rand.IntN(len(c.saved))].token
+	token := c.saved[proc.Rand.IntN(len(c.saved))].token
 	c.mu.Unlock()
 
-	switch n := by.Rand.IntN(10); {
+	switch n := proc.Rand.IntN(10); {
 	case n < 3:
-		return c.find(by, token)
-	case n < 4: // no other client knows this one and can have deleted it
-		own := c.unique("own", by)
-		if err := c.save(by, own); err != nil {
+		return c.find(proc, token)
+	case n < 4: // use a private token, which no other client can delete, so the read must find it
+		own := c.unique("own", proc)
+		if err := c.save(proc, own); err != nil {
 			return err
 		}
 		time.Sleep(time.Millisecond)
-		return c.find(by, own)
+		return c.find(proc, own)
 	case n < 8:
-		return c.save(by, token)
+		return c.save(proc, token)
 	default:
-		return c.do(by, Op{Kind: KindDrop, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
-			there, err := s.Saved().Drop(ctx, sessions.KeyOf(token))
-			return Answer{Found: there}, err
+		return c.do(proc, Op{Kind: KindDrop, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+			found, err := s.Saved().Drop(ctx, sessions.KeyOf(token))
+			return Answer{Found: found}, err
 		})
 	}
 }

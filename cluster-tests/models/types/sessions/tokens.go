@@ -10,11 +10,11 @@ import (
 // sessionToken is a token that a session issued.
 type sessionToken struct {
 	hash sessions.Hash
-	// line is shared by a refresh token, the tokens that it was exchanged for, and so on. An exchange ends only the
-	// tokens of its line.
-	line      int
-	exchanged bool
-	end       fsm.Time // 0 for a refresh token that was not exchanged
+	// chain identifies the lineage of a token: a refresh token and all tokens obtained from it by successive exchanges share a
+	// chain. An exchange invalidates only the tokens of its own chain.
+	chain     int
+	exchanged bool     // the token was replaced, and is valid only for its grace period
+	end       fsm.Time // expiry; 0 for a refresh token that was not exchanged
 }
 
 // accepted reports whether a token is current or in its grace period.
@@ -22,20 +22,21 @@ func (t *sessionToken) accepted(now fsm.Time) bool { return t != nil && (!t.exch
 
 // sessionTokens are the access tokens of a session, or its refresh tokens.
 type sessionTokens struct {
-	list []*sessionToken // in the order of issue
-	of   map[sessions.Hash]*sessionToken
+	list []*sessionToken                 // in the order of issue
+	of   map[sessions.Hash]*sessionToken // the same tokens, by hash
 }
 
-func (g *sessionTokens) give(h sessions.Hash, line int, end fsm.Time) {
-	if g.of == nil {
-		g.of = make(map[sessions.Hash]*sessionToken)
+func (ts *sessionTokens) issue(h sessions.Hash, chain int, end fsm.Time) {
+	if ts.of == nil {
+		ts.of = make(map[sessions.Hash]*sessionToken)
 	}
-	g.of[h] = &sessionToken{hash: h, line: line, end: end}
-	g.list = append(g.list, g.of[h])
+	ts.of[h] = &sessionToken{hash: h, chain: chain, end: end}
+	ts.list = append(ts.list, ts.of[h])
 }
 
-func (g *sessionTokens) current() (list []*sessionToken) {
-	for _, t := range g.list {
+// current returns the tokens that have not been replaced, oldest first.
+func (ts *sessionTokens) current() (list []*sessionToken) {
+	for _, t := range ts.list {
 		if !t.exchanged {
 			list = append(list, t)
 		}
@@ -43,34 +44,34 @@ func (g *sessionTokens) current() (list []*sessionToken) {
 	return list
 }
 
-// replace marks current access tokens as exchanged. They expire at end, unless they expire earlier anyway.
-func (l *login) replace(end fsm.Time, which func(*sessionToken) bool) {
-	for _, t := range l.access.current() {
-		if which(t) {
+// replaceAccessTokens marks the current access tokens that match as exchanged. They expire at end at the latest.
+func (sess *session) replaceAccessTokens(end fsm.Time, match func(*sessionToken) bool) {
+	for _, t := range sess.access.current() {
+		if match(t) {
 			t.exchanged = true
 			t.end = min(t.end, end)
-			l.exchanged = append(l.exchanged, t.hash)
+			sess.exchanged = append(sess.exchanged, t.hash)
 		}
 	}
 
-	l.exchanged = l.exchanged[max(0, len(l.exchanged)-maxHashPrefixes):]
+	sess.exchanged = sess.exchanged[max(0, len(sess.exchanged)-maxHashPrefixes):]
 }
 
-// proofs returns the tokens whose holders learn that the session has ended: the newest access token, and up to
-// mostProofs others.
-func (l *login) proofs() (list []sessions.Hash) {
-	if l.refreshUntil != 0 {
-		list = append(list, l.family)
+// recognizedTokens returns the tokens for which an ended session reports "ended" rather than "unknown": the newest access
+// token, and up to maxHashPrefixes others.
+func (sess *session) recognizedTokens() (list []sessions.Hash) {
+	if sess.refreshUntil != 0 {
+		list = append(list, sess.family)
 	}
 
-	current := l.access.current()
+	current := sess.access.current()
 	newest := current[len(current)-1]
 
 	for _, t := range slices.Backward(current[:len(current)-1]) {
 		list = append(list, t.hash)
 	}
 
-	for _, h := range slices.Backward(l.exchanged) {
+	for _, h := range slices.Backward(sess.exchanged) {
 		list = append(list, h)
 	}
 	return append(list[:min(len(list), maxHashPrefixes)], newest.hash)

@@ -23,7 +23,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-const name, index = "suggest", "load"
+const typeName, index = "suggest", "load"
 
 // The kinds of violations.
 const (
@@ -32,115 +32,117 @@ const (
 	Miscounted = "searches miscounted"  // a report is lost, or counts twice
 )
 
-const looked = "answers without removed phrases"
+// examinedResults is a key of models.Judged.Looked.
+const examinedResults = "answers without removed phrases"
 
-// maxStale is the default. slack is for clocks that run at different speeds.
-const maxStale, slack = 10 * time.Second, time.Second
+// maxStale is the default of the index's max_stale setting. clockSlack allows for clock drift.
+const maxStale, clockSlack = 10 * time.Second, time.Second
 
-// Bounds that keep the catalog small. A query finds one group.
+// Bounds that keep the catalog small. A group is a set of phrases with a common prefix, and each query matches one group.
 const groupSize, maxGroups, maxBans = 10, 200, 60
 
-// counted is the phrase that all reports are for.
-const counted = "counted"
+// reportedPhrase is the phrase for which clients report searches.
+const reportedPhrase = "counted"
 
 // Type returns the data type.
 func Type() models.Type {
-	with := func(callers int) func() models.Load {
-		return func() models.Load { return &load{callers: callers} }
+	loadWith := func(callers int) func() models.Load {
+		return func() models.Load { return &load{clientCount: callers} }
 	}
 
-	// A ban or a deletion waits for all nodes, so this load needs more clients than others to reach its share of the operations.
-	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: with(1), Chaos: with(4 * models.RealCallers)}
+	// A ban or a deletion waits for all nodes, so this workload needs more clients than others to reach its share of the operations.
+	return models.Type{Name: typeName, ID: pb.TypeID, Machine: machine.Type, Sim: loadWith(1), Chaos: loadWith(4 * models.RealCallers)}
 }
 
 // phrase records what the cluster has guaranteed about a phrase. A zero time means no guarantee yet.
 type phrase struct {
 	text string
-	// Every result must include the phrase from the first time on, and none may from the second.
+	// Every result must include the phrase starting at shownFrom, and must omit it starting at goneFrom.
 	shownFrom, goneFrom time.Time
-	// isDoomed is set before it is banned or deleted.
-	isDoomed bool
+	// removalStarted is set before a ban or deletion is sent. From then on, results may omit the phrase.
+	removalStarted bool
 }
 
-// With a digit, a query has no typos.
+// prefixOf returns the common prefix of a group's phrases. It contains digits, which turn off typo tolerance.
 func prefixOf(group int) string { return fmt.Sprintf("p%03d-", group) }
 
 type load struct {
-	callers int
+	clientCount int
 
 	mu     sync.Mutex
 	groups [][]phrase
 	// imported holds the groups whose import was acknowledged.
 	imported []int
 	bans     int
-	// The number of counted searches must be between reported and sent.
-	reported, sent int
-	judged         models.Judged
+	// The number of counted searches must be between reportsAcked and reportsSent.
+	reportsAcked, reportsSent int
+	result                    models.Judged
 }
 
-// call is the Input of an operation.
-type call struct {
+// opInput is the Input of an operation.
+type opInput struct {
 	What string `json:"what"`
 	Text string `json:"text"`
 }
 
 // DataType implements history.Input.
-func (call) DataType() string { return name }
+func (opInput) DataType() string { return typeName }
 
 // Describe implements history.Input.
-func (c call) Describe() string { return c.What + " " + c.Text }
+func (c opInput) Describe() string { return c.What + " " + c.Text }
 
-func api(by *models.Process) *sdk.Index { return by.Client.Suggest(index) }
+func api(proc *models.Process) *sdk.Index { return proc.Client.Suggest(index) }
 
 // Prepare implements models.Preparer.
-func (l *load) Prepare(ctx context.Context, by *models.Process) error {
-	if _, err := api(by).Put(ctx, nil); err != nil {
+func (l *load) Prepare(ctx context.Context, proc *models.Process) error {
+	if _, err := api(proc).Put(ctx, nil); err != nil {
 		return err
 	}
-	_, err := api(by).Import(ctx, &sdk.Phrase{Text: counted})
+	_, err := api(proc).Import(ctx, &sdk.Phrase{Text: reportedPhrase})
 	return err
 }
 
 // Callers implements models.Load.
 func (l *load) Callers() []models.Caller {
-	return slices.Repeat([]models.Caller{{Step: l.step}}, l.callers)
+	return slices.Repeat([]models.Caller{{Step: l.step}}, l.clientCount)
 }
 
-func (l *load) change(f func()) {
+func (l *load) withLock(f func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	f()
 }
 
-func (l *load) step(by *models.Process) error {
+func (l *load) step(proc *models.Process) error {
 	group := -1
 	isFull := false
-	l.change(func() {
+	l.withLock(func() {
 		if isFull = len(l.groups) == maxGroups; len(l.imported) > 0 {
-			group = l.imported[by.Rand.IntN(len(l.imported))]
+			group = l.imported[proc.Rand.IntN(len(l.imported))]
 		}
 	})
 
-	switch choice := by.Rand.IntN(8); {
+	switch choice := proc.Rand.IntN(8); {
 	case !isFull && (choice == 0 || group < 0):
-		return l.add(by)
+		return l.importGroup(proc)
 	case choice < 4 || group < 0:
-		return l.report(by)
+		return l.reportSearch(proc)
 	case choice < 7:
-		if err := l.remove(by, group, by.Rand.IntN(groupSize)); err != nil {
+		if err := l.remove(proc, group, proc.Rand.IntN(groupSize)); err != nil {
 			return err
 		}
 	}
 
-	return by.Together(3, func(by *models.Process, _ int) error { // they may ask different nodes
-		return by.Do(call{"query", prefixOf(group)}, func(ctx context.Context) (any, error) { return l.query(ctx, by, group) })
+	return proc.Together(3, func(proc *models.Process, _ int) error { // the queries may reach different nodes
+		return proc.Do(opInput{"query", prefixOf(group)}, func(ctx context.Context) (any, error) { return l.query(ctx, proc, group) })
 	})
 }
 
-func (l *load) add(by *models.Process) error {
+// importGroup imports a new group of phrases.
+func (l *load) importGroup(proc *models.Process) error {
 	var group int
 	var phrases []*sdk.Phrase
-	l.change(func() {
+	l.withLock(func() {
 		group, l.groups = len(l.groups), append(l.groups, make([]phrase, groupSize))
 		for i := range groupSize {
 			l.groups[group][i].text = fmt.Sprint(prefixOf(group), i)
@@ -148,15 +150,15 @@ func (l *load) add(by *models.Process) error {
 		}
 	})
 
-	err := by.Do(call{"import", prefixOf(group)}, func(ctx context.Context) (any, error) {
-		_, err := api(by).Import(ctx, phrases...)
+	err := proc.Do(opInput{"import", prefixOf(group)}, func(ctx context.Context) (any, error) {
+		_, err := api(proc).Import(ctx, phrases...)
 		return nil, err
 	})
 	if err == nil {
-		l.change(func() {
+		l.withLock(func() {
 			l.imported = append(l.imported, group)
 			for i := range groupSize {
-				l.groups[group][i].shownFrom = time.Now().Add(maxStale + slack)
+				l.groups[group][i].shownFrom = time.Now().Add(maxStale + clockSlack)
 			}
 		})
 	}
@@ -164,9 +166,9 @@ func (l *load) add(by *models.Process) error {
 	return err
 }
 
-// send makes a call as the SDK does, and reports whether the response has a warning.
-func send[Q, R any](ctx context.Context, by *models.Process, effect conn.Effect, method func(pb.SuggestClient, context.Context, Q, ...grpc.CallOption) (R, error), req Q) (warns bool, _ error) {
-	c := by.Client.Conn().(*conn.Conn)
+// send calls a gRPC method with the SDK's retry logic, and reports whether the response has a warning trailer.
+func send[Q, R any](ctx context.Context, proc *models.Process, effect conn.Effect, method func(pb.SuggestClient, context.Context, Q, ...grpc.CallOption) (R, error), req Q) (hasWarning bool, _ error) {
+	c := proc.Client.Conn().(*conn.Conn)
 	return conn.Call(ctx, c, effect, func(ctx context.Context, req Q, options ...grpc.CallOption) (bool, error) {
 		var trailer metadata.MD
 		_, err := method(pb.NewSuggestClient(c), ctx, req, append(slices.Clip(options), grpc.Trailer(&trailer))...)
@@ -174,33 +176,35 @@ func send[Q, R any](ctx context.Context, by *models.Process, effect conn.Effect,
 	}, req)
 }
 
-func (l *load) remove(by *models.Process, group, i int) error {
+// remove bans or deletes phrase i of a group, and records when results must stop including it.
+func (l *load) remove(proc *models.Process, group, i int) error {
 	var p *phrase
 	what := "delete"
-	l.change(func() {
+	l.withLock(func() {
 		p = &l.groups[group][i]
-		if p.isDoomed = true; l.bans < maxBans && by.Rand.IntN(2) == 0 {
+		if p.removalStarted = true; l.bans < maxBans && proc.Rand.IntN(2) == 0 {
 			what = "ban"
 			l.bans++
 		}
 	})
 
-	var warns bool
-	err := by.Do(call{what, p.text}, func(ctx context.Context) (_ any, err error) {
+	var hasWarning bool
+	err := proc.Do(opInput{what, p.text}, func(ctx context.Context) (_ any, err error) {
 		if what == "ban" {
-			warns, err = send(ctx, by, conn.Keyed, pb.SuggestClient.PutRule, &pb.SuggestRule{Index: index, Name: p.text, Action: pb.Ban, Words: []string{p.text}})
+			hasWarning, err = send(ctx, proc, conn.Keyed, pb.SuggestClient.PutRule, &pb.SuggestRule{Index: index, Name: p.text, Action: pb.Ban, Words: []string{p.text}})
 		} else {
-			warns, err = send(ctx, by, conn.Keyed, pb.SuggestClient.DeletePhrases, &pb.DeleteSuggestPhrasesRequest{Index: index, Texts: []string{p.text}})
+			hasWarning, err = send(ctx, proc, conn.Keyed, pb.SuggestClient.DeletePhrases, &pb.DeleteSuggestPhrasesRequest{Index: index, Texts: []string{p.text}})
 		}
-		return warns, err
+		return hasWarning, err
 	})
 
+	// A warning means that some node has not confirmed the removal and may serve the phrase for up to maxStale.
 	goneFrom := time.Now()
-	if warns {
-		goneFrom = goneFrom.Add(maxStale + slack)
+	if hasWarning {
+		goneFrom = goneFrom.Add(maxStale + clockSlack)
 	}
 
-	l.change(func() {
+	l.withLock(func() {
 		if err == nil && p.goneFrom.IsZero() {
 			p.goneFrom = goneFrom
 		}
@@ -208,82 +212,84 @@ func (l *load) remove(by *models.Process, group, i int) error {
 	return err
 }
 
-func (l *load) report(by *models.Process) error {
-	l.change(func() { l.sent++ })
-	event := &sdk.Event{Type: sdk.Searched, Text: counted, User: fmt.Sprint("user", by.Rand.IntN(5))}
+// reportSearch reports one search, and sometimes repeats the report with the same idempotency key.
+func (l *load) reportSearch(proc *models.Process) error {
+	l.withLock(func() { l.reportsSent++ })
+	event := &sdk.Event{Type: sdk.Searched, Text: reportedPhrase, User: fmt.Sprint("user", proc.Rand.IntN(5))}
 	key := rand.Text()
 	report := func(ctx context.Context) (any, error) {
-		ctx = conn.WithHeader(ctx, "idempotency-key", key) // Keyed would draw another one
-		return send(ctx, by, conn.Lasting, pb.SuggestClient.Report, &pb.SuggestEvents{Index: index, Events: []*sdk.Event{event}})
+		ctx = conn.WithHeader(ctx, "idempotency-key", key) // conn.Keyed would generate a new key for each call
+		return send(ctx, proc, conn.Lasting, pb.SuggestClient.Report, &pb.SuggestEvents{Index: index, Events: []*sdk.Event{event}})
 	}
-	if err := by.Do(call{"report", counted}, report); err != nil {
+	if err := proc.Do(opInput{"report", reportedPhrase}, report); err != nil {
 		return err
 	}
 
-	l.change(func() { l.reported++ })
+	l.withLock(func() { l.reportsAcked++ })
 
 	// Faults alone cause too few retries of reports that were already counted.
-	if by.Rand.IntN(2) == 0 {
-		return by.Do(call{"report again", counted}, report)
+	if proc.Rand.IntN(2) == 0 {
+		return proc.Do(opInput{"report again", reportedPhrase}, report)
 	}
 	return nil
 }
 
-// query judges the suggestions for a group, and returns their number.
-func (l *load) query(ctx context.Context, by *models.Process, group int) (int, error) {
+// query fetches the suggestions for a group, records any violations, and returns the number of suggestions.
+func (l *load) query(ctx context.Context, proc *models.Process, group int) (int, error) {
 	var before []phrase
-	l.change(func() { before = slices.Clone(l.groups[group]) })
+	l.withLock(func() { before = slices.Clone(l.groups[group]) })
 	began := time.Now()
-	resp, err := api(by).Complete(ctx, prefixOf(group))
+	resp, err := api(proc).Complete(ctx, prefixOf(group))
 	if err != nil {
 		return 0, err
 	}
 
-	l.change(func() {
+	// A removal that started during the query may already have taken effect.
+	l.withLock(func() {
 		for i := range before {
-			before[i].isDoomed = l.groups[group][i].isDoomed
+			before[i].removalStarted = l.groups[group][i].removalStarted
 		}
-		l.judged.Add(judge(before, began, resp))
+		l.result.Add(judge(before, began, resp))
 	})
 	return len(resp), nil
 }
 
 // judge checks the result of a query against what was guaranteed when the query began.
-func judge(promised []phrase, began time.Time, resp []*sdk.Suggestion) models.Judged {
-	j := models.Judged{Looked: map[string]int{looked: 1}}
-	hasCome := func(t time.Time) bool { return !t.IsZero() && !began.Before(t) }
-	for _, p := range promised {
+func judge(expected []phrase, began time.Time, resp []*sdk.Suggestion) models.Judged {
+	res := models.Judged{Looked: map[string]int{examinedResults: 1}}
+	reached := func(t time.Time) bool { return !t.IsZero() && !began.Before(t) }
+	for _, p := range expected {
 		switch isShown := slices.ContainsFunc(resp, func(s *sdk.Suggestion) bool { return s.Text == p.text }); {
-		case isShown && hasCome(p.goneFrom):
-			j.Violations = append(j.Violations, models.Violationf(Shown, "%s is returned %v after its removal", p.text, began.Sub(p.goneFrom)))
-		case !isShown && hasCome(p.shownFrom) && !p.isDoomed:
-			j.Violations = append(j.Violations, models.Violationf(Missing, "%s is missing %v after its import", p.text, began.Sub(p.shownFrom)+maxStale+slack))
+		case isShown && reached(p.goneFrom):
+			res.Violations = append(res.Violations, models.Violationf(Shown, "%s is returned %v after its removal", p.text, began.Sub(p.goneFrom)))
+		case !isShown && reached(p.shownFrom) && !p.removalStarted:
+			res.Violations = append(res.Violations, models.Violationf(Missing, "%s is missing %v after its import", p.text, began.Sub(p.shownFrom)+maxStale+clockSlack))
 		}
 	}
-	return j
+	return res
 }
 
 // Finish implements models.Finisher.
-func (l *load) Finish(ctx context.Context, by *models.Process) models.Judged {
+func (l *load) Finish(ctx context.Context, proc *models.Process) models.Judged {
 	var err error
 	if len(l.imported) > 0 {
-		err = sleep.For(ctx, time.Second) // a healthy cluster needs no longer
+		err = sleep.For(ctx, time.Second) // in a healthy cluster, imports reach every node within this time
 	}
 
 	for _, group := range l.imported {
 		for i := range groupSize {
 			l.groups[group][i].shownFrom = time.Now()
 		}
-		_, failure := l.query(ctx, by, group)
-		err = errors.Join(err, failure)
+		_, callErr := l.query(ctx, proc, group)
+		err = errors.Join(err, callErr)
 	}
 
-	stats, failure := api(by).StatsOf(ctx, counted)
-	switch err, got := errors.Join(err, failure), int(stats.GetSearched()); {
+	stats, callErr := api(proc).StatsOf(ctx, reportedPhrase)
+	switch err, got := errors.Join(err, callErr), int(stats.GetSearched()); {
 	case err != nil:
-		l.judged.Violations = append(l.judged.Violations, models.Violationf(Missing, "read the index: %v", err))
-	case got < l.reported || got > l.sent:
-		l.judged.Violations = append(l.judged.Violations, models.Violationf(Miscounted, "%d searches count, but %d were acknowledged and %d sent", got, l.reported, l.sent))
+		l.result.Violations = append(l.result.Violations, models.Violationf(Missing, "read the index: %v", err))
+	case got < l.reportsAcked || got > l.reportsSent:
+		l.result.Violations = append(l.result.Violations, models.Violationf(Miscounted, "%d searches count, but %d were acknowledged and %d sent", got, l.reportsAcked, l.reportsSent))
 	}
-	return l.judged
+	return l.result
 }

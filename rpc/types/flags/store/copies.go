@@ -33,7 +33,7 @@ const (
 
 // watches tracks the open and recently closed streams of all sets on a node.
 type watches struct {
-	mu    sync.Mutex // guards the fields below and watch.ended
+	mu    sync.Mutex // guards the fields below and watch.done
 	open  map[*watch]bool
 	ended []*watch // oldest first
 }
