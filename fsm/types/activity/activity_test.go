@@ -24,135 +24,136 @@ func hashOf(name ...any) []byte {
 	return sum[:HashSize]
 }
 
-// world has one partition in shards that check the invariants of the type after each entry.
-type world struct {
+// fixture holds one partition in a test cluster that checks the type's invariants after every log entry.
+type fixture struct {
 	t *testing.T
 	messagetest.Cluster
 	id    []byte
 	blobs int
 }
 
-func newWorld(t *testing.T) *world {
-	return &world{t: t, Cluster: messagetest.NewCluster(t, Type(), 1), id: pages.Partition(hashOf("project")[:pages.OwnerSize], 1, 4)}
+func newFixture(t *testing.T) *fixture {
+	return &fixture{t: t, Cluster: messagetest.NewCluster(t, Type(), 1), id: pages.Partition(hashOf("project")[:pages.OwnerSize], 1, 4)}
 }
 
-func do[R any, P message.Of[R], Q any, PQ message.Of[Q]](w *world, op uint8, q PQ) P {
-	w.t.Helper()
-	r, err := messagetest.Do[R, P](w.At(pages.SlotOf(w.id)), op, q)
+func do[R any, P message.Of[R], Q any, PQ message.Of[Q]](fx *fixture, op uint8, req PQ) P {
+	fx.t.Helper()
+	resp, err := messagetest.Do[R, P](fx.At(pages.SlotOf(fx.id)), op, req)
 	if err != nil {
-		w.t.Fatalf("operation %d: %v", op, err)
+		fx.t.Fatalf("operation %d: %v", op, err)
 	}
-	return r
+	return resp
 }
 
-func (w *world) append(links ...*state.Link) {
-	do[state.Empty](w, OpAppend, &state.Append{Partition: w.id, Page: []byte("page"), Weight: 10, Links: links})
+func (fx *fixture) append(links ...*state.Link) {
+	do[state.Empty](fx, OpAppend, &state.Append{Partition: fx.id, Page: []byte("page"), Weight: 10, Links: links})
 }
 
-func (w *world) list(op uint8) *state.Listed {
-	return do[state.Listed](w, op, &state.List{Partition: w.id})
+func (fx *fixture) list(op uint8) *state.Listed {
+	return do[state.Listed](fx, op, &state.List{Partition: fx.id})
 }
 
-func (w *world) read(from uint64) *pagestate.Pages {
-	return do[pagestate.Pages](w, pages.OpRead, &pagestate.Read{Partition: w.id, From: from, MaxBytes: 1 << 20})
+func (fx *fixture) read(from uint64) *pagestate.Pages {
+	return do[pagestate.Pages](fx, pages.OpRead, &pagestate.Read{Partition: fx.id, From: from, MaxBytes: 1 << 20})
 }
 
-// flushPages stages a file, and flushes the pages of a list.
-func (w *world) flushPages(listed *state.Listed) (accepted bool) {
-	w.blobs++
-	blob := append(w.id[:2:2], hashOf("blob", w.blobs)[2:]...)
-	do[blobstate.Nothing](w, blobs.OpWrite, &blobstate.Write{Blob: blob, Record: &blobstate.Record{Size: 1, Checksums: []uint32{7}}, Data: []byte{1}})
-	q := &state.Replace{Partition: w.id, Version: listed.Partition.Version, Sealed: listed.End, Add: []*state.File{{Blob: blob, Bytes: 1}}}
-	return do[state.Replaced](w, OpReplace, q).Accepted
+// flushPages writes a file blob and tries to replace the listed pages with it. It reports whether the change was accepted.
+func (fx *fixture) flushPages(listed *state.Listed) (accepted bool) {
+	fx.blobs++
+	blob := append(fx.id[:2:2], hashOf("blob", fx.blobs)[2:]...)
+	do[blobstate.Nothing](fx, blobs.OpWrite, &blobstate.Write{Blob: blob, Record: &blobstate.Record{Size: 1, Checksums: []uint32{7}}, Data: []byte{1}})
+	req := &state.Replace{Partition: fx.id, Version: listed.Partition.Version, Sealed: listed.End, Add: []*state.File{{Blob: blob, Bytes: 1}}}
+	return do[state.Replaced](fx, OpReplace, req).Accepted
 }
 
 func linkOf(device, user string, time int64) *state.Link {
 	return &state.Link{AnonymousHash: hashOf(device), UserHash: hashOf(user), AnonymousId: device, UserId: user, Time: time, DeviceTime: time}
 }
 
-func TestOfTwoLeadersOnlyOneFlushesAndTheOtherLeavesNoBlob(t *testing.T) {
-	w := newWorld(t)
-	w.append()
-	listed := w.list(OpFiles)
+func TestCompetingFlushIsRejectedAndLeavesNoBlob(t *testing.T) {
+	fx := newFixture(t)
+	fx.append()
+	listed := fx.list(OpFiles)
 
-	w.append()
-	if first, second := w.flushPages(listed), w.flushPages(listed); !first || second {
-		t.Errorf("the two were accepted: %v and %v, want only the first", first, second)
+	fx.append()
+	if first, second := fx.flushPages(listed), fx.flushPages(listed); !first || second {
+		t.Errorf("accepted = %v, %v; want true, false", first, second)
 	}
 
-	w.Pass(FlushedPagesFor - 1)
-	if got := len(w.read(0).Pages); got != 2 {
+	fx.Pass(FlushedPagesFor - 1)
+	if got := len(fx.read(0).Pages); got != 2 {
 		t.Errorf("got %d pages, want the flushed one to stay for the stream", got)
 	}
 
-	if rows := w.Pass(1); rows != 6 || w.read(0).Head.First != 1 {
-		t.Errorf("got these rows, want the partition, its head, one page, and one file with its record and block:\n%s", w.Cluster[0].Dump())
+	if rows := fx.Pass(1); rows != 6 || fx.read(0).Head.First != 1 {
+		t.Errorf("got these rows, want the partition, its head, one page, and one file with its record and block:\n%s", fx.Cluster[0].Dump())
 	}
 }
 
-func TestNumbersOfPagesJumpAfterARecoveryAndTheEraChangesWithARestore(t *testing.T) {
-	w := newWorld(t)
-	w.append()
-	w.Cluster[0].Recoveries = 1
-	w.append()
+func TestRecoverySkipsPageNumbersAndRestoreChangesEra(t *testing.T) {
+	fx := newFixture(t)
+	fx.append()
+	fx.Cluster[0].Recoveries = 1
+	fx.append()
 
-	before := w.read(1)
+	before := fx.read(1)
 	if got := before.Pages[0].Number; got < 1<<40 {
-		t.Errorf("got the number %d, want one above all that lost replicas can have used", got)
+		t.Errorf("got the number %d, want at least 1<<40, above any page number that lost replicas used", got)
 	}
 
-	w.Cluster = w.Split()
-	if got := w.read(1).Head.Era; got != before.Head.Era {
+	fx.Cluster = fx.Split()
+	if got := fx.read(1).Head.Era; got != before.Head.Era {
 		t.Errorf("after a split: got the era %d, want %d", got, before.Head.Era)
 	}
 
-	w.Cluster = w.Restore(1)
-	if got := w.read(1).Head.Era; got == before.Head.Era {
+	fx.Cluster = fx.Restore(1)
+	if got := fx.read(1).Head.Era; got == before.Head.Era {
 		t.Errorf("after a restore: got the same era %d, want another", got)
 	}
 }
 
-func TestADeletionCoversEventsFromANodeWhoseClockIsAhead(t *testing.T) {
-	w := newWorld(t)
-	ahead := int64(w.Cluster[0].Now) + day
-	do[state.Empty](w, OpAppend, &state.Append{Partition: w.id, Page: []byte("page"), Latest: ahead})
-	do[state.Forgotten](w, OpForget, &state.Forget{Partition: w.id, Hash: hashOf("ann")})
+func TestDeletionCoversEventsFromNodeWhoseClockIsAhead(t *testing.T) {
+	fx := newFixture(t)
+	ahead := int64(fx.Cluster[0].Now) + day
+	do[state.Empty](fx, OpAppend, &state.Append{Partition: fx.id, Page: []byte("page"), Latest: ahead})
+	do[state.Forgotten](fx, OpForget, &state.Forget{Partition: fx.id, Hash: hashOf("ann")})
 
-	marker := w.list(OpMarkers).Markers[0]
+	marker := fx.list(OpMarkers).Markers[0]
 	if old, next := FateOf(marker, ahead, ahead, ahead), FateOf(marker, ahead+1, ahead+1, ahead+1); old != Erased || next != Kept {
-		t.Errorf("got the fates %d and %d, want the stored event erased and a later one kept", old, next)
+		t.Errorf("FateOf = %d and %d, want the stored event erased and a later one kept", old, next)
 	}
 }
 
-// The model: whatever the order, a device belongs to its first user. If that one is deleted, it is marked or has another user.
-func TestADeviceFollowsItsFirstUser(t *testing.T) {
+// In any arrival order, a device belongs to the user of its earliest link. If that user is erased, the device either has a
+// tombstone or belongs to another user.
+func TestDeviceIsLinkedToEarliestUser(t *testing.T) {
 	const devices = 6
 	for seed := range uint64(30) {
-		w := newWorld(t)
+		fx := newFixture(t)
 		rng := rand.New(rand.NewPCG(seed, 0))
 
 		first := make(map[string]*state.Link)
 		deleteAt := rng.IntN(20)
 		for round, time := range rng.Perm(20) {
 			if round == deleteAt {
-				do[state.Forgotten](w, OpForget, &state.Forget{Partition: w.id, Hash: hashOf("u0")})
+				do[state.Forgotten](fx, OpForget, &state.Forget{Partition: fx.id, Hash: hashOf("u0")})
 			}
 
 			l := linkOf(fmt.Sprint("d", rng.IntN(devices)), fmt.Sprint("u", rng.IntN(3)), int64(time))
 			if old := first[l.AnonymousId]; old == nil || l.Time < old.Time {
 				first[l.AnonymousId] = l
 			}
-			w.append(l)
+			fx.append(l)
 		}
 
 		owners := make(map[string]string)
 		marked := make(map[string]bool)
 
-		for _, l := range w.list(OpLinks).Links {
+		for _, l := range fx.list(OpLinks).Links {
 			owners[l.AnonymousId] = l.UserId
 		}
 
-		for _, m := range w.list(OpMarkers).Markers {
+		for _, m := range fx.list(OpMarkers).Markers {
 			marked[string(m.Hash)] = true
 		}
 
@@ -169,19 +170,19 @@ func TestADeviceFollowsItsFirstUser(t *testing.T) {
 	}
 }
 
-func TestAPartitionSurvivesSplitsAndRestores(t *testing.T) {
+func TestPartitionSurvivesSplitsAndRestores(t *testing.T) {
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
-		w := newWorld(t)
+		fx := newFixture(t)
 		rounds := 0
 		return func(c messagetest.Cluster) {
-			w.Cluster = c
+			fx.Cluster = c
 			rounds++
-			w.append(linkOf(fmt.Sprint("d", rounds), "ann", 1))
-			do[state.Forgotten](w, OpForget, &state.Forget{Partition: w.id, Hash: hashOf("u", rounds)})
-			do[state.Empty](w, OpReject, &state.Reject{Partition: w.id, Rejections: []*state.Rejection{{Reason: "bad"}}})
-			w.flushPages(w.list(OpFiles))
+			fx.append(linkOf(fmt.Sprint("d", rounds), "ann", 1))
+			do[state.Forgotten](fx, OpForget, &state.Forget{Partition: fx.id, Hash: hashOf("u", rounds)})
+			do[state.Empty](fx, OpReject, &state.Reject{Partition: fx.id, Rejections: []*state.Rejection{{Reason: "bad"}}})
+			fx.flushPages(fx.list(OpFiles))
 
-			got := [...]int{len(w.read(0).Pages), len(w.list(OpFiles).Files), len(w.list(OpLinks).Links), len(w.list(OpMarkers).Markers), len(w.list(OpRejections).Rejections)}
+			got := [...]int{len(fx.read(0).Pages), len(fx.list(OpFiles).Files), len(fx.list(OpLinks).Links), len(fx.list(OpMarkers).Markers), len(fx.list(OpRejections).Rejections)}
 			if got != [...]int{rounds, rounds, rounds, rounds, rounds} {
 				t.Errorf("got %v pages, files, links, markers and rejections, want %d of each", got, rounds)
 			}
@@ -189,37 +190,37 @@ func TestAPartitionSurvivesSplitsAndRestores(t *testing.T) {
 	})
 }
 
-func TestALargePartitionIsDroppedInStepsAndRejectsLateCommands(t *testing.T) {
-	w := newWorld(t)
+func TestLargePartitionIsDroppedInStepsAndRejectsLateCommands(t *testing.T) {
+	fx := newFixture(t)
 	var many []*state.Link
 	for i := range 2*deleteBatchSize + 1 {
 		many = append(many, linkOf(fmt.Sprint(i), "ann", 1))
 	}
 
-	w.append(many...)
-	w.flushPages(w.list(OpFiles))
-	do[state.Empty](w, OpDrop, &state.Ref{Partition: w.id})
+	fx.append(many...)
+	fx.flushPages(fx.list(OpFiles))
+	do[state.Empty](fx, OpDrop, &state.Ref{Partition: fx.id})
 
-	w.Pass(1)
-	if _, err := messagetest.Do[state.Empty](w.Cluster[0], OpAppend, &state.Append{Partition: w.id, Page: []byte("late")}); err == nil {
-		t.Error("a late page was stored")
+	fx.Pass(1)
+	if _, err := messagetest.Do[state.Empty](fx.Cluster[0], OpAppend, &state.Append{Partition: fx.id, Page: []byte("late")}); err == nil {
+		t.Error("OpAppend succeeded on a dropped partition, want an error")
 	}
 
-	if rows := w.Pass(day); rows != 0 {
-		t.Errorf("%d rows are left:\n%s", rows, w.Cluster[0].Dump())
+	if rows := fx.Pass(day); rows != 0 {
+		t.Errorf("%d rows are left:\n%s", rows, fx.Cluster[0].Dump())
 	}
 }
 
-// Old logs and databases must stay readable, so the files may only grow.
-func TestStoredFormatsStayTheSame(t *testing.T) {
+// Existing logs and databases must stay readable, so the golden files may gain lines but never change existing ones.
+func TestStoredFormatsAreStable(t *testing.T) {
 	for file, level := range map[string]int{"rows.golden": fsm.IsolationLevel - 1, "rows-level14.golden": fsm.IsolationLevel} {
-		w := newWorld(t)
-		w.Cluster[0].Level = level
-		w.append(linkOf("d", "ann", 1))
-		w.flushPages(w.list(OpFiles))
-		do[state.Forgotten](w, OpForget, &state.Forget{Partition: w.id, Hash: hashOf("bob"), Alias: "a"})
-		do[state.Empty](w, OpReject, &state.Reject{Partition: w.id, Rejections: []*state.Rejection{{Reason: "bad"}}})
-		fsmtest.GoldenFile(t, file, w.Cluster[0].Dump())
+		fx := newFixture(t)
+		fx.Cluster[0].Level = level
+		fx.append(linkOf("d", "ann", 1))
+		fx.flushPages(fx.list(OpFiles))
+		do[state.Forgotten](fx, OpForget, &state.Forget{Partition: fx.id, Hash: hashOf("bob"), Alias: "a"})
+		do[state.Empty](fx, OpReject, &state.Reject{Partition: fx.id, Rejections: []*state.Rejection{{Reason: "bad"}}})
+		fsmtest.GoldenFile(t, file, fx.Cluster[0].Dump())
 	}
 
 	messagetest.GoldenFields(t, state.File_holdfast_activitystate_v1_activity_proto, pagestate.File_holdfast_pagestate_v1_pages_proto)

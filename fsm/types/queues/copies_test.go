@@ -14,11 +14,12 @@ import (
 // childOfLargeResult completes a task with the largest result, and returns a new task that depends on it.
 func (q testQueue) childOfLargeResult() *state.NewTask {
 	id := q.add(&state.NewTask{})
-	accepted[state.Outcome](q, OpComplete, &state.Complete{Token: q.lease(id), Result: make([]byte, 200_000)})
+	mustApply[state.Outcome](q, OpComplete, &state.Complete{Token: q.lease(id), Result: make([]byte, 200_000)})
 	return &state.NewTask{Queue: "q", Dependencies: &state.Dependencies{Parents: []*state.Parent{{Id: id}}}}
 }
 
-func checkFewCopies(t *testing.T, store *fsmtest.Memory) {
+// checkStoreSizeBounded fails if the rows total more than 2 MiB, which is about ten copies of a maximum-size result.
+func checkStoreSizeBounded(t *testing.T, store *fsmtest.Memory) {
 	t.Helper()
 	size := 0
 	for _, value := range store.Keys {
@@ -30,33 +31,33 @@ func checkFewCopies(t *testing.T, store *fsmtest.Memory) {
 	}
 }
 
-func TestADeliveryCopiesFewLargeResults(t *testing.T) {
+func TestDeliveryBoundsCopiesOfLargeResult(t *testing.T) {
 	const children = 20
 	q := newTestQueue(t)
 	q.addMany(children, q.childOfLargeResult())
 
 	channel := &state.Cursor{Source: uint32(routing.Slot("q")), Target: uint32(routing.Slot("q"))}
 	for i := range 2 * children {
-		received := accepted[state.Cursor](q, outbox.OpDeliver, accepted[state.Delivery](q, outbox.OpRead, channel))
-		accepted[state.Channel](q, outbox.OpAcknowledge, received)
-		if i == 1 { // the first delivery has only the notice for the first child
-			checkFewCopies(t, q.Store())
+		received := mustApply[state.Cursor](q, outbox.OpDeliver, mustApply[state.Delivery](q, outbox.OpRead, channel))
+		mustApply[state.Channel](q, outbox.OpAcknowledge, received)
+		if i == 1 { // the first delivery only notifies the first child, so check after the second
+			checkStoreSizeBounded(t, q.Store())
 		}
 	}
 
 	q.equal("ready children", q.info().Queue.Depth[state.State_READY], children)
 }
 
-func TestADeliveryOfFollowUpsCopiesFewLargeResults(t *testing.T) {
+func TestFollowUpDeliveryBoundsCopiesOfLargeResult(t *testing.T) {
 	q := newTestQueue(t)
 	m := &state.Message{Kind: &state.Message_Enqueue{Enqueue: q.childOfLargeResult()}}
-	accepted[state.Cursor](q, outbox.OpDeliver, &state.Delivery{
+	mustApply[state.Cursor](q, outbox.OpDeliver, &state.Delivery{
 		After: &state.Cursor{Target: uint32(routing.Slot("q"))}, Messages: slices.Repeat([]*state.Message{m}, 128),
 	})
-	checkFewCopies(t, q.Store())
+	checkStoreSizeBounded(t, q.Store())
 }
 
-func TestAFrameOfEnqueuesCopiesFewLargeResults(t *testing.T) {
+func TestEnqueueFrameBoundsCopiesOfLargeResult(t *testing.T) {
 	q := newTestQueue(t)
 	body, err := enqueueOf(q.childOfLargeResult()).MarshalVT()
 	q.equal("error", err, nil)
@@ -73,5 +74,5 @@ func TestAFrameOfEnqueuesCopiesFewLargeResults(t *testing.T) {
 	q.equal("error", err, nil)
 	q.equal("error of the last enqueue", out[0].Frames[0].Results[fsm.MaxOps-1].Err(), nil)
 	q.equal("error", m.Flush(), nil)
-	checkFewCopies(t, store)
+	checkStoreSizeBounded(t, store)
 }

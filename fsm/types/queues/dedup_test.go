@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-func TestChildrenShareALargeResult(t *testing.T) {
+func TestChildrenShareLargeResult(t *testing.T) {
 	const children = 40
 	q := newTestQueue(t)
 	result := bytes.Repeat([]byte("x"), 200_000)
@@ -22,31 +22,31 @@ func TestChildrenShareALargeResult(t *testing.T) {
 	parent := q.add(&state.NewTask{})
 	child := &state.NewTask{Dependencies: &state.Dependencies{Parents: []*state.Parent{{Id: parent}}}}
 	q.addMany(children, child)
-	accepted[state.Outcome](q, OpComplete, &state.Complete{Token: q.lease(parent), Result: result})
+	mustApply[state.Outcome](q, OpComplete, &state.Complete{Token: q.lease(parent), Result: result})
 	last := q.add(child)
-	q.act(OpDeleteTask, parent)
+	q.applyToTask(OpDeleteTask, parent)
 	q.equal("copies in the outbox", copies(), 1)
 
 	for range 2 { // the steps of the fan-out
-		d := accepted[state.Delivery](q, outbox.OpRead, &state.Cursor{Source: uint32(routing.Slot("q")), Target: uint32(routing.Slot("q"))})
+		d := mustApply[state.Delivery](q, outbox.OpRead, &state.Cursor{Source: uint32(routing.Slot("q")), Target: uint32(routing.Slot("q"))})
 		// An earlier leader has delivered the message that carries the result.
-		accepted[state.Cursor](q, outbox.OpDeliver, &state.Delivery{After: d.After, Messages: d.Messages[:1]})
-		accepted[state.Channel](q, outbox.OpAcknowledge, accepted[state.Cursor](q, outbox.OpDeliver, d))
+		mustApply[state.Cursor](q, outbox.OpDeliver, &state.Delivery{After: d.After, Messages: d.Messages[:1]})
+		mustApply[state.Channel](q, outbox.OpAcknowledge, mustApply[state.Cursor](q, outbox.OpDeliver, d))
 	}
 	q.equal("ready children", q.info().Queue.Depth[state.State_READY], children+1)
 	q.equal("copies for the children", copies(), 1)
 
-	accepted[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Action: state.Job_DELETE, Limit: children})
+	mustApply[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Action: state.Job_DELETE, Limit: children})
 	q.equal("bytes that the last child gets", len(q.get(last).Parents[0].Output.GetResult()), len(result))
-	q.act(OpDeleteTask, last)
+	q.applyToTask(OpDeleteTask, last)
 	q.equal("copies without children", copies(), 0)
 }
 
-func TestADeliveryEndsEarlyIfItCopiesManyDifferentResults(t *testing.T) {
+func TestDeliveryStopsEarlyAfterCopyingManyLargeResults(t *testing.T) {
 	q := newTestQueue(t)
 	d := &state.Delivery{After: &state.Cursor{Target: uint32(routing.Slot("q"))}}
 	for range 8 {
 		d.Messages = append(d.Messages, &state.Message{Kind: &state.Message_Enqueue{Enqueue: q.childOfLargeResult()}})
 	}
-	q.equal("received messages", accepted[state.Cursor](q, outbox.OpDeliver, d).Received, 6)
+	q.equal("received messages", mustApply[state.Cursor](q, outbox.OpDeliver, d).Received, 6)
 }

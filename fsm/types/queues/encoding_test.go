@@ -11,13 +11,13 @@ import (
 )
 
 // Replicas of different builds compare hashes of their rows, so the same commands must always write the same bytes.
-func TestRowsOfAQueueDoNotChange(t *testing.T) {
+func TestRowsOfQueueDoNotChange(t *testing.T) {
 	compareRows(t, fsm.MinLevel, "rows.txt")
 	compareRows(t, fsm.SharesLevel, "rows-level6.txt")
 }
 
 func TestRowsWithFairnessKeysAndMessagesDoNotChange(t *testing.T) {
-	u := newRandomUser(t, 1)
+	u := newFuzzClient(t, 1)
 	u.Level = FairLevel
 
 	for range 60 {
@@ -28,10 +28,11 @@ func TestRowsWithFairnessKeysAndMessagesDoNotChange(t *testing.T) {
 	fsmtest.GoldenFile(t, "rows-level12.txt", u.Dump())
 }
 
+// compareRows runs a fixed command sequence at a feature level and compares the resulting rows with a golden file.
 func compareRows(t *testing.T, level int, file string) {
-	u := newRandomUser(t, 1)
+	u := newFuzzClient(t, 1)
 	u.Level = level
-	accepted[state.Outcome](u.testQueue, OpComplete, &state.Complete{Token: u.lease(u.add(&state.NewTask{})), Result: []byte("r")})
+	mustApply[state.Outcome](u.testQueue, OpComplete, &state.Complete{Token: u.lease(u.add(&state.NewTask{})), Result: []byte("r")})
 
 	rows := u.Dump()
 	for range 120 {
@@ -41,7 +42,7 @@ func compareRows(t *testing.T, level int, file string) {
 	fsmtest.GoldenFile(t, file, rows+"\n"+u.Dump())
 }
 
-func TestCommandsOnAQueueDoNotChange(t *testing.T) {
+func TestCommandsOnQueueDoNotChange(t *testing.T) {
 	pairs := []*state.Pair{{Key: "k", Value: "v"}}
 	token := &state.Token{Id: 1, Queue: "q", Fence: 2, Secret: []byte("s")}
 
@@ -83,7 +84,7 @@ func TestCommandsOnAQueueDoNotChange(t *testing.T) {
 	messagetest.Golden(t, "job_ref", &state.JobRef{Queue: "q", Id: 1})
 }
 
-func TestRowWithAFieldOfALaterVersionIsNotRead(t *testing.T) {
+func TestRowWithUnknownFieldReturnsErrCorrupt(t *testing.T) {
 	const unknown = "\xf8\x7f\x01" // field 2047
 	for place, row := range map[string]string{"task": unknown, "lease": "\x52\x03" + unknown, "timeline": "\x72\x00\x72\x03" + unknown} {
 		store := fsmtest.NewMemory()
@@ -94,7 +95,7 @@ func TestRowWithAFieldOfALaterVersionIsNotRead(t *testing.T) {
 	}
 }
 
-func TestCheckNoticesEveryMissingRow(t *testing.T) {
+func TestCheckDetectsEveryMissingRow(t *testing.T) {
 	q := newTestQueue(t)
 	q.lease(q.add(&state.NewTask{Payload: []byte("p"), Group: "g", UniqueKey: "k"}))
 	q.add(&state.NewTask{ExpiresInMs: 5})

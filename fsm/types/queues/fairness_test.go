@@ -8,28 +8,29 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-// addFor enqueues a task for each letter, with that letter as its fairness key. A dash is a task without a key.
-func (q testQueue) addFor(keys, typ string) {
+// addWithKeys enqueues one task per letter of keys, using the letter as the fairness key. A dash means no key.
+func (q testQueue) addWithKeys(keys, typ string) {
 	q.t.Helper()
 	for _, key := range strings.Split(keys, "") {
 		q.add(&state.NewTask{FairnessKey: strings.Trim(key, "-"), Type: typ, Priority: 5})
 	}
 }
 
-// leaseKeys leases up to n tasks, one command for each, and returns their keys as addFor takes them.
+// leaseKeys leases up to n tasks, one per command, and returns their fairness keys in the notation of addWithKeys.
 func (q testQueue) leaseKeys(n int, types ...string) (keys string, tokens []*state.Token) {
 	q.t.Helper()
 	for range n {
-		c := leaseOf(&state.Selector{Types: types})
-		c.Max = 1
-		for _, g := range accepted[state.Leased](q, OpLease, c).Grants {
+		req := leaseOf(&state.Selector{Types: types})
+		req.Max = 1
+		for _, g := range mustApply[state.Leased](q, OpLease, req).Grants {
 			keys += (q.get(g.Id).Task.FairnessKey + "-")[:1]
-			tokens = append(tokens, &state.Token{Id: g.Id, Fence: g.Fence, Secret: c.Secret})
+			tokens = append(tokens, &state.Token{Id: g.Id, Fence: g.Fence, Secret: req.Secret})
 		}
 	}
 	return keys, tokens
 }
 
+// wantKeys leases len(want) tasks, checks the order of their fairness keys and returns their lease tokens.
 func (q testQueue) wantKeys(want string, types ...string) []*state.Token {
 	q.t.Helper()
 	got, tokens := q.leaseKeys(len(want), types...)
@@ -37,35 +38,35 @@ func (q testQueue) wantKeys(want string, types ...string) []*state.Token {
 	return tokens
 }
 
-func TestKeysTakeTurnsAndTasksWithoutAKeyShareOne(t *testing.T) {
+func TestFairnessKeysAreLeasedRoundRobinIncludingEmptyKey(t *testing.T) {
 	q := newTestQueue(t)
-	q.addFor("aaaa---bb", "")
+	q.addWithKeys("aaaa---bb", "")
 	q.wantKeys("a-b")
-	q.addFor("c", "")
+	q.addWithKeys("c", "")
 	q.wantKeys("a-bca-a")
 }
 
-func TestAnUrgentTaskDoesNotWaitForItsTurn(t *testing.T) {
+func TestPriorityOverridesFairnessRotation(t *testing.T) {
 	q := newTestQueue(t)
-	q.addFor("abab", "")
+	q.addWithKeys("abab", "")
 	q.add(&state.NewTask{FairnessKey: "c", Priority: 1})
 	q.add(&state.NewTask{FairnessKey: "c", Priority: 1})
 	q.wantKeys("ccabab")
 }
 
-func TestAKeyGetsNoMoreTurnsByUsingMoreTypes(t *testing.T) {
+func TestFairnessKeyGainsNoShareFromMoreTaskTypes(t *testing.T) {
 	q := newTestQueue(t)
 	for _, typ := range []string{"x", "y", "z"} {
-		q.addFor("aa", typ)
+		q.addWithKeys("aa", typ)
 	}
-	q.addFor("bbb", "x")
+	q.addWithKeys("bbb", "x")
 	q.wantKeys("abababaaa")
 }
 
-func TestWorkersForOneTypeDoNotUseUpTheTurnsForAnother(t *testing.T) {
+func TestFairnessRotationIsIndependentPerTaskType(t *testing.T) {
 	q := newTestQueue(t)
-	q.addFor("aaaa", "fast")
-	q.addFor("bbbbaa", "slow")
+	q.addWithKeys("aaaa", "fast")
+	q.addWithKeys("bbbbaa", "slow")
 
 	for _, want := range []string{"b", "a", "b", "a"} {
 		q.wantKeys("a", "fast")
@@ -73,10 +74,10 @@ func TestWorkersForOneTypeDoNotUseUpTheTurnsForAnother(t *testing.T) {
 	}
 }
 
-func TestAKeyAtItsLimitWaitsWhileOthersGoOn(t *testing.T) {
+func TestFairnessKeyAtRunningLimitDoesNotBlockOtherKeys(t *testing.T) {
 	q := newTestQueue(t)
 	q.configure(&state.Settings{MaxRunningPerKey: new(uint32(1))})
-	q.addFor("aab--", "")
+	q.addWithKeys("aab--", "")
 
 	tokens := q.wantKeys("ab--")
 	q.lease()
@@ -87,9 +88,9 @@ func TestAKeyAtItsLimitWaitsWhileOthersGoOn(t *testing.T) {
 	q.wantKeys("a")
 }
 
-func TestAChangedLimitAppliesToKeysThatHaveRunningTasks(t *testing.T) {
+func TestChangedLimitAppliesToKeysThatHaveRunningTasks(t *testing.T) {
 	q := newTestQueue(t)
-	q.addFor("aaaa", "")
+	q.addWithKeys("aaaa", "")
 	q.wantKeys("a")
 	q.configure(&state.Settings{MaxRunningPerKey: new(uint32(1))})
 	q.lease()
@@ -98,7 +99,7 @@ func TestAChangedLimitAppliesToKeysThatHaveRunningTasks(t *testing.T) {
 	q.lease()
 }
 
-func TestAChangedLimitReachesMoreKeysThanOneCommandExamines(t *testing.T) {
+func TestPerKeyLimitChangeReachesKeysBeyondMaxSteps(t *testing.T) {
 	const keys = maxSteps + 5
 	q := newTestQueue(t)
 	q.configure(&state.Settings{MaxRunningPerKey: new(uint32(1))})
@@ -108,35 +109,35 @@ func TestAChangedLimitReachesMoreKeysThanOneCommandExamines(t *testing.T) {
 		tasks[i] = &state.NewTask{FairnessKey: fmt.Sprint(i % keys)}
 	}
 
-	accepted[state.EnqueueResults](q, OpEnqueueBatch, enqueueOf(tasks...))
+	mustApply[state.EnqueueResults](q, OpEnqueueBatch, enqueueOf(tasks...))
 	for range 2 {
-		accepted[state.Leased](q, OpLease, leaseOf(&state.Selector{}))
+		mustApply[state.Leased](q, OpLease, leaseOf(&state.Selector{}))
 	}
 
-	available := func() uint32 { return accepted[state.Available](q, OpAvailable, &state.Selector{Queue: "q"}).Count }
+	available := func() uint32 { return mustApply[state.Available](q, OpAvailable, &state.Selector{Queue: "q"}).Count }
 	q.equal("available at the limit", available(), 0)
 	q.configure(&state.Settings{MaxRunningPerKey: new(uint32(2))})
-	q.pass(1)
+	q.advance(1)
 	q.equal("available after a sweep", available(), keys)
 }
 
-func TestAKeyInManyLanesCannotMakeOneLeaseLong(t *testing.T) {
+func TestLeaseWorkIsBoundedWhenFairnessKeySpansManyTypes(t *testing.T) {
 	q := newTestQueue(t)
 	tasks := make([]*state.NewTask, 300)
 	for i := range tasks {
 		tasks[i] = &state.NewTask{FairnessKey: "a", Type: fmt.Sprint(i)}
 	}
 
-	accepted[state.EnqueueResults](q, OpEnqueueBatch, enqueueOf(tasks...))
-	if got := len(accepted[state.Leased](q, OpLease, leaseOf(&state.Selector{})).Grants); got == 0 || got > 30 {
+	mustApply[state.EnqueueResults](q, OpEnqueueBatch, enqueueOf(tasks...))
+	if got := len(mustApply[state.Leased](q, OpLease, leaseOf(&state.Selector{})).Grants); got == 0 || got > 30 {
 		t.Errorf("got %d tasks in one lease, want 1 to 30", got)
 	}
 }
 
-func TestUrgentTasksDoNotUseUpTheTurnsOfLessUrgentOnes(t *testing.T) {
+func TestFairnessRotationIsIndependentPerPriority(t *testing.T) {
 	for _, key := range []string{"a", "-"} {
 		q := newTestQueue(t)
-		q.addFor("bbbb"+key, "")
+		q.addWithKeys("bbbb"+key, "")
 		for _, want := range []string{key + "b", key + key} {
 			q.add(&state.NewTask{FairnessKey: strings.Trim(key, "-"), Priority: 1})
 			q.wantKeys(want)
@@ -144,61 +145,61 @@ func TestUrgentTasksDoNotUseUpTheTurnsOfLessUrgentOnes(t *testing.T) {
 	}
 }
 
-func TestBeanstalkSeesTasksWithAKeyAndObeysItsLimit(t *testing.T) {
+func TestBeanstalkHonorsFairnessKeyRunningLimit(t *testing.T) {
 	q := newTestQueue(t)
 	q.configure(&state.Settings{MaxRunningPerKey: new(uint32(1))})
 	plain := q.add(&state.NewTask{Priority: 5000})
 	first := q.add(&state.NewTask{FairnessKey: "a", Priority: 1})
 	second := q.add(&state.NewTask{FairnessKey: "a", Priority: 1})
 	peek := func() uint64 {
-		return accepted[state.BeanstalkView](q, OpBeanstalkPeek, &state.BeanstalkPeek{Tube: "q", State: state.BeanstalkJob_READY}).Job.GetId()
+		return mustApply[state.BeanstalkView](q, OpBeanstalkPeek, &state.BeanstalkPeek{Tube: "q", State: state.BeanstalkJob_READY}).Job.GetId()
 	}
 
 	q.equal("the first job", peek(), first)
-	accepted[state.BeanstalkResult](q, OpBeanstalkReserveJob, &state.BeanstalkChange{Id: first})
-	rejectedWith(q, "does not apply", OpBeanstalkReserveJob, &state.BeanstalkChange{Id: second})
+	mustApply[state.BeanstalkResult](q, OpBeanstalkReserveJob, &state.BeanstalkChange{Id: first})
+	wantError(q, "does not apply", OpBeanstalkReserveJob, &state.BeanstalkChange{Id: second})
 	q.equal("the first job while the key is held", peek(), plain)
 }
 
-func TestATaskThatWasReplacedWhileRunningGetsNoFurtherAttempt(t *testing.T) {
-	for name, end := range map[string]func(testQueue, *state.Token){
+func TestTaskReplacedWhileRunningIsNotRetried(t *testing.T) {
+	for name, endLease := range map[string]func(testQueue, *state.Token){
 		"fail":    func(q testQueue, k *state.Token) { q.fail(&state.Fail{Token: k}) },
 		"die":     func(q testQueue, k *state.Token) { q.fail(&state.Fail{Token: k, Permanent: true}) },
-		"release": func(q testQueue, k *state.Token) { accepted[state.Outcome](q, OpRelease, &state.Release{Token: k}) },
-		"expire":  func(q testQueue, _ *state.Token) { q.pass(1000) },
+		"release": func(q testQueue, k *state.Token) { mustApply[state.Outcome](q, OpRelease, &state.Release{Token: k}) },
+		"expire":  func(q testQueue, _ *state.Token) { q.advance(1000) },
 	} {
 		q := newTestQueue(t)
 		old := q.add(&state.NewTask{UniqueKey: "k"})
 		token := q.lease(old)
 		next := q.add(&state.NewTask{UniqueKey: "k", Replace: true})
-		end(q, token)
+		endLease(q, token)
 
 		task := q.get(old).Task
 		q.equal("after "+name, fmt.Sprint(task.State, ": ", task.Error), fmt.Sprint("CANCELLED: replaced by task ", next))
-		rejectedWith(q, "has replaced it", OpRetry, &state.TaskRef{Id: old})
+		wantError(q, "has replaced it", OpRetry, &state.TaskRef{Id: old})
 		q.lease(next)
 	}
 }
 
-func TestAJobLeavesATaskAloneThatWasReplacedAfterItBegan(t *testing.T) {
+func TestJobSkipsTaskReplacedAfterJobStart(t *testing.T) {
 	q := newTestQueue(t)
 	q.addMany(maxSteps, &state.NewTask{})
 	id := q.add(&state.NewTask{UniqueKey: "k"})
-	accepted[state.Job](q, OpDropQueue, &state.StartJob{Queue: "q"})
+	mustApply[state.Job](q, OpDropQueue, &state.StartJob{Queue: "q"})
 	q.add(&state.NewTask{UniqueKey: "k", Replace: true})
 	q.lease() // the queue is being deleted
-	q.pass(1)
+	q.advance(1)
 	q.lease(id)
 }
 
-func TestARetryKeepsTheTimeToWhichATaskWasMoved(t *testing.T) {
+func TestRetryKeepsRescheduledRunTime(t *testing.T) {
 	q := newTestQueue(t)
 	id := q.add(&state.NewTask{})
 	q.fail(&state.Fail{Token: q.lease(id)})
-	accepted[state.Outcome](q, OpUpdateTask, &state.UpdateTask{Task: &state.TaskRef{Id: id}, DelayMs: new(int64(day))})
+	mustApply[state.Outcome](q, OpUpdateTask, &state.UpdateTask{Task: &state.TaskRef{Id: id}, DelayMs: new(int64(day))})
 
-	job := accepted[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Action: state.Job_RETRY})
+	job := mustApply[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Action: state.Job_RETRY})
 	q.equal("tasks that a job rejects", job.Refused, 1)
-	q.act(OpCancel, id)
-	q.equal("state after a retry", q.act(OpRetry, id), state.State_SCHEDULED)
+	q.applyToTask(OpCancel, id)
+	q.equal("state after a retry", q.applyToTask(OpRetry, id), state.State_SCHEDULED)
 }

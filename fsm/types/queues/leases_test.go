@@ -10,7 +10,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-func TestLeasesGoByPriorityThenAgeAcrossLanes(t *testing.T) {
+func TestLeaseOrdersByPriorityThenAgeAcrossTypes(t *testing.T) {
 	q := newTestQueue(t)
 	a := q.add(&state.NewTask{Type: "y", Priority: 5})
 	b := q.add(&state.NewTask{Type: "x", Priority: 5})
@@ -19,7 +19,7 @@ func TestLeasesGoByPriorityThenAgeAcrossLanes(t *testing.T) {
 	q.lease(d, a, b, c)
 
 	newer := q.add(&state.NewTask{Priority: 5})
-	q.Now += 1000 + 1200 // the lease, and the longest first backoff
+	q.Now += 1000 + 1200 // lease duration plus the maximum first backoff
 	q.lease(d, a, b, newer, c)
 }
 
@@ -42,57 +42,57 @@ func TestLeaseEndsAtMaxBytes(t *testing.T) {
 	q.lease(ids[:11]...)
 }
 
-func TestDelayedTaskIsDueToTheMillisecond(t *testing.T) {
+func TestDelayedTaskIsDueToMillisecond(t *testing.T) {
 	q := newTestQueue(t)
 	id := q.add(&state.NewTask{DelayMs: 7001})
-	q.pass(7000)
+	q.advance(7000)
 	q.lease()
 	q.Now++
 	q.lease(id)
 }
 
-func TestOnlyTheValidTokenCompletesAndOnlyOnce(t *testing.T) {
+func TestCompleteRequiresCurrentTokenAndIsIdempotent(t *testing.T) {
 	q := newTestQueue(t)
 	id := q.add(&state.NewTask{})
 	stale := q.lease(id)
 	q.Now += 1000
-	rejectedWith(q, "lease was lost", OpComplete, &state.Complete{Token: stale}) // no timer has fired yet
-	rejectedWith(q, "lease was lost", OpExtend, &state.Extend{Token: stale})
+	wantError(q, "lease was lost", OpComplete, &state.Complete{Token: stale}) // no timer has fired yet
+	wantError(q, "lease was lost", OpExtend, &state.Extend{Token: stale})
 	q.Now += 1200
 
 	valid := q.lease(id)
 	for _, token := range []*state.Token{stale, {Id: id, Fence: valid.Fence, Secret: []byte("guess")}, {Id: id + 1}} {
-		rejectedWith(q, "lease was lost", OpComplete, &state.Complete{Token: token})
+		wantError(q, "lease was lost", OpComplete, &state.Complete{Token: token})
 	}
 
 	q.Now += 999
 	for i, result := range []string{"first", "second"} {
-		q.equal("repeated", accepted[state.Outcome](q, OpComplete, &state.Complete{Token: valid, Result: []byte(result)}).Repeated, i > 0)
-		rejectedWith(q, "lease was lost", OpFail, &state.Fail{Token: valid})
-		q.pass(5000)
+		q.equal("repeated", mustApply[state.Outcome](q, OpComplete, &state.Complete{Token: valid, Result: []byte(result)}).Repeated, i > 0)
+		wantError(q, "lease was lost", OpFail, &state.Fail{Token: valid})
+		q.advance(5000)
 	}
 
 	q.equal("result", string(q.get(id).Result), "first")
 	q.equal("attempt", Attempt(q.get(id).Task), 2)
-	rejectedWith(q, "completed", OpRetry, &state.TaskRef{Id: id})
+	wantError(q, "completed", OpRetry, &state.TaskRef{Id: id})
 	q.lease()
 }
 
-func TestHeartbeatsEndAtTheTimeout(t *testing.T) {
+func TestExtendIsCappedByAttemptTimeout(t *testing.T) {
 	q := newTestQueue(t)
 	start := q.Now
 	token := q.lease(q.add(&state.NewTask{TimeoutMs: 2000, MaxAttempts: 1}))
 	for _, want := range []fsm.Time{1900, 2000} {
-		q.pass(900)
-		q.equal("expiry", accepted[state.Extended](q, OpExtend, &state.Extend{Token: token}).ExpiresAt, start+want)
+		q.advance(900)
+		q.equal("expiry", mustApply[state.Extended](q, OpExtend, &state.Extend{Token: token}).ExpiresAt, start+want)
 	}
 
-	q.pass(200)
+	q.advance(200)
 	task := q.get(token.Id).Task
 	q.equal("state, error", []any{task.State, task.Error}, "[DEAD the attempt reached its timeout]")
 }
 
-func TestFailuresBackOffUntilTheTaskIsDead(t *testing.T) {
+func TestFailuresBackOffUntilTaskIsDead(t *testing.T) {
 	q := newTestQueue(t)
 	id := q.add(&state.NewTask{MaxAttempts: 3})
 	for range 2 { // a retry restores all attempts
@@ -102,7 +102,7 @@ func TestFailuresBackOffUntilTheTaskIsDead(t *testing.T) {
 			q.equal("state, due", []any{o.State, o.RunAt}, []any{"RETRYING", q.Now})
 		}
 		q.equal("state", q.fail(&state.Fail{Token: q.lease(id)}).State, "DEAD")
-		q.act(OpRetry, id)
+		q.applyToTask(OpRetry, id)
 	}
 
 	q.equal("state with retry_after 0", q.fail(&state.Fail{Token: q.lease(id), RetryAfterMs: new(int64(0))}).State, "READY")
@@ -123,16 +123,16 @@ func TestBackoffDelay(t *testing.T) {
 		{&state.Backoff{Multiplier: new(1.5), Jitter: new(0.0)}, 4, 1 << 31, 3375},
 	} {
 		if got := backoffDelay(c.backoff, c.attempt, c.random, true); got != c.want {
-			t.Errorf("%+v: got %d", c, got)
+			t.Errorf("backoffDelay(%+v) = %d", c, got)
 		}
 	}
 }
 
-func TestReleasesUseNoAttemptAndTheTimelineIsBounded(t *testing.T) {
+func TestReleasesUseNoAttemptAndTimelineIsBounded(t *testing.T) {
 	q := newTestQueue(t)
 	id := q.add(&state.NewTask{})
 	for range maxTimeline {
-		accepted[state.Outcome](q, OpRelease, &state.Release{Token: q.lease(id)})
+		mustApply[state.Outcome](q, OpRelease, &state.Release{Token: q.lease(id)})
 	}
 
 	q.fail(&state.Fail{Token: q.lease(id), Error: strings.Repeat("€", 100)})
@@ -151,11 +151,11 @@ func TestExpiredTasksAreNotLeasedWhileTimersAreBehind(t *testing.T) {
 	q.lease()
 
 	token := q.lease(id)
-	q.pass(999)
+	q.advance(999)
 	q.equal("an attempt that started in time", q.complete(token).State, "COMPLETED")
 }
 
-func TestGroupIsHeldThroughRetriesAndRejoinedAtItsEnd(t *testing.T) {
+func TestTaskHoldsGroupAcrossRetriesAndRedriveAppendsToGroup(t *testing.T) {
 	q := newTestQueue(t)
 	a := q.add(&state.NewTask{Group: "g", Priority: 9})
 	b := q.add(&state.NewTask{Group: "g"})
@@ -164,7 +164,7 @@ func TestGroupIsHeldThroughRetriesAndRejoinedAtItsEnd(t *testing.T) {
 	q.lease()
 	q.Now += 1000
 	q.fail(&state.Fail{Token: q.lease(a), Permanent: true})
-	q.equal("state after the redrive", q.act(OpRetry, a), "WAITING")
+	q.equal("state after the redrive", q.applyToTask(OpRetry, a), "WAITING")
 
 	for _, id := range []uint64{b, c, a} {
 		q.complete(q.lease(id))
@@ -172,9 +172,9 @@ func TestGroupIsHeldThroughRetriesAndRejoinedAtItsEnd(t *testing.T) {
 }
 
 func TestCancelledTaskHoldsItsGroupUntilItsLeaseEnds(t *testing.T) {
-	for name, end := range map[string]func(testQueue, *state.Token){
+	for name, endLease := range map[string]func(testQueue, *state.Token){
 		"release": func(q testQueue, token *state.Token) {
-			accepted[state.Outcome](q, OpRelease, &state.Release{Token: token})
+			mustApply[state.Outcome](q, OpRelease, &state.Release{Token: token})
 		},
 		"fail":   func(q testQueue, token *state.Token) { q.fail(&state.Fail{Token: token}) },
 		"expiry": func(q testQueue, _ *state.Token) { q.Now += 1000 },
@@ -187,13 +187,13 @@ func TestCancelledTaskHoldsItsGroupUntilItsLeaseEnds(t *testing.T) {
 			q := newTestQueue(t)
 			n := &state.NewTask{Group: "g", UniqueKey: "k"}
 			token := q.lease(q.add(n))
-			q.act(OpCancel, token.Id)
+			q.applyToTask(OpCancel, token.Id)
 
 			next := q.add(n)
-			q.equal("cancelled", accepted[state.Extended](q, OpExtend, &state.Extend{Token: token, LeaseMs: day}).Cancelled, true)
-			rejectedWith(q, "still running", OpDeleteTask, &state.TaskRef{Id: token.Id})
+			q.equal("cancelled", mustApply[state.Extended](q, OpExtend, &state.Extend{Token: token, LeaseMs: day}).Cancelled, true)
+			wantError(q, "still running", OpDeleteTask, &state.TaskRef{Id: token.Id})
 			q.lease()
-			end(q, token)
+			endLease(q, token)
 			q.lease(next)
 		})
 	}
@@ -202,18 +202,18 @@ func TestCancelledTaskHoldsItsGroupUntilItsLeaseEnds(t *testing.T) {
 func TestUniqueWindowOutlastsRetentionButNotDeletion(t *testing.T) {
 	q := newTestQueue(t)
 	n := &state.NewTask{UniqueKey: "k", UniqueWindowMs: 2 * day}
-	r := accepted[state.EnqueueResults](q, OpEnqueueBatch, enqueueOf(n, n)).Results
+	r := mustApply[state.EnqueueResults](q, OpEnqueueBatch, enqueueOf(n, n)).Results
 	holder, _ := DuplicateOf(r[1].Error)
 	q.complete(q.lease(holder))
-	q.pass(2*day - 1)
-	rejectedWith(q, "not found", OpGetTask, &state.TaskRef{Id: holder})
-	rejectedWith(q, fmt.Sprint(holder), OpEnqueue, enqueueOf(n))
+	q.advance(2*day - 1)
+	wantError(q, "not found", OpGetTask, &state.TaskRef{Id: holder})
+	wantError(q, fmt.Sprint(holder), OpEnqueue, enqueueOf(n))
 	q.Now++
-	q.act(OpDeleteTask, q.complete(q.lease(q.add(n))).Id)
+	q.applyToTask(OpDeleteTask, q.complete(q.lease(q.add(n))).Id)
 	q.add(n)
 }
 
-func TestTasksWhoseLeasesExpireTogetherBackOffAndFallApart(t *testing.T) {
+func TestSimultaneousLeaseExpiriesGetJitteredBackoff(t *testing.T) {
 	for _, timeout := range []int64{0, 1000} {
 		q := newTestQueue(t)
 		var ids []uint64
@@ -222,7 +222,7 @@ func TestTasksWhoseLeasesExpireTogetherBackOffAndFallApart(t *testing.T) {
 		}
 
 		q.lease(ids...)
-		q.pass(1000)
+		q.advance(1000)
 
 		due := map[int64]bool{}
 		for _, id := range ids {
@@ -235,7 +235,7 @@ func TestTasksWhoseLeasesExpireTogetherBackOffAndFallApart(t *testing.T) {
 	}
 }
 
-func TestALateFailureStillStoresItsError(t *testing.T) {
+func TestLateFailureStillStoresItsError(t *testing.T) {
 	for _, swept := range []bool{false, true} {
 		q := newTestQueue(t)
 		token := q.lease(q.add(&state.NewTask{}))
@@ -244,38 +244,38 @@ func TestALateFailureStillStoresItsError(t *testing.T) {
 		}
 
 		q.equal("late", q.fail(&state.Fail{Token: token, Error: "rolled back"}).Late, true)
-		rejectedWith(q, "lease was lost", OpFail, &state.Fail{Token: token, Error: "again"})
+		wantError(q, "lease was lost", OpFail, &state.Fail{Token: token, Error: "again"})
 		task := q.get(token.Id).Task
 		q.equal("attempts, error", []any{task.Attempts, task.Error}, "[1 the lease expired: rolled back]")
 	}
 }
 
-func TestAnOutageDoesNotCountAgainstALease(t *testing.T) {
+func TestOutageExtendsActiveLeasesByGracePeriod(t *testing.T) {
 	q := newTestQueue(t)
 	finished := q.lease(q.add(&state.NewTask{MaxAttempts: 1}))
 	extended := q.lease(q.add(&state.NewTask{MaxAttempts: 1}))
 	abandoned := q.lease(q.add(&state.NewTask{MaxAttempts: 1}))
 	q.Outage(60_000)
-	q.pass(fsm.OutageGrace - 1)
+	q.advance(fsm.OutageGrace - 1)
 	q.equal("state after a report", q.complete(finished).State, "COMPLETED")
-	accepted[state.Extended](q, OpExtend, &state.Extend{Token: extended})
-	q.pass(1)
+	mustApply[state.Extended](q, OpExtend, &state.Extend{Token: extended})
+	q.advance(1)
 	q.equal("states", []any{q.get(extended.Id).Task.State, q.get(abandoned.Id).Task.State}, "[RUNNING DEAD]")
 }
 
-func TestAnOutageDoesNotReviveALeaseThatHadEnded(t *testing.T) {
+func TestOutageDoesNotReviveExpiredLease(t *testing.T) {
 	q := newTestQueue(t)
 	before := q.lease(q.add(&state.NewTask{MaxAttempts: 1}))
 	q.Now += 1000
 	q.Outage(60_000)
-	rejectedWith(q, "lease was lost", OpComplete, &state.Complete{Token: before})
+	wantError(q, "lease was lost", OpComplete, &state.Complete{Token: before})
 
 	after := q.lease(q.add(&state.NewTask{MaxAttempts: 1}))
 	q.Now += 1000
-	rejectedWith(q, "lease was lost", OpComplete, &state.Complete{Token: after})
+	wantError(q, "lease was lost", OpComplete, &state.Complete{Token: after})
 }
 
-func TestASecondOutageProlongsOnlyLeasesThatStillHold(t *testing.T) {
+func TestSecondOutageExtendsOnlyUnexpiredLeases(t *testing.T) {
 	q := newTestQueue(t)
 	prolonged := q.lease(q.add(&state.NewTask{}))
 	q.Outage(5000)
@@ -287,11 +287,11 @@ func TestASecondOutageProlongsOnlyLeasesThatStillHold(t *testing.T) {
 		q.Outage(9000)
 	}
 
-	rejectedWith(q, "lease was lost", OpComplete, &state.Complete{Token: ended})
+	wantError(q, "lease was lost", OpComplete, &state.Complete{Token: ended})
 	q.equal("state", q.complete(prolonged).State, "COMPLETED")
 }
 
-func TestOlderEntriesKeepTheirRulesForExpiredLeases(t *testing.T) {
+func TestExpiredLeaseIsRequeuedImmediatelyBelowRulesLevel(t *testing.T) {
 	q := newTestQueue(t)
 	q.Level = fsm.RulesLevel - 1
 	id := q.add(&state.NewTask{})
@@ -300,15 +300,15 @@ func TestOlderEntriesKeepTheirRulesForExpiredLeases(t *testing.T) {
 	q.lease(id)
 }
 
-func TestForceEndsTheLeaseOfADeadWorker(t *testing.T) {
+func TestForceEndsLeaseOfDeadWorker(t *testing.T) {
 	for op, want := range map[uint8]string{OpRetry: "READY", OpCancel: "CANCELLED", OpDeleteTask: "NONE"} {
 		q := newTestQueue(t)
 		first := q.add(&state.NewTask{Group: "g", MaxAttempts: 1})
 		second := q.add(&state.NewTask{Group: "g"})
 		token := q.lease(first)
-		q.equal("state", accepted[state.Outcome](q, op, &state.TaskRef{Id: first, Force: true}).State, want)
+		q.equal("state", mustApply[state.Outcome](q, op, &state.TaskRef{Id: first, Force: true}).State, want)
 
-		rejectedWith(q, "lease was lost", OpComplete, &state.Complete{Token: token})
+		wantError(q, "lease was lost", OpComplete, &state.Complete{Token: token})
 		if op == OpRetry {
 			q.complete(q.lease(first))
 		}

@@ -22,21 +22,21 @@ type testQueue struct {
 
 func newTestQueue(t *testing.T) testQueue { return testQueue{messagetest.New(t, Type()), t} }
 
-// accepted executes an operation that must succeed.
-func accepted[R any, PR message.Of[R], Q any, PQ message.Of[Q]](q testQueue, op uint8, c PQ) PR {
+// mustApply executes an operation and fails the test on error.
+func mustApply[R any, PR message.Of[R], Q any, PQ message.Of[Q]](q testQueue, op uint8, req PQ) PR {
 	q.t.Helper()
-	r, err := messagetest.Do[R, PR](q.Shard, op, c)
+	resp, err := messagetest.Do[R, PR](q.Shard, op, req)
 	if err != nil {
-		q.t.Fatalf("operation %d {%v}: %v", op, c, err)
+		q.t.Fatalf("operation %d {%v}: %v", op, req, err)
 	}
-	return r
+	return resp
 }
 
-// rejectedWith executes an operation that must fail with text in its message.
-func rejectedWith[Q any, PQ message.Of[Q]](q testQueue, text string, op uint8, c PQ) {
+// wantError executes an operation and checks that it fails with an error message containing text.
+func wantError[Q any, PQ message.Of[Q]](q testQueue, text string, op uint8, req PQ) {
 	q.t.Helper()
-	if _, err := messagetest.Do[state.Empty](q.Shard, op, c); err == nil || !strings.Contains(err.Error(), text) {
-		q.t.Fatalf("operation %d {%v}: got error %v, want %q", op, c, err, text)
+	if _, err := messagetest.Do[state.Empty](q.Shard, op, req); err == nil || !strings.Contains(err.Error(), text) {
+		q.t.Fatalf("operation %d {%v}: got error %v, want %q", op, req, err, text)
 	}
 }
 
@@ -52,34 +52,36 @@ func enqueueOf(tasks ...*state.NewTask) *state.Enqueue {
 	return &state.Enqueue{Queue: "q", Tasks: tasks}
 }
 
+// add enqueues a task and returns its ID.
 func (q testQueue) add(n *state.NewTask) uint64 {
 	q.t.Helper()
-	return accepted[state.Enqueued](q, OpEnqueue, enqueueOf(n)).Id
+	return mustApply[state.Enqueued](q, OpEnqueue, enqueueOf(n)).Id
 }
 
 func (q testQueue) addMany(count int, n *state.NewTask) {
 	q.t.Helper()
-	accepted[state.EnqueueResults](q, OpEnqueueBatch, enqueueOf(slices.Repeat([]*state.NewTask{n}, count)...))
+	mustApply[state.EnqueueResults](q, OpEnqueueBatch, enqueueOf(slices.Repeat([]*state.NewTask{n}, count)...))
 }
 
-// leaseOf asks for all tasks, for one second.
+// leaseOf returns a command that leases as many matching tasks as possible for one second.
 func leaseOf(s *state.Selector) *state.LeaseTasks {
 	s.Queue = "q"
 	return &state.LeaseTasks{Selector: s, Worker: "w", Max: MaxTasks, LeaseMs: 1000, Secret: []byte("secret")}
 }
 
-// lease expects to get exactly these tasks, and returns the token of the first.
+// lease leases all ready tasks, checks that their IDs equal want, and returns the first task's token. Without arguments, it
+// asserts that no task can be leased.
 func (q testQueue) lease(want ...uint64) *state.Token {
 	q.t.Helper()
 	return q.leaseWith(leaseOf(&state.Selector{}), want...)
 }
 
-func (q testQueue) leaseWith(c *state.LeaseTasks, want ...uint64) (first *state.Token) {
+func (q testQueue) leaseWith(req *state.LeaseTasks, want ...uint64) (first *state.Token) {
 	q.t.Helper()
 	var got []uint64
-	for _, g := range accepted[state.Leased](q, OpLease, c).Grants {
+	for _, g := range mustApply[state.Leased](q, OpLease, req).Grants {
 		got = append(got, g.Id)
-		first = cmp.Or(first, &state.Token{Id: g.Id, Fence: g.Fence, Secret: c.Secret})
+		first = cmp.Or(first, &state.Token{Id: g.Id, Fence: g.Fence, Secret: req.Secret})
 	}
 
 	q.equal("leased tasks", got, want)
@@ -88,36 +90,37 @@ func (q testQueue) leaseWith(c *state.LeaseTasks, want ...uint64) (first *state.
 
 func (q testQueue) complete(token *state.Token) *state.Outcome {
 	q.t.Helper()
-	return accepted[state.Outcome](q, OpComplete, &state.Complete{Token: token})
+	return mustApply[state.Outcome](q, OpComplete, &state.Complete{Token: token})
 }
 
-func (q testQueue) fail(c *state.Fail) *state.Outcome {
+func (q testQueue) fail(req *state.Fail) *state.Outcome {
 	q.t.Helper()
-	return accepted[state.Outcome](q, OpFail, c)
+	return mustApply[state.Outcome](q, OpFail, req)
 }
 
-func (q testQueue) act(op uint8, id uint64) state.State {
+// applyToTask executes an operation that takes a TaskRef and returns the task's new state.
+func (q testQueue) applyToTask(op uint8, id uint64) state.State {
 	q.t.Helper()
-	return accepted[state.Outcome](q, op, &state.TaskRef{Id: id}).State
+	return mustApply[state.Outcome](q, op, &state.TaskRef{Id: id}).State
 }
 
 func (q testQueue) get(id uint64) *state.TaskInfo {
 	q.t.Helper()
-	return accepted[state.TaskInfo](q, OpGetTask, &state.TaskRef{Id: id})
+	return mustApply[state.TaskInfo](q, OpGetTask, &state.TaskRef{Id: id})
 }
 
 func (q testQueue) info() *state.QueueInfo {
 	q.t.Helper()
-	return accepted[state.QueueInfo](q, OpGetQueue, &state.QueueRef{Queue: "q"})
+	return mustApply[state.QueueInfo](q, OpGetQueue, &state.QueueRef{Queue: "q"})
 }
 
 func (q testQueue) configure(s *state.Settings, limits ...*state.Configure_TypeLimit) {
 	q.t.Helper()
-	accepted[state.Empty](q, OpConfigure, &state.Configure{Queue: "q", Settings: s, TypeLimits: limits})
+	mustApply[state.Empty](q, OpConfigure, &state.Configure{Queue: "q", Settings: s, TypeLimits: limits})
 }
 
-// pass lets time pass and sweeps.
-func (q testQueue) pass(ms fsm.Time) {
+// advance moves shard time forward by ms and runs the expiry sweep.
+func (q testQueue) advance(ms fsm.Time) {
 	q.t.Helper()
 	q.Now += ms
 	q.Sweep()
@@ -125,8 +128,8 @@ func (q testQueue) pass(ms fsm.Time) {
 
 func TestPausesStopLeases(t *testing.T) {
 	q := newTestQueue(t)
-	accepted[state.Empty](q, OpPause, &state.Pause{Queue: "q", Type: "a", Paused: true})
-	accepted[state.Empty](q, OpPause, &state.Pause{Queue: "q", Paused: true, LengthMs: 500})
+	mustApply[state.Empty](q, OpPause, &state.Pause{Queue: "q", Type: "a", Paused: true})
+	mustApply[state.Empty](q, OpPause, &state.Pause{Queue: "q", Paused: true, LengthMs: 500})
 
 	a := q.add(&state.NewTask{Type: "a"})
 	b := q.add(&state.NewTask{Type: "b"})
@@ -134,7 +137,7 @@ func TestPausesStopLeases(t *testing.T) {
 	q.Now += 500
 	q.equal("next timer", q.info().NextDueAt, q.Now)
 	q.lease(b)
-	accepted[state.Empty](q, OpPause, &state.Pause{Queue: "q", Type: "a"})
+	mustApply[state.Empty](q, OpPause, &state.Pause{Queue: "q", Type: "a"})
 	q.lease(a)
 }
 
@@ -149,13 +152,13 @@ func TestRunningTasksAreLimitedByQueueAndType(t *testing.T) {
 	q.lease(a2)
 }
 
-func TestLeaseMustNameTheRatePolicy(t *testing.T) {
+func TestLeaseMustNameRatePolicy(t *testing.T) {
 	q := newTestQueue(t)
 	q.configure(&state.Settings{RatePolicy: new("slow")})
 	id := q.add(&state.NewTask{})
-	c := leaseOf(&state.Selector{})
-	c.RatePolicy = accepted[state.Leased](q, OpLease, c).Available.RatePolicy
-	q.leaseWith(c, id)
+	req := leaseOf(&state.Selector{})
+	req.RatePolicy = mustApply[state.Leased](q, OpLease, req).Available.RatePolicy
+	q.leaseWith(req, id)
 }
 
 func TestChangedDefaultsApplyToNewTasks(t *testing.T) {
@@ -179,10 +182,10 @@ func TestLanesAreLimited(t *testing.T) {
 	q.configure(nil, limits...)
 	id := q.add(&state.NewTask{Type: "last"})
 	q.add(&state.NewTask{Type: "1"})
-	rejectedWith(q, "combinations", OpEnqueue, enqueueOf(&state.NewTask{Type: "new"}))
-	rejectedWith(q, "combinations", OpEnqueue, enqueueOf(&state.NewTask{Type: "1", Requires: []*state.Pair{{Key: "gpu"}}}))
-	rejectedWith(q, "combinations", OpPause, &state.Pause{Queue: "q", Type: "new", Paused: true})
-	q.act(OpDeleteTask, id)
+	wantError(q, "combinations", OpEnqueue, enqueueOf(&state.NewTask{Type: "new"}))
+	wantError(q, "combinations", OpEnqueue, enqueueOf(&state.NewTask{Type: "1", Requires: []*state.Pair{{Key: "gpu"}}}))
+	wantError(q, "combinations", OpPause, &state.Pause{Queue: "q", Type: "new", Paused: true})
+	q.applyToTask(OpDeleteTask, id)
 	q.add(&state.NewTask{Type: "new"})
 }
 
@@ -190,16 +193,16 @@ func TestDeadTasksHaveTheirOwnRetention(t *testing.T) {
 	q := newTestQueue(t)
 	q.complete(q.lease(q.add(&state.NewTask{})))
 	q.fail(&state.Fail{Token: q.lease(q.add(&state.NewTask{})), Permanent: true})
-	q.pass(day - 1)
+	q.advance(day - 1)
 	q.equal("tasks before a day has passed", sum(q.info().Queue.Depth), 2)
-	q.pass(1)
-	rejectedWith(q, "it has 1 tasks", OpDeleteQueue, &state.QueueRef{Queue: "q"})
+	q.advance(1)
+	wantError(q, "it has 1 tasks", OpDeleteQueue, &state.QueueRef{Queue: "q"})
 	q.configure(&state.Settings{DeadRetentionMs: new(int64(day))})
 	q.Sweep()
 	q.equal("tasks", sum(q.info().Queue.Depth), 0)
 }
 
-func TestStatisticsCoverTheLastMinutes(t *testing.T) {
+func TestStatisticsCoverLastMinutes(t *testing.T) {
 	q := newTestQueue(t)
 	id := q.add(&state.NewTask{Priority: 3})
 	q.equal("oldest ready task", q.info().OldestReadyAt, q.Now)
@@ -216,7 +219,7 @@ func TestStatisticsCoverTheLastMinutes(t *testing.T) {
 	}
 }
 
-func TestHistogramIsOffByAtMostAnEighth(t *testing.T) {
+func TestHistogramIsOffByAtMostEighth(t *testing.T) {
 	for ms := int64(0); ms < 1000*day; ms += 1 + ms/50 {
 		if got := bucketMidpoint(bucketOf(ms)); max(got-ms, ms-got) > ms/8 {
 			t.Fatalf("%d ms are reported as %d", ms, got)
@@ -224,7 +227,7 @@ func TestHistogramIsOffByAtMostAnEighth(t *testing.T) {
 	}
 }
 
-func TestPagesListMatchingTasksOldestFirst(t *testing.T) {
+func TestListTasksPaginatesMatchesOldestFirst(t *testing.T) {
 	q := newTestQueue(t)
 	var want, got []uint64
 	for i := range int64(5) {
@@ -232,28 +235,28 @@ func TestPagesListMatchingTasksOldestFirst(t *testing.T) {
 		q.add(&state.NewTask{Type: "b"})
 	}
 
-	c := &state.ListTasks{Queue: "q", Filter: &state.Filter{Type: "a"}, Limit: 2}
+	req := &state.ListTasks{Queue: "q", Filter: &state.Filter{Type: "a"}, Limit: 2}
 	for range 3 {
-		page := accepted[state.TaskList](q, OpListTasks, c)
+		page := mustApply[state.TaskList](q, OpListTasks, req)
 		q.equal("total", page.GetTotal(), 5)
 		for _, info := range page.Tasks {
 			got = append(got, info.Task.Id)
 		}
-		c.After = page.Next
+		req.After = page.Next
 	}
 
 	q.equal("tasks", got, want)
-	q.equal("cursor after the last page", c.After, 0)
+	q.equal("cursor after the last page", req.After, 0)
 }
 
 func TestQueuesAreListedByName(t *testing.T) {
 	q := newTestQueue(t)
 	for _, name := range []string{"a/4", "b", "a/2", "a/1", "a/3"} {
-		accepted[state.Empty](q, OpConfigure, &state.Configure{Queue: name})
+		mustApply[state.Empty](q, OpConfigure, &state.Configure{Queue: name})
 	}
 
 	for after, want := range map[string]string{"": "[true a/1 a/2]", "a/2": "[false a/3 a/4]"} {
-		page := accepted[state.QueueList](q, OpListQueues, &state.ListQueues{Prefix: "a/", After: after, Limit: 2})
+		page := mustApply[state.QueueList](q, OpListQueues, &state.ListQueues{Prefix: "a/", After: after, Limit: 2})
 		got := []any{page.More}
 		for _, info := range page.Queues {
 			got = append(got, info.Queue.Name)
@@ -262,18 +265,18 @@ func TestQueuesAreListedByName(t *testing.T) {
 	}
 }
 
-func TestSweepsFinishAJobOnTheTasksThatExistedAtItsStart(t *testing.T) {
+func TestSweepFinishesJobAndSkipsTasksEnqueuedLater(t *testing.T) {
 	q := newTestQueue(t)
 	q.addMany(maxSteps+5, &state.NewTask{})
-	stopped := accepted[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Action: state.Job_CANCEL})
-	accepted[state.Job](q, OpStopJob, &state.JobRef{Queue: "q", Id: stopped.Id})
+	stopped := mustApply[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Action: state.Job_CANCEL})
+	mustApply[state.Job](q, OpStopJob, &state.JobRef{Queue: "q", Id: stopped.Id})
 	q.Sweep()
 	q.equal("tasks that the stopped job left", q.info().Queue.Depth[state.State_READY], 5)
 
-	j := accepted[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Action: state.Job_DELETE})
+	j := mustApply[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Action: state.Job_DELETE})
 	later := q.add(&state.NewTask{})
 	q.Sweep()
-	j = accepted[state.Job](q, OpGetJob, &state.JobRef{Queue: "q", Id: j.Id})
+	j = mustApply[state.Job](q, OpGetJob, &state.JobRef{Queue: "q", Id: j.Id})
 	q.equal("total, changed, end", []any{j.Total, j.Changed, j.FinishedAt}, []any{maxSteps + 5, maxSteps + 5, q.Now})
 	q.lease(later)
 }
@@ -286,51 +289,51 @@ func TestJobObeysItsFilterAndLimit(t *testing.T) {
 	}
 
 	holder := q.add(&state.NewTask{UniqueKey: "disk 1"})
-	j := accepted[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Ids: ids, Filter: &state.Filter{ErrorContains: "disk"}, Limit: 1})
+	j := mustApply[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Ids: ids, Filter: &state.Filter{ErrorContains: "disk"}, Limit: 1})
 	q.equal("examined, changed, rejected", []any{j.Examined, j.Changed, j.Refused}, "[3 1 1]")
 	q.lease(ids[2], holder)
 }
 
-func TestOnlyAnExplicitRequestLiftsADeadlineOrACancellation(t *testing.T) {
+func TestUnfilteredRetryJobSkipsExpiredAndCancelledTasks(t *testing.T) {
 	q := newTestQueue(t)
 	late := q.add(&state.NewTask{ExpiresInMs: 500})
 	cancelled := q.add(&state.NewTask{})
-	q.act(OpCancel, cancelled)
+	q.applyToTask(OpCancel, cancelled)
 	q.fail(&state.Fail{Token: q.lease(late), Permanent: true})
-	q.pass(500)
+	q.advance(500)
 
-	j := accepted[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Filter: &state.Filter{}})
+	j := mustApply[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Filter: &state.Filter{}})
 	q.equal("changed, rejected", []any{j.Changed, j.Refused}, "[0 2]")
 	q.lease()
-	q.act(OpRetry, late)
-	accepted[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Filter: &state.Filter{State: state.State_CANCELLED}})
+	q.applyToTask(OpRetry, late)
+	mustApply[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Filter: &state.Filter{State: state.State_CANCELLED}})
 	q.lease(late, cancelled)
 }
 
-func TestARevivedTaskTakesThePresentDefaultsForWhatItDidNotSet(t *testing.T) {
+func TestRetriedTaskUsesCurrentDefaultsForUnsetOptions(t *testing.T) {
 	q := newTestQueue(t)
 	q.configure(&state.Settings{MaxAttempts: new(uint32(1)), TimeoutMs: new(int64(1000))})
 	id := q.add(&state.NewTask{MaxAttempts: 2, Backoff: &state.Backoff{InitialMs: new(int64(7))}})
 	q.fail(&state.Fail{Token: q.lease(id), Permanent: true})
 	q.configure(&state.Settings{MaxAttempts: new(uint32(9)), TimeoutMs: new(int64(5000)), Backoff: &state.Backoff{InitialMs: new(int64(1)), MaxMs: new(int64(8))}})
-	q.act(OpRetry, id)
+	q.applyToTask(OpRetry, id)
 	task := q.get(id).Task
 	q.equal("settings", []any{task.MaxAttempts, task.TimeoutMs, *task.Backoff.InitialMs, *task.Backoff.MaxMs}, "[2 5000 7 8]")
 }
 
-func TestThePurgedHolderOfAWindowCanBeDeleted(t *testing.T) {
+func TestDeletingPurgedTaskReleasesUniqueWindow(t *testing.T) {
 	q := newTestQueue(t)
 	unique := &state.NewTask{UniqueKey: "k", UniqueWindowMs: 30 * day}
 	id := q.add(unique)
 	q.complete(q.lease(id))
-	q.pass(day)
+	q.advance(day)
 	q.equal("tasks", sum(q.info().Queue.Depth), 0)
-	rejectedWith(q, "duplicate", OpEnqueue, enqueueOf(unique))
-	q.act(OpDeleteTask, id)
+	wantError(q, "duplicate", OpEnqueue, enqueueOf(unique))
+	q.applyToTask(OpDeleteTask, id)
 	q.add(unique)
 }
 
-func TestTheTimesOfARunCountFromItsOccurrence(t *testing.T) {
+func TestScheduledTaskTimesAreRelativeToOccurrence(t *testing.T) {
 	q := newTestQueue(t)
 	at := int64(q.Now) - 400
 	task := q.get(q.add(&state.NewTask{
@@ -339,15 +342,15 @@ func TestTheTimesOfARunCountFromItsOccurrence(t *testing.T) {
 	q.equal("start, expiry, end of the window", []any{task.RunAt - at, task.ExpiresAt - at, task.UniqueUntil - at}, "[500 600 700]")
 }
 
-func TestATaskThatCouldNeverRunIsRejected(t *testing.T) {
+func TestEnqueueRejectsTaskThatExpiresBeforeRunTime(t *testing.T) {
 	q := newTestQueue(t)
 	now := int64(q.Now)
 	for _, n := range []*state.NewTask{{DelayMs: 10, ExpiresAt: now + 10}, {RunAt: now + 10, ExpiresInMs: 5}} {
-		rejectedWith(q, "would expire before", OpEnqueue, enqueueOf(n))
+		wantError(q, "would expire before", OpEnqueue, enqueueOf(n))
 	}
 }
 
-func TestTheBacklogCountsWhatWorkersCanTake(t *testing.T) {
+func TestBacklogRespectsRunningLimitsAndPauses(t *testing.T) {
 	q := newTestQueue(t)
 	q.addMany(5, &state.NewTask{Type: "a"})
 	q.addMany(3, &state.NewTask{Type: "b"})
@@ -356,8 +359,8 @@ func TestTheBacklogCountsWhatWorkersCanTake(t *testing.T) {
 	q.equal("with a limit for a type", q.info().GetBacklog(), 5)
 	q.configure(&state.Settings{MaxRunning: new(uint32(4))})
 	q.equal("with a limit for the queue", q.info().GetBacklog(), 4)
-	accepted[state.Empty](q, OpPause, &state.Pause{Queue: "q", Type: "b", Paused: true})
+	mustApply[state.Empty](q, OpPause, &state.Pause{Queue: "q", Type: "b", Paused: true})
 	q.equal("with a paused type", q.info().GetBacklog(), 2)
-	accepted[state.Empty](q, OpPause, &state.Pause{Queue: "q", Paused: true})
+	mustApply[state.Empty](q, OpPause, &state.Pause{Queue: "q", Paused: true})
 	q.equal("paused", q.info().GetBacklog(), 0)
 }

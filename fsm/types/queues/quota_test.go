@@ -8,22 +8,22 @@ import (
 )
 
 func (q testQueue) maxBytes() uint64 {
-	return accepted[state.QueueInfo](q, OpGetQueue, &state.QueueRef{Queue: "q"}).Queue.Settings.GetMaxBytes()
+	return mustApply[state.QueueInfo](q, OpGetQueue, &state.QueueRef{Queue: "q"}).Queue.Settings.GetMaxBytes()
 }
 
-func TestANewQueueHasAByteQuotaUntilAnOperatorSetsAnother(t *testing.T) {
+func TestNewQueueHasBuiltinByteQuotaUntilOverridden(t *testing.T) {
 	q := newTestQueue(t)
 	q.add(&state.NewTask{})
 	q.equal("the quota of a new queue", q.maxBytes(), uint64(BuiltinMaxBytes))
 
-	accepted[state.Settings](q, OpSetDefaultQuota, &state.Settings{MaxTasks: new(uint64(10))})
+	mustApply[state.Settings](q, OpSetDefaultQuota, &state.Settings{MaxTasks: new(uint64(10))})
 	q.equal("the quota after a default for tasks", q.maxBytes(), uint64(BuiltinMaxBytes))
 
-	accepted[state.Settings](q, OpSetDefaultQuota, &state.Settings{MaxBytes: new(uint64(0))})
+	mustApply[state.Settings](q, OpSetDefaultQuota, &state.Settings{MaxBytes: new(uint64(0))})
 	q.equal("the quota after it was lifted", q.maxBytes(), uint64(0))
 }
 
-func TestAnUpgradeGivesAQueueNoQuota(t *testing.T) {
+func TestUpgradeAddsNoQuotaToExistingQueue(t *testing.T) {
 	q := newTestQueue(t)
 	q.Level = fsm.IsolationLevel - 1
 	q.add(&state.NewTask{})

@@ -11,31 +11,32 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-// randomUser sends commands from a fixed seed, valid or not.
-type randomUser struct {
+// fuzzClient sends a deterministic pseudo-random sequence of valid and invalid commands.
+type fuzzClient struct {
 	testQueue
 	random *rand.PCG
 	tokens []*state.Token
 	ids    []uint64
 }
 
-func newRandomUser(t *testing.T, seed uint64) *randomUser {
-	return &randomUser{newTestQueue(t), rand.NewPCG(seed, 0), []*state.Token{{}}, []uint64{0}}
+func newFuzzClient(t *testing.T, seed uint64) *fuzzClient {
+	return &fuzzClient{newTestQueue(t), rand.NewPCG(seed, 0), []*state.Token{{}}, []uint64{0}}
 }
 
-func oneOf[T any](u *randomUser, values ...T) T { return values[u.random.Uint64()%uint64(len(values))] }
+func oneOf[T any](u *fuzzClient, values ...T) T { return values[u.random.Uint64()%uint64(len(values))] }
 
-// attemptCommand executes a command, and checks that a refusal changes nothing.
-func attemptCommand[R any, PR message.Of[R], Q any, PQ message.Of[Q]](u *randomUser, op uint8, c PQ) PR {
+// attemptCommand executes a command that may be rejected, and checks that a rejection leaves the state unchanged.
+func attemptCommand[R any, PR message.Of[R], Q any, PQ message.Of[Q]](u *fuzzClient, op uint8, req PQ) PR {
 	before := u.Dump()
-	r, err := messagetest.Do[R, PR](u.Shard, op, c)
+	resp, err := messagetest.Do[R, PR](u.Shard, op, req)
 	if err != nil && u.Dump() != before {
-		u.t.Fatalf("operation %d {%v} changed the state and failed with: %v", op, c, err)
+		u.t.Fatalf("operation %d {%v} changed the state and failed with: %v", op, req, err)
 	}
-	return r
+	return resp
 }
 
-func (u *randomUser) step() {
+// step sends one random command or advances shard time. Golden files depend on the sequence of random draws.
+func (u *fuzzClient) step() {
 	token := oneOf(u, u.tokens[max(0, len(u.tokens)-3):]...)
 	id := oneOf(u, u.ids[max(0, len(u.ids)-8):]...)
 	typ := oneOf(u, "", "a")
@@ -51,9 +52,9 @@ func (u *randomUser) step() {
 			MaxAttempts: 2, Group: oneOf(u, "", "g"), UniqueKey: oneOf(u, "", "", "k"), UniqueWindowMs: ms(),
 		})).GetId())
 	case OpLease:
-		c := leaseOf(&state.Selector{Labels: labels})
-		before := accepted[state.Available](u.testQueue, OpAvailable, c.Selector)
-		grants := attemptCommand[state.Leased](u, op, c).Grants
+		req := leaseOf(&state.Selector{Labels: labels})
+		before := mustApply[state.Available](u.testQueue, OpAvailable, req.Selector)
+		grants := attemptCommand[state.Leased](u, op, req).Grants
 		switch {
 		case before.NextDueAt != 0 && before.NextDueAt <= before.Now:
 		case u.info().Queue.Settings.GetMaxRunningPerKey() == 0:
@@ -63,7 +64,7 @@ func (u *randomUser) step() {
 		}
 
 		for _, g := range grants {
-			u.tokens = append(u.tokens, &state.Token{Id: g.Id, Fence: g.Fence, Secret: c.Secret})
+			u.tokens = append(u.tokens, &state.Token{Id: g.Id, Fence: g.Fence, Secret: req.Secret})
 		}
 	case OpComplete:
 		attemptCommand[state.Outcome](u, op, &state.Complete{Token: token, Result: []byte(typ)})
@@ -89,8 +90,8 @@ func (u *randomUser) step() {
 	}
 }
 
-// fairStep sends a command of FairLevel. It is apart from step, whose sequence the golden files record.
-func (u *randomUser) fairStep() {
+// fairStep sends one random command that requires FairLevel. It is separate from step so that step's golden files stay valid.
+func (u *fuzzClient) fairStep() {
 	token := oneOf(u, u.tokens[max(0, len(u.tokens)-3):]...)
 	id := oneOf(u, u.ids[max(0, len(u.ids)-8):]...)
 
@@ -102,11 +103,11 @@ func (u *randomUser) fairStep() {
 			FairnessKey: oneOf(u, "ann", "bob"), UniqueKey: key, Replace: key != "", DedupId: oneOf(u, "", "", "d"),
 		})).GetId())
 	case OpLease:
-		c := leaseOf(&state.Selector{})
-		c.Sqs = true
-		c.Max = 2
-		for _, g := range attemptCommand[state.Leased](u, op, c).Grants {
-			u.tokens = append(u.tokens, &state.Token{Id: g.Id, Fence: g.Fence, Secret: c.Secret})
+		req := leaseOf(&state.Selector{})
+		req.Sqs = true
+		req.Max = 2
+		for _, g := range attemptCommand[state.Leased](u, op, req).Grants {
+			u.tokens = append(u.tokens, &state.Token{Id: g.Id, Fence: g.Fence, Secret: req.Secret})
 		}
 	case OpUpdateTask:
 		attemptCommand[state.Outcome](u, op, &state.UpdateTask{Task: &state.TaskRef{Id: id}, Priority: oneOf(u, nil, new(uint32(3))), DelayMs: oneOf(u, nil, new(int64(300)))})
@@ -123,7 +124,7 @@ func (u *randomUser) fairStep() {
 func TestRandomCommandsKeepInvariantsWakeWorkersAndLeaveNoRows(t *testing.T) {
 	for seed := range uint64(20) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			u := newRandomUser(t, seed)
+			u := newFuzzClient(t, seed)
 			worker := &state.Selector{Queue: "q", Types: oneOf(u, nil, []string{"a"})}
 			before := &state.Available{}
 			for range 150 {
@@ -134,18 +135,18 @@ func TestRandomCommandsKeepInvariantsWakeWorkersAndLeaveNoRows(t *testing.T) {
 					u.step()
 				}
 
-				after := accepted[state.Available](u.testQueue, OpAvailable, worker)
+				after := mustApply[state.Available](u.testQueue, OpAvailable, worker)
 				asleep := before.Count == 0 && (before.NextDueAt == 0 || before.NextDueAt > after.Now) && len(u.Events) == 0
 				if asleep && (after.Count > 0 || earlier(after.NextDueAt, before.NextDueAt) != before.NextDueAt) {
-					t.Fatalf("no event between {%v} and {%v}", before, after)
+					t.Fatalf("availability changed from {%v} to {%v} without an event to wake workers", before, after)
 				}
 				before = after
 			}
 
-			u.pass(day)
-			accepted[state.Job](u.testQueue, OpStartJob, &state.StartJob{Queue: "q", Action: state.Job_DELETE})
-			accepted[state.Empty](u.testQueue, OpDeleteQueue, &state.QueueRef{Queue: "q"})
-			u.pass(2 * day)
+			u.advance(day)
+			mustApply[state.Job](u.testQueue, OpStartJob, &state.StartJob{Queue: "q", Action: state.Job_DELETE})
+			mustApply[state.Empty](u.testQueue, OpDeleteQueue, &state.QueueRef{Queue: "q"})
+			u.advance(2 * day)
 			u.equal("rows besides the counters", u.Rows()-1, 0)
 			u.equal("entries of the expiry index", u.Expiries(), 0)
 		})

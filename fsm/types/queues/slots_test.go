@@ -13,9 +13,9 @@ import (
 func TestEveryOperationNamesItsSlots(t *testing.T) {
 	typ := Type()
 	tested := make(map[string]bool)
-	expect := func(want fsm.Slots, bounded bool, q proto.Message, name string) {
+	expect := func(want fsm.Slots, bounded bool, req proto.Message, name string) {
 		t.Helper()
-		body, _ := proto.Marshal(q)
+		body, _ := proto.Marshal(req)
 		for _, op := range typ.Ops {
 			if op.Name != name {
 				continue
@@ -30,7 +30,7 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 	slot := routing.Slot("q")
 	own, other, id := uint32(slot), uint32(slot+1), taskID(7, slot)
 	token := &state.Token{Id: id, Queue: "other"}
-	for q, names := range map[proto.Message][]string{
+	for req, names := range map[proto.Message][]string{
 		&state.Enqueue{Queue: "q"}:                                 {"enqueue", "enqueue_batch"},
 		&state.LeaseTasks{Selector: &state.Selector{Queue: "q"}}:   {"lease"},
 		&state.Selector{Queue: "q"}:                                {"available"},
@@ -62,7 +62,7 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 		&state.MoveSchedule{Schedule: &state.ScheduleRef{Slot: own}}:      {"resume_schedule", "fire_schedule"},
 	} {
 		for _, name := range names {
-			expect(fsm.OneSlot(slot), true, q, name)
+			expect(fsm.OneSlot(slot), true, req, name)
 		}
 	}
 

@@ -8,54 +8,54 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-// enqueueInGroup enqueues a task as a node does, after asking for the states of its parents.
-func (r *relay) enqueueInGroup(queue string, parents ...uint64) uint64 {
+// enqueueInGroup enqueues a task in group "g". Like the service, it first queries the parents to record their revival counts.
+func (shard *workflowShard) enqueueInGroup(queue string, parents ...uint64) uint64 {
 	d := &state.Dependencies{}
-	for i, e := range relayed[state.TaskStates](r, queues.OpGetStates, &state.TaskIDs{Ids: parents}).Entries {
+	for i, e := range mustExec[state.TaskStates](shard, queues.OpGetStates, &state.TaskIDs{Ids: parents}).Entries {
 		d.Parents = append(d.Parents, &state.Parent{Id: parents[i], Revivals: e.Revivals})
 	}
-	return relayed[state.Enqueued](r, queues.OpEnqueue, &state.Enqueue{Queue: queue, Tasks: []*state.NewTask{{Group: "g", Dependencies: d}}}).Id
+	return mustExec[state.Enqueued](shard, queues.OpEnqueue, &state.Enqueue{Queue: queue, Tasks: []*state.NewTask{{Group: "g", Dependencies: d}}}).Id
 }
 
-func (r *relay) cancelAndRetry(id uint64) {
-	relayed[state.Outcome](r, queues.OpCancel, &state.TaskRef{Id: id})
-	relayed[state.Outcome](r, queues.OpRetry, &state.TaskRef{Id: id})
+func (shard *workflowShard) cancelAndRetry(id uint64) {
+	mustExec[state.Outcome](shard, queues.OpCancel, &state.TaskRef{Id: id})
+	mustExec[state.Outcome](shard, queues.OpRetry, &state.TaskRef{Id: id})
 }
 
-// completeNext delivers all messages, and completes the next task of a queue, which must be want.
-func (r *relay) completeNext(queue string, want uint64) {
-	r.t.Helper()
-	for keys := r.pending(); len(keys) > 0; keys = r.pending() {
-		r.deliver(outbox.ChannelOf(string(keys[0])), 100)
+// completeNext delivers all outbox messages, then leases and completes the next task in queue, whose ID must be want.
+func (shard *workflowShard) completeNext(queue string, want uint64) {
+	shard.t.Helper()
+	for keys := shard.pendingChannels(); len(keys) > 0; keys = shard.pendingChannels() {
+		shard.deliver(outbox.ChannelOf(string(keys[0])), 100)
 	}
 
-	grants := relayed[state.Leased](r, queues.OpLease, &state.LeaseTasks{Selector: &state.Selector{Queue: queue}, Max: 1}).Grants
+	grants := mustExec[state.Leased](shard, queues.OpLease, &state.LeaseTasks{Selector: &state.Selector{Queue: queue}, Max: 1}).Grants
 	if len(grants) != 1 || grants[0].Id != want {
-		r.t.Fatalf("got %v, want task %d", grants, want)
+		shard.t.Fatalf("got %v, want task %d", grants, want)
 	}
 
-	relayed[state.Outcome](r, queues.OpComplete, &state.Complete{Token: &state.Token{Id: want, Fence: grants[0].Fence}})
+	mustExec[state.Outcome](shard, queues.OpComplete, &state.Complete{Token: &state.Token{Id: want, Fence: grants[0].Fence}})
 }
 
-func TestARetryThatOvertakesASubscriptionDoesNotBlockAGroup(t *testing.T) {
-	r := newRelay(t)
-	parent := r.enqueueInGroup("a")
-	child := r.enqueueInGroup("b", parent)
-	grandchild := r.enqueueInGroup("a", child)
-	r.cancelAndRetry(parent)
-	r.completeNext("a", parent)
-	r.completeNext("b", child)
-	r.completeNext("a", grandchild)
+func TestParentRetryBeforeSubscriptionDoesNotBlockGroup(t *testing.T) {
+	shard := newWorkflowShard(t)
+	parent := shard.enqueueInGroup("a")
+	child := shard.enqueueInGroup("b", parent)
+	grandchild := shard.enqueueInGroup("a", child)
+	shard.cancelAndRetry(parent)
+	shard.completeNext("a", parent)
+	shard.completeNext("b", child)
+	shard.completeNext("a", grandchild)
 }
 
-func TestAnEarlierRetryOfAParentDoesNotReorderTheGroupOfItsChild(t *testing.T) {
-	r := newRelay(t)
-	parent := r.enqueueInGroup("a")
-	r.cancelAndRetry(parent)
+func TestEarlierParentRetryDoesNotReorderChildGroup(t *testing.T) {
+	shard := newWorkflowShard(t)
+	parent := shard.enqueueInGroup("a")
+	shard.cancelAndRetry(parent)
 
-	child := r.enqueueInGroup("b", parent)
-	later := r.enqueueInGroup("b")
-	r.completeNext("a", parent)
-	r.completeNext("b", child)
-	r.completeNext("b", later)
+	child := shard.enqueueInGroup("b", parent)
+	later := shard.enqueueInGroup("b")
+	shard.completeNext("a", parent)
+	shard.completeNext("b", child)
+	shard.completeNext("b", later)
 }

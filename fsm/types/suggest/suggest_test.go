@@ -21,129 +21,132 @@ func hashOf(name ...any) []byte {
 	return sum[:HashSize]
 }
 
-// world has one partition in shards that check the invariants of the type after each entry.
-type world struct {
+// fixture holds one partition in a test cluster that checks the type's invariants after every log entry.
+type fixture struct {
 	t *testing.T
 	messagetest.Cluster
 	id []byte
 }
 
-func newWorld(t *testing.T) *world {
-	return &world{t: t, Cluster: messagetest.NewCluster(t, Type(), 1), id: pages.Partition(hashOf("index")[:pages.OwnerSize], 1, Partitions)}
+func newFixture(t *testing.T) *fixture {
+	return &fixture{t: t, Cluster: messagetest.NewCluster(t, Type(), 1), id: pages.Partition(hashOf("index")[:pages.OwnerSize], 1, Partitions)}
 }
 
-func (w *world) shard() *messagetest.Shard { return w.At(pages.SlotOf(w.id)) }
+func (fx *fixture) shard() *messagetest.Shard { return fx.At(pages.SlotOf(fx.id)) }
 
-func do[R any, P message.Of[R], Q any, PQ message.Of[Q]](w *world, op uint8, q PQ) P {
-	w.t.Helper()
-	r, err := messagetest.Do[R, P](w.shard(), op, q)
+func do[R any, P message.Of[R], Q any, PQ message.Of[Q]](fx *fixture, op uint8, req PQ) P {
+	fx.t.Helper()
+	resp, err := messagetest.Do[R, P](fx.shard(), op, req)
 	if err != nil {
-		w.t.Fatalf("operation %d: %v", op, err)
+		fx.t.Fatalf("operation %d: %v", op, err)
 	}
-	return r
+	return resp
 }
 
-// Each phrase costs 1.
-func (w *world) put(maxCost int64, texts ...string) (isStored bool) {
-	q := &state.Put{Partition: w.id, MaxCost: maxCost}
+// put imports phrases with a cost of 1 each, and reports whether they fit within maxCost.
+func (fx *fixture) put(maxCost int64, texts ...string) (isStored bool) {
+	req := &state.Put{Partition: fx.id, MaxCost: maxCost}
 	for _, text := range texts {
-		q.Imports = append(q.Imports, &state.Import{Phrase: &state.Phrase{Normal: text, Text: text}, Hash: hashOf(text), Weight: One, Cost: 1})
+		req.Imports = append(req.Imports, &state.Import{Phrase: &state.Phrase{Normal: text, Text: text}, Hash: hashOf(text), Weight: One, Cost: 1})
 	}
-	return do[state.Stored](w, OpPut, q).RefusedCost == 0
+	return do[state.Stored](fx, OpPut, req).RefusedCost == 0
 }
 
-// search reports searches of a user. Three users teach a phrase.
-func (w *world) search(text string, user, count uint64, id []byte) {
+// search records count searches for text by one user. A new phrase is published once three users have searched for it.
+func (fx *fixture) search(text string, user, count uint64, id []byte) {
 	tally := &state.Tally{Normal: text, Text: text, Hash: hashOf(text), Cost: 1, Voters: []uint64{user}, Counts: &state.Counts{Searched: count}}
 	visit := &state.Visit{Hash: hashOf(user), Searches: []*state.Search{{Id: 1, Text: text}}}
 	report := &state.Report{Id: id, Tallies: []*state.Tally{tally}, Visits: []*state.Visit{visit}, MinUsers: 3, MaxCost: math.MaxInt64, Experiment: 1}
-	do[state.Empty](w, OpCount, &state.Count{Partition: w.id, Reports: []*state.Report{report}})
+	do[state.Empty](fx, OpCount, &state.Count{Partition: fx.id, Reports: []*state.Report{report}})
 }
 
-func (w *world) list() []*state.Phrase {
-	return do[state.Listed](w, OpList, &state.List{Partition: w.id}).Phrases
+func (fx *fixture) list() []*state.Phrase {
+	return do[state.Listed](fx, OpList, &state.List{Partition: fx.id}).Phrases
 }
 
-func (w *world) pages(from uint64) *pagestate.Pages {
-	return do[pagestate.Pages](w, pages.OpRead, &pagestate.Read{Partition: w.id, From: from, MaxBytes: 1 << 20})
+func (fx *fixture) pages(from uint64) *pagestate.Pages {
+	return do[pagestate.Pages](fx, pages.OpRead, &pagestate.Read{Partition: fx.id, From: from, MaxBytes: 1 << 20})
 }
 
-func searchesIn(s *state.Sum, now fsm.Time, halfLife int64) float64 {
+// decayedSearches returns the number of searches that s represents at now, after exponential decay.
+func decayedSearches(s *state.Sum, now fsm.Time, halfLife int64) float64 {
 	return float64(s.Units) / One * math.Exp2(float64(s.Era)-float64(now)/float64(halfLife))
 }
 
-// The model: a published sum is within a sixteenth of a doubling of the exact one, however many searches it has.
-func TestAPublishedSumFollowsTheSumOfPowers(t *testing.T) {
+// The published sum must stay within a factor of about 2^(1/16) of the exact decayed sum, for any number of searches.
+func TestPublishedSumTracksExponentialDecay(t *testing.T) {
 	for seed := range uint64(10) {
-		w := newWorld(t)
+		fx := newFixture(t)
 		rng := rand.New(rand.NewPCG(seed, 0))
 		want := 1.0
-		w.put(1, "a")
+		fx.put(1, "a")
 
 		for range 100 {
 			passed := rng.Int64N(1 << rng.IntN(33))
 			count := 1 + rng.Uint64N(1<<rng.IntN(14))
-			w.Pass(fsm.Time(passed))
-			w.search("a", 1, count, nil)
+			fx.Pass(fsm.Time(passed))
+			fx.search("a", 1, count, nil)
 
 			want = want*math.Exp2(-float64(passed)/Slow) + float64(count)
-			if got := searchesIn(w.list()[0].Slow, w.shard().Now, Slow); got > 1.005*want || got < 0.95*want {
+			if got := decayedSearches(fx.list()[0].Slow, fx.shard().Now, Slow); got > 1.005*want || got < 0.95*want {
 				t.Fatalf("seed %d: got %v searches, want %v", seed, got, want)
 			}
 		}
 	}
 }
 
-func TestOnlyAGrowthOfASixteenthOfADoublingMakesAPage(t *testing.T) {
-	w := newWorld(t)
-	w.put(1, "a")
-	w.put(1, "a")
-	w.search("a", 1, 10_000, nil)
+func TestPageIsWrittenOnlyWhenSumGrowsPastThreshold(t *testing.T) {
+	fx := newFixture(t)
+	fx.put(1, "a")
+	fx.put(1, "a")
+	fx.search("a", 1, 10_000, nil)
 
 	for range 100 {
-		w.search("a", 1, 10, nil)
+		fx.search("a", 1, 10, nil)
 	}
 
-	if got := len(w.pages(0).Pages); got != 4 {
-		t.Errorf("got %d pages, want one for the import, one for the jump and two for a tenth more", got)
+	if got := len(fx.pages(0).Pages); got != 4 {
+		t.Errorf("got %d pages, want 4: one for the import, one for the 10,000 searches and two for the further 1,000", got)
 	}
 }
 
-// The model: the pages lead to the list, and a phrase is published after its import, or after three users within 30 days.
-func TestThePagesAndTheListHaveThePublishedPhrases(t *testing.T) {
+// Replaying the change pages must reproduce the list. A phrase is published once it is imported, or once three users have
+// searched for it within 30 days.
+func TestPagesAndListAgreeOnPublishedPhrases(t *testing.T) {
 	for seed := range uint64(20) {
-		w := newWorld(t)
+		fx := newFixture(t)
 		rng := rand.New(rand.NewPCG(seed, 0))
 		want := make(map[string]bool)
 		votes := make(map[string]map[uint64]fsm.Time)
 
-		followed := make(map[string]string)
+		replayed := make(map[string]string)
 		cursor := uint64(0)
 		for range 80 {
-			w.Pass(fsm.Time(rng.IntN(4) * Day))
+			fx.Pass(fsm.Time(rng.IntN(4) * Day))
 			switch text, user, choice := fmt.Sprint(rng.IntN(4)), rng.Uint64N(5), rng.IntN(10); {
 			case choice == 0:
-				want[text], votes[text] = w.put(9, text), nil
+				want[text], votes[text] = fx.put(9, text), nil
 			case choice <= 2:
-				do[state.Empty](w, OpDelete, &state.Delete{Partition: w.id, Phrases: []*state.Ref{{Normal: text, Hash: hashOf(text)}}})
+				do[state.Empty](fx, OpDelete, &state.Delete{Partition: fx.id, Phrases: []*state.Ref{{Normal: text, Hash: hashOf(text)}}})
 				want[text], votes[text] = false, nil
 			default:
-				w.search(text, user, 1, nil)
+				fx.search(text, user, 1, nil)
 				if votes[text] == nil {
 					votes[text] = make(map[uint64]fsm.Time)
 				}
-				votes[text][user] = w.shard().Now + voteTTL
-				want[text] = want[text] || votersAt(votes[text], w.shard().Now) >= 3
+				votes[text][user] = fx.shard().Now + voteTTL
+				want[text] = want[text] || votersAt(votes[text], fx.shard().Now) >= 3
 			}
 
-			cursor = w.follow(followed, cursor)
-			w.compare(seed, want, followed)
+			cursor = fx.replayPages(replayed, cursor)
+			fx.checkPublished(seed, want, replayed)
 		}
 	}
 }
 
-func votersAt(untils map[uint64]fsm.Time, now fsm.Time) (count int) {
-	for _, until := range untils {
+// votersAt counts the votes that have not expired at now.
+func votersAt(expiries map[uint64]fsm.Time, now fsm.Time) (count int) {
+	for _, until := range expiries {
 		if until > now {
 			count++
 		}
@@ -151,12 +154,13 @@ func votersAt(untils map[uint64]fsm.Time, now fsm.Time) (count int) {
 	return count
 }
 
-func (w *world) follow(phrases map[string]string, from uint64) (next uint64) {
-	found := w.pages(from)
+// replayPages applies the change pages starting at from to phrases, and returns the next page number.
+func (fx *fixture) replayPages(phrases map[string]string, from uint64) (next uint64) {
+	found := fx.pages(from)
 	for _, page := range found.Pages {
 		var changes state.Changes
 		if err := changes.UnmarshalVT(page.Data); err != nil {
-			w.t.Fatal(err)
+			fx.t.Fatal(err)
 		}
 
 		for _, p := range changes.Phrases {
@@ -168,56 +172,57 @@ func (w *world) follow(phrases map[string]string, from uint64) (next uint64) {
 	return found.Head.GetNext()
 }
 
-func (w *world) compare(seed uint64, want map[string]bool, followed map[string]string) {
+// checkPublished checks that the phrase list and the replayed pages agree with each other and with want.
+func (fx *fixture) checkPublished(seed uint64, want map[string]bool, replayed map[string]string) {
 	listed := make(map[string]string)
-	for _, p := range w.list() {
+	for _, p := range fx.list() {
 		listed[p.Normal] = p.String()
 	}
 
 	for text, isPublished := range want {
-		if listed[text] != followed[text] || (listed[text] != "") != isPublished {
-			w.t.Fatalf("seed %d: the list has %q and the pages %q, want %s published: %v", seed, listed[text], followed[text], text, isPublished)
+		if listed[text] != replayed[text] || (listed[text] != "") != isPublished {
+			fx.t.Fatalf("seed %d: the list has %q and the pages %q, want %s published: %v", seed, listed[text], replayed[text], text, isPublished)
 		}
 	}
 }
 
-func TestAFullPartitionTakesOnlyPhrasesThatItHas(t *testing.T) {
-	w := newWorld(t)
-	if first, more, again := w.put(2, "a", "b"), w.put(2, "b", "c"), w.put(1, "a"); !first || more || !again || len(w.list()) != 2 {
-		t.Errorf("got %v, %v and %v with %v, want only the second rejected", first, more, again, w.list())
+func TestFullPartitionAcceptsOnlyExistingPhrases(t *testing.T) {
+	fx := newFixture(t)
+	if first, more, again := fx.put(2, "a", "b"), fx.put(2, "b", "c"), fx.put(1, "a"); !first || more || !again || len(fx.list()) != 2 {
+		t.Errorf("got %v, %v and %v with %v, want only the second rejected", first, more, again, fx.list())
 	}
 }
 
-func TestPagesStayForTenMinutesAndThenGo(t *testing.T) {
-	w := newWorld(t)
-	w.put(9, "a")
-	w.Pass(pageTTL - 1)
-	w.put(9, "b")
+func TestPagesExpireAfterTTL(t *testing.T) {
+	fx := newFixture(t)
+	fx.put(9, "a")
+	fx.Pass(pageTTL - 1)
+	fx.put(9, "b")
 
 	for i, want := range []int{1, 1, 0} {
-		w.Pass([]fsm.Time{1, pageTTL - 1, 1}[i])
-		if got := len(w.pages(0).Pages); got != want {
+		fx.Pass([]fsm.Time{1, pageTTL - 1, 1}[i])
+		if got := len(fx.pages(0).Pages); got != want {
 			t.Errorf("step %d: got %d pages, want %d", i, got, want)
 		}
 	}
 }
 
-func TestAPartitionSurvivesSplitsAndRestores(t *testing.T) {
+func TestPartitionSurvivesSplitsAndRestores(t *testing.T) {
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
-		w := newWorld(t)
+		fx := newFixture(t)
 		rounds := uint64(0)
 		return func(c messagetest.Cluster) {
-			w.Cluster = c
+			fx.Cluster = c
 			rounds++
-			w.put(99, fmt.Sprint(rounds))
-			w.search("1", rounds, 1, hashOf(rounds))
-			w.search("1", rounds, 1, hashOf(uint64(1)))
-			w.search("new", 1, 1, nil)
+			fx.put(99, fmt.Sprint(rounds))
+			fx.search("1", rounds, 1, hashOf(rounds))
+			fx.search("1", rounds, 1, hashOf(uint64(1)))
+			fx.search("new", 1, 1, nil)
 
 			got := [...]uint64{
-				uint64(len(w.list())), do[state.Counts](w, OpCounts, &state.Ref{Partition: w.id, Normal: "1"}).Searched,
-				do[state.Counts](w, OpCounts, &state.Ref{Partition: w.id, Normal: "new", Hash: hashOf("new")}).Searched,
-				do[state.Stats](w, OpStats, &state.Ref{Partition: w.id}).Profiles[0].Users,
+				uint64(len(fx.list())), do[state.Counts](fx, OpCounts, &state.Ref{Partition: fx.id, Normal: "1"}).Searched,
+				do[state.Counts](fx, OpCounts, &state.Ref{Partition: fx.id, Normal: "new", Hash: hashOf("new")}).Searched,
+				do[state.Stats](fx, OpStats, &state.Ref{Partition: fx.id}).Profiles[0].Users,
 			}
 			if got != [...]uint64{rounds, rounds, rounds, rounds} {
 				t.Errorf("got %v phrases, searches of two kinds and users, want %d of each", got, rounds)
@@ -226,36 +231,36 @@ func TestAPartitionSurvivesSplitsAndRestores(t *testing.T) {
 	})
 }
 
-func TestALargePartitionIsDroppedInStepsAndRejectsLateCommands(t *testing.T) {
-	w := newWorld(t)
+func TestLargePartitionIsDroppedInStepsAndRejectsLateCommands(t *testing.T) {
+	fx := newFixture(t)
 	var many []string
 	for i := range 2*deleteBatchSize + 1 {
 		many = append(many, fmt.Sprint(i))
 	}
 
-	w.put(math.MaxInt64, many...)
-	w.search("new", 1, 1, hashOf("report"))
-	do[state.Empty](w, OpDrop, &state.Ref{Partition: w.id})
+	fx.put(math.MaxInt64, many...)
+	fx.search("new", 1, 1, hashOf("report"))
+	do[state.Empty](fx, OpDrop, &state.Ref{Partition: fx.id})
 
-	w.Pass(1)
-	if _, err := messagetest.Do[state.Empty](w.shard(), OpCount, &state.Count{Partition: w.id}); err == nil {
-		t.Error("a late command was executed")
+	fx.Pass(1)
+	if _, err := messagetest.Do[state.Empty](fx.shard(), OpCount, &state.Count{Partition: fx.id}); err == nil {
+		t.Error("OpCount succeeded on a dropped partition, want an error")
 	}
 
-	if rows := w.Pass(Day); rows != 0 {
-		t.Errorf("%d rows are left:\n%s", rows, w.shard().Dump())
+	if rows := fx.Pass(Day); rows != 0 {
+		t.Errorf("%d rows are left:\n%s", rows, fx.shard().Dump())
 	}
 }
 
-// Old logs and databases must stay readable, so the files may only grow.
-func TestStoredFormatsStayTheSame(t *testing.T) {
+// Existing logs and databases must stay readable, so the golden files may gain lines but never change existing ones.
+func TestStoredFormatsAreStable(t *testing.T) {
 	for file, level := range map[string]int{"rows.golden": fsm.IsolationLevel - 1, "rows-level14.golden": fsm.IsolationLevel} {
-		w := newWorld(t)
-		w.shard().Level = level
-		w.put(1, "a")
-		w.search("a", 1, 20, hashOf("report"))
-		w.search("new", 1, 1, nil)
-		fsmtest.GoldenFile(t, file, w.shard().Dump())
+		fx := newFixture(t)
+		fx.shard().Level = level
+		fx.put(1, "a")
+		fx.search("a", 1, 20, hashOf("report"))
+		fx.search("new", 1, 1, nil)
+		fsmtest.GoldenFile(t, file, fx.shard().Dump())
 	}
 
 	messagetest.GoldenFields(t, state.File_holdfast_suggeststate_v1_suggest_proto)

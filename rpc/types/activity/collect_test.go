@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func TestABatchWhoseResponseWasLostCountsOnce(t *testing.T) {
+func TestBatchRetriedAfterLostResponseCountsOnce(t *testing.T) {
 	withNode(t, func(n *node) {
 		var events []string
 		for i := range 100 {
@@ -24,8 +24,8 @@ func TestABatchWhoseResponseWasLostCountsOnce(t *testing.T) {
 			shard.FailNext(servetest.ResponseLost)
 		}
 
-		n.post("batch", batchOf(events...)).is(http.StatusServiceUnavailable, "Retry-After", "1")
-		n.pass(time.Second)
+		n.post("batch", batchOf(events...)).wantStatus(http.StatusServiceUnavailable, "Retry-After", "1")
+		n.advance(time.Second)
 
 		for _, shard := range n.Shards {
 			shard.FailNext(servetest.None)
@@ -36,7 +36,7 @@ func TestABatchWhoseResponseWasLostCountsOnce(t *testing.T) {
 	})
 }
 
-func TestDuplicatesOfFlushedAndOfOpenEventsAreDropped(t *testing.T) {
+func TestDuplicatesOfFlushedAndUnflushedEventsAreDropped(t *testing.T) {
 	inBothStores(t, func(n *node) {
 		a := n.event("A", "ann", ago(0))
 		b := n.event("B", "ann", ago(0))
@@ -54,29 +54,29 @@ func TestAMessageThatIsRepeatedForDaysCountsOnce(t *testing.T) {
 	withNode(t, func(n *node) {
 		body := fmt.Sprintf(`{"batch":[%s],"sentAt":%q}`, n.event("A", "ann", ago(0)), ago(0))
 		for range 25 * 60 {
-			n.post("batch", body).is(http.StatusOK)
+			n.post("batch", body).wantStatus(http.StatusOK)
 			time.Sleep(time.Minute)
 		}
 
-		n.pass(7 * oneDay)
-		n.post("batch", body).is(http.StatusOK)
+		n.advance(7 * oneDay)
+		n.post("batch", body).wantStatus(http.StatusOK)
 		n.expectTotals(1, 1)
 		n.expectExported("m1")
 	})
 }
 
-func TestACopyThatIsFiledByMonthIsDroppedToo(t *testing.T) {
+func TestDuplicateIsDroppedAcrossMonthlyFileCutoff(t *testing.T) {
 	withNode(t, func(n *node) {
 		old := n.event("A", "ann", ago(30*oneDay-time.Minute))
 		for range 2 {
 			n.send(old)
 			n.expectExported("m1")
-			n.pass(2 * time.Minute)
+			n.advance(2 * time.Minute)
 		}
 	})
 }
 
-func TestTheSameMessageIDOfAnotherDeviceIsNoCopy(t *testing.T) {
+func TestSameMessageIDFromDifferentUsersIsNotDeduplicated(t *testing.T) {
 	withNode(t, func(n *node) {
 		for i := range 20 {
 			n.send(fmt.Sprintf(`{"type":"page","messageId":"undefined","userId":"u%d","timestamp":%d}`, i, time.Now().UnixMilli()))
@@ -85,25 +85,25 @@ func TestTheSameMessageIDOfAnotherDeviceIsNoCopy(t *testing.T) {
 	})
 }
 
-func TestNamesOfScreensAndIDsOfGroupsAreKept(t *testing.T) {
+func TestScreenNamesAndGroupIDsAreKept(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.send(`{"type":"screen","name":"Cart","category":"Shop","userId":"a","properties":{ "n":1}}`, `{"type":"group","groupId":7,"userId":"b"}`)
-		n.call("GET", "/people/a", "").has("events.0.path", "Cart", "events.0.properties", `{"name":"Cart","category":"Shop","n":1}`)
-		n.call("GET", "/people/b", "").has("events.0.properties", `{"groupId":7}`)
+		n.call("GET", "/people/a", "").wantJSON("events.0.path", "Cart", "events.0.properties", `{"name":"Cart","category":"Shop","n":1}`)
+		n.call("GET", "/people/b", "").wantJSON("events.0.properties", `{"groupId":7}`)
 	})
 }
 
-func TestASmallBodyCannotBecomeMoreThanItsShareOfMemory(t *testing.T) {
+func TestGzipBombIsRejected(t *testing.T) {
 	withNode(t, func(n *node) {
 		zeros := gzipped(batchOf(slices.Repeat([]string{"0"}, 100_001)...))
-		n.post("batch", zeros).is(http.StatusRequestEntityTooLarge)
+		n.post("batch", zeros).wantStatus(http.StatusRequestEntityTooLarge)
 		events := strings.Join(slices.Repeat([]string{`{"type":"page","userId":1}`}, 100_000), ",")
-		n.post("batch", gzipped(`{"context":{"page":{"path":"`+strings.Repeat("/", 200_000)+`"}},"batch":[`+events+`]}`)).is(http.StatusRequestEntityTooLarge)
+		n.post("batch", gzipped(`{"context":{"page":{"path":"`+strings.Repeat("/", 200_000)+`"}},"batch":[`+events+`]}`)).wantStatus(http.StatusRequestEntityTooLarge)
 		n.expectTotals(0, 0)
 	})
 }
 
-func TestWrongClocksAreCorrectedAndSlowDeliveriesAreNot(t *testing.T) {
+func TestTimestampsAreCorrectedForClockSkewButNotDeliveryDelay(t *testing.T) {
 	withNode(t, func(n *node) {
 		for i, c := range []struct{ arrival, timestamp, sentAt, want string }{
 			{"2027-01-01T12:00:11Z", "2027-01-15T12:00:00Z", "2027-01-15T12:00:10Z", "2027-01-01T12:00:01Z"},
@@ -115,14 +115,14 @@ func TestWrongClocksAreCorrectedAndSlowDeliveriesAreNot(t *testing.T) {
 			{"2027-01-01T13:33:00Z", "", "2020-01-01T00:00:00Z", "2027-01-01T13:33:00Z"},
 			{"2027-01-01T13:34:00Z", "2027-01-01 10:00:00 UTC", "0001-01-01T00:00:00Z", "2027-01-01T10:00:00Z"},
 		} {
-			time.Sleep(time.Until(at(c.arrival)))
-			n.post("batch", fmt.Sprintf(`{"batch":[%s],"sentAt":%q}`, n.event("A", fmt.Sprint("u", i), c.timestamp), c.sentAt)).is(http.StatusOK)
-			n.beforeAndAfterFlush(func() { n.call("GET", fmt.Sprint("/people/u", i), "").has("events.0.time", c.want) })
+			time.Sleep(time.Until(mustParseTime(c.arrival)))
+			n.post("batch", fmt.Sprintf(`{"batch":[%s],"sentAt":%q}`, n.event("A", fmt.Sprint("u", i), c.timestamp), c.sentAt)).wantStatus(http.StatusOK)
+			n.beforeAndAfterFlush(func() { n.call("GET", fmt.Sprint("/people/u", i), "").wantJSON("events.0.time", c.want) })
 		}
 	})
 }
 
-func TestPlaceholdersAreNoUserIDs(t *testing.T) {
+func TestPlaceholderUserIDsAreIgnored(t *testing.T) {
 	withNode(t, func(n *node) {
 		placeholders := []string{`null`, `"null"`, `"undefined"`, `"anonymous"`, `"guest"`, `0`, `"0"`, `""`, `"[object Object]"`, `{}`}
 		var events []string
@@ -135,7 +135,7 @@ func TestPlaceholdersAreNoUserIDs(t *testing.T) {
 	})
 }
 
-func TestBadEventsCostTheirBatchNothing(t *testing.T) {
+func TestBatchRejectsOnlyInvalidEvents(t *testing.T) {
 	withNode(t, func(n *node) {
 		events := []string{
 			`{"type":"track","event":"A\u0000","userId":"ann","properties":{"a":"\u0000"}}`,
@@ -147,10 +147,10 @@ func TestBadEventsCostTheirBatchNothing(t *testing.T) {
 		for range 5 {
 			events = append(events, n.event("A", "ann", ago(0)))
 		}
-		n.post("batch", batchOf(events...)).is(http.StatusOK, "Holdfast-Rejected", "2").has("success", "true")
+		n.post("batch", batchOf(events...)).wantStatus(http.StatusOK, "Holdfast-Rejected", "2").wantJSON("success", "true")
 		n.beforeAndAfterFlush(func() { n.expectTotals(8, 2) })
-		n.call("GET", "/rejected", "").has("events.#.message_id", `["large","nameless"]`, "events.0.reason", "it has more than 32 KiB")
-		n.call("GET", "/stream", "").has("events.#(event==\"A\uFFFD\")#.properties.b", "[12345678901234567890]")
+		n.call("GET", "/rejected", "").wantJSON("events.#.message_id", `["large","nameless"]`, "events.0.reason", "it has more than 32 KiB")
+		n.call("GET", "/stream", "").wantJSON("events.#(event==\"A\uFFFD\")#.properties.b", "[12345678901234567890]")
 
 		others := []string{
 			`7`, `{"type":"jump","userId":"a"}`, `{"type":"page"}`, `{"type":"page","userId":"a","timestamp":"soon"}`,
@@ -158,13 +158,13 @@ func TestBadEventsCostTheirBatchNothing(t *testing.T) {
 			`{"type":"page","userId":"a","properties":{"a":` + strings.Repeat("[", 40) + strings.Repeat("]", 40) + `}}`,
 			n.event("Old", "ann", ago(366*oneDay)),
 		}
-		n.post("batch", batchOf(others...)).is(http.StatusOK, "Holdfast-Rejected", fmt.Sprint(len(others)))
-		n.post("batch", batchOf(slices.Repeat([]string{"{}"}, 1200)...)).is(http.StatusOK, "Holdfast-Rejected", "1200")
-		n.call("GET", "/rejected", "").has("events.#", "1000")
+		n.post("batch", batchOf(others...)).wantStatus(http.StatusOK, "Holdfast-Rejected", fmt.Sprint(len(others)))
+		n.post("batch", batchOf(slices.Repeat([]string{"{}"}, 1200)...)).wantStatus(http.StatusOK, "Holdfast-Rejected", "1200")
+		n.call("GET", "/rejected", "").wantJSON("events.#", "1000")
 	})
 }
 
-func TestAShardWithoutAQuorumReturns503AndLosesNothing(t *testing.T) {
+func TestShardWithoutQuorumReturns503AndLosesNothing(t *testing.T) {
 	withNode(t, func(n *node) {
 		var events []string
 		for i := range 40 {
@@ -173,11 +173,11 @@ func TestAShardWithoutAQuorumReturns503AndLosesNothing(t *testing.T) {
 
 		n.Shards[2].Silent.Store(true)
 		for began := time.Now(); time.Since(began) < 10*time.Second; {
-			n.post("batch", batchOf(events...)).is(http.StatusServiceUnavailable, "Retry-After", "1")
+			n.post("batch", batchOf(events...)).wantStatus(http.StatusServiceUnavailable, "Retry-After", "1")
 		}
 
 		n.Shards[2].Silent.Store(false)
-		n.pass(5 * time.Second)
+		n.advance(5 * time.Second)
 		n.send(events...)
 		n.beforeAndAfterFlush(func() { n.expectTotals(40, 40) })
 	})
@@ -191,72 +191,72 @@ func gzipped(text string) string {
 	return packed.String()
 }
 
-func TestOnlyWhatCanNeverSucceedGetsAStatusThatClientsDoNotRepeat(t *testing.T) {
+func TestOnlyPermanentErrorsReturnNonRetryableStatus(t *testing.T) {
 	withNode(t, func(n *node) {
 		padded := func(size int) string { return `{"batch":[]` + strings.Repeat(" ", size-12) + "}" }
-		n.post("batch", gzipped(batchOf(n.event("A", "ann", ago(0)))), "Content-Type", "application/x-www-form-urlencoded").is(http.StatusOK)
-		n.post("batch", padded(8<<20)).is(http.StatusOK)
-		n.post("batch", padded(8<<20+1)).is(http.StatusRequestEntityTooLarge)
-		n.post("batch", gzipped(padded(8<<20+1))).is(http.StatusRequestEntityTooLarge)
+		n.post("batch", gzipped(batchOf(n.event("A", "ann", ago(0)))), "Content-Type", "application/x-www-form-urlencoded").wantStatus(http.StatusOK)
+		n.post("batch", padded(8<<20)).wantStatus(http.StatusOK)
+		n.post("batch", padded(8<<20+1)).wantStatus(http.StatusRequestEntityTooLarge)
+		n.post("batch", gzipped(padded(8<<20+1))).wantStatus(http.StatusRequestEntityTooLarge)
 		for _, body := range []string{"", "{", "[]", `{"batch":{}}`, `{"batch":[]}{}`, gzipped(batchOf())[:15]} {
-			n.post("batch", body).is(http.StatusBadRequest)
+			n.post("batch", body).wantStatus(http.StatusBadRequest)
 		}
-		n.post("jump", "{}").is(http.StatusNotFound)
+		n.post("jump", "{}").wantStatus(http.StatusNotFound)
 		n.Shards[1].Full.Store(true)
-		n.post("track", n.event("A", "ann", ago(0))).is(http.StatusServiceUnavailable)
+		n.post("track", n.event("A", "ann", ago(0))).wantStatus(http.StatusServiceUnavailable)
 		n.Shards[1].Full.Store(false)
 
-		n.Forget() // the node is behind, and must not take the key for unknown
-		n.do(n.Server.Routes, "POST", "/v1/t", fmt.Sprintf(`{"event":"A","userId":"bob","writeKey":%q}`, n.key)).is(http.StatusOK, "Access-Control-Allow-Origin", "*")
-		n.call("POST", "/query", `{"kind":"trend"}`, "Authorization", "Bearer "+n.key).is(http.StatusUnauthorized)
-		n.call("PUT", "", `{"new_write_key":true}`).is(http.StatusOK)
-		n.post("batch", batchOf()).is(http.StatusUnauthorized)
+		n.Forget() // a node with a stale catalog must not reject the key as unknown
+		n.do(n.Server.Routes, "POST", "/v1/t", fmt.Sprintf(`{"event":"A","userId":"bob","writeKey":%q}`, n.writeKey)).wantStatus(http.StatusOK, "Access-Control-Allow-Origin", "*")
+		n.call("POST", "/query", `{"kind":"trend"}`, "Authorization", "Bearer "+n.writeKey).wantStatus(http.StatusUnauthorized)
+		n.call("PUT", "", `{"new_write_key":true}`).wantStatus(http.StatusOK)
+		n.post("batch", batchOf()).wantStatus(http.StatusUnauthorized)
 		n.expectTotals(2, 2)
 	})
 }
 
-func TestAWriteKeyHasARate(t *testing.T) {
+func TestWriteKeyIsRateLimited(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.call("PUT", "", `{"events_per_second":10}`).is(http.StatusOK)
+		n.call("PUT", "", `{"events_per_second":10}`).wantStatus(http.StatusOK)
 		n.send(slices.Repeat([]string{n.event("A", "ann", ago(0))}, 50)...)
-		n.do(n.Server.HTTP, "PUT", "/api/v1/activity/other", "{}").is(http.StatusOK)
-		n.post("batch", batchOf()).is(http.StatusTooManyRequests, "Retry-After", "4")
-		n.pass(4 * time.Second)
+		n.do(n.Server.HTTP, "PUT", "/api/v1/activity/other", "{}").wantStatus(http.StatusOK)
+		n.post("batch", batchOf()).wantStatus(http.StatusTooManyRequests, "Retry-After", "4")
+		n.advance(4 * time.Second)
 		n.send(n.event("B", "ann", ago(0)))
 	})
 }
 
-func TestVisitorsComeFromBrowsersAndFromTheContextOfServers(t *testing.T) {
+func TestUserAgentIsReadFromBrowserHeaderOrEventContext(t *testing.T) {
 	const firefox, crawler = "Mozilla/5.0 (X11; Linux x86_64; rv:130.0) Gecko/20100101 Firefox/130.0", "Mozilla/5.0 (compatible; Googlebot/2.1)"
 	withNode(t, func(n *node) {
-		n.do(n.Server.Routes, "GET", "/v1/projects/"+n.key+"/settings", "").
-			has(`integrations.Segment\.io.apiKey`, n.key, `integrations.Segment\.io.apiHost`, "example.com/v1")
-		n.post("p", `{"userId":"browser","properties":{"url":"https://shop.example/a/b?token=1#c"}}`, "User-Agent", firefox).is(http.StatusOK)
-		n.post("batch", batchOf(`{"type":"page","userId":"server"}`), "User-Agent", crawler).is(http.StatusOK)
-		n.post("page", fmt.Sprintf(`{"userId":"crawler","context":{"userAgent":%q,"ip":"192.0.2.77"}}`, crawler)).is(http.StatusOK)
-		n.post("screen", `{"userId":"app","context":{"userAgent":"okhttp/4","device":{"type":"android"}}}`).is(http.StatusOK)
-		n.call("GET", "/people/browser", "").has("events.0.browser", "Firefox", "events.0.device", "desktop", "events.0.path", "/a/b")
-		n.call("GET", "/people/server", "").has("events.0.device", "", "events.0.bot", "false")
-		n.call("GET", "/people/crawler", "").has("events.0.bot", "true", "events.0.properties", "{}")
-		n.call("GET", "/people/app", "").has("events.0.device", "mobile", "events.0.event", "screen")
+		n.do(n.Server.Routes, "GET", "/v1/projects/"+n.writeKey+"/settings", "").
+			wantJSON(`integrations.Segment\.io.apiKey`, n.writeKey, `integrations.Segment\.io.apiHost`, "example.com/v1")
+		n.post("p", `{"userId":"browser","properties":{"url":"https://shop.example/a/b?token=1#c"}}`, "User-Agent", firefox).wantStatus(http.StatusOK)
+		n.post("batch", batchOf(`{"type":"page","userId":"server"}`), "User-Agent", crawler).wantStatus(http.StatusOK)
+		n.post("page", fmt.Sprintf(`{"userId":"crawler","context":{"userAgent":%q,"ip":"192.0.2.77"}}`, crawler)).wantStatus(http.StatusOK)
+		n.post("screen", `{"userId":"app","context":{"userAgent":"okhttp/4","device":{"type":"android"}}}`).wantStatus(http.StatusOK)
+		n.call("GET", "/people/browser", "").wantJSON("events.0.browser", "Firefox", "events.0.device", "desktop", "events.0.path", "/a/b")
+		n.call("GET", "/people/server", "").wantJSON("events.0.device", "", "events.0.bot", "false")
+		n.call("GET", "/people/crawler", "").wantJSON("events.0.bot", "true", "events.0.properties", "{}")
+		n.call("GET", "/people/app", "").wantJSON("events.0.device", "mobile", "events.0.event", "screen")
 		n.expectTotals(3, 3)
-		n.ask("trend", `"include_bots":true`).has("rows.0.events", "4")
+		n.runQuery("trend", `"include_bots":true`).wantJSON("rows.0.events", "4")
 	})
 }
 
 func TestDroppedPropertiesAreNeverStored(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.call("PUT", "", `{"drop_properties":["email"]}`).has("warnings.#", "1")
-		n.call("PUT", "", `{"retention_days":0}`).has("drop_properties", `["email"]`, "write_key", n.key)
+		n.call("PUT", "", `{"drop_properties":["email"]}`).wantJSON("warnings.#", "1")
+		n.call("PUT", "", `{"retention_days":0}`).wantJSON("drop_properties", `["email"]`, "write_key", n.writeKey)
 
 		n.send(
 			n.event("A", "ann", ago(2), `"email":"x"`, `"note":"email"`, `"to":[{"e\u006dail":{"a":1},"b":2}]`),
 			`{"type":"identify","userId":"ann","context":{"traits":{"email":"x","plan":"pro"}}}`,
 		)
 
-		n.call("GET", "/people/ann", "").has("events.#.properties", `[{"note":"email","to":[{"b":2}]},{"plan":"pro"}]`)
-		n.call("PUT", "", `{"drop_properties":[]}`).has("drop_properties", "[]", "retention_days", "0")
-		n.call("PUT", "", `{"partitions":5}`).says(http.StatusConflict, "cannot change")
-		n.call("PUT", "", `{"write_key":"mine"}`).says(http.StatusBadRequest, "new_write_key")
+		n.call("GET", "/people/ann", "").wantJSON("events.#.properties", `[{"note":"email","to":[{"b":2}]},{"plan":"pro"}]`)
+		n.call("PUT", "", `{"drop_properties":[]}`).wantJSON("drop_properties", "[]", "retention_days", "0")
+		n.call("PUT", "", `{"partitions":5}`).wantBody(http.StatusConflict, "cannot change")
+		n.call("PUT", "", `{"write_key":"mine"}`).wantBody(http.StatusBadRequest, "new_write_key")
 	})
 }

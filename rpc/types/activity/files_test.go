@@ -19,34 +19,34 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func TestAnErasedPersonStaysErasedWhenTheirEarlierEventsArrive(t *testing.T) {
+func TestErasedPersonStaysErasedWhenTheirEarlierEventsArrive(t *testing.T) {
 	inBothStores(t, func(n *node) {
 		first := fmt.Sprintf(`{"batch":[%s],"sentAt":%q}`, n.event("Paid", "ann/laptop", ago(0)), ago(0))
-		n.post("batch", first).is(http.StatusOK)
+		n.post("batch", first).wantStatus(http.StatusOK)
 		n.send(n.event("/", "/laptop", ago(time.Hour)), n.event("identify", "ann/laptop", ago(time.Minute)), n.event("/", "bob/laptop", ago(0)))
 		old := n.call("POST", "/export", "{}")
 		n.send(n.event("Paid", "ann", ago(0)))
-		n.call("DELETE", "/people/ann", "").has("pending", "1")
+		n.call("DELETE", "/people/ann", "").wantJSON("pending", "1")
 		expectOnlyBob := func() {
 			n.expectTotals(1, 1)
-			n.call("GET", "/people/ann", "").has("events", "[]", "anonymous_ids", "[]")
-			n.call("GET", "/stream", "").has(`events.#(user_id!="bob")#`, "[]")
+			n.call("GET", "/people/ann", "").wantJSON("events", "[]", "anonymous_ids", "[]")
+			n.call("GET", "/stream", "").wantJSON(`events.#(user_id!="bob")#`, "[]")
 		}
 		expectOnlyBob()
-		// The cluster has never seen the phone. Its views are flushed before it says whose they are.
+		// The phone is a new device. Its page views are flushed before an identify event links it to the erased user.
 		n.send(n.event("/", "/laptop", ago(oneDay)), n.event("/", "/phone", ago(oneDay)))
 		n.exported()
 		n.send(n.event("identify", "ann/phone", ago(oneDay)), n.event("Paid", "ann/phone", ago(oneDay)))
 		expectOnlyBob()
-		n.pass(time.Hour)
-		n.post("batch", first).is(http.StatusOK) // its old sentAt moves it an hour ahead
+		n.advance(time.Hour)
+		n.post("batch", first).wantStatus(http.StatusOK) // its old sentAt moves it an hour ahead
 		expectOnlyBob()
-		n.call("GET", "/deletions", "").has("pending", "0")
+		n.call("GET", "/deletions", "").wantJSON("pending", "0")
 		n.expectExported("m4")
-		n.fetch(old.get("files.0.url")).is(http.StatusGone)
-		n.fetch(old.get("files.1.url")).is(http.StatusGone)
+		n.fetch(old.get("files.0.url")).wantStatus(http.StatusGone)
+		n.fetch(old.get("files.1.url")).wantStatus(http.StatusGone)
 
-		n.pass(oneDay + time.Hour)
+		n.advance(oneDay + time.Hour)
 		if i := slices.IndexFunc(n.rows(), func(row string) bool { return strings.Contains(row, "phone") }); i >= 0 {
 			t.Errorf("got the row %q, want none with an id of the erased person", n.rows()[i])
 		}
@@ -55,7 +55,7 @@ func TestAnErasedPersonStaysErasedWhenTheirEarlierEventsArrive(t *testing.T) {
 	})
 }
 
-func TestAUserWithVeryManyDevicesIsErasedOnAllOfThem(t *testing.T) {
+func TestUserWithVeryManyDevicesIsErasedOnAllOfThem(t *testing.T) {
 	withNode(t, func(n *node) {
 		var events []string
 		for i := range 4400 {
@@ -63,8 +63,8 @@ func TestAUserWithVeryManyDevicesIsErasedOnAllOfThem(t *testing.T) {
 		}
 
 		n.send(events...)
-		n.call("GET", "/people/kiosk", "").has("events.#", "1000", "anonymous_ids.#", "1000")
-		n.call("DELETE", "/people/kiosk", "").is(http.StatusOK)
+		n.call("GET", "/people/kiosk", "").wantJSON("events.#", "1000", "anonymous_ids.#", "1000")
+		n.call("DELETE", "/people/kiosk", "").wantStatus(http.StatusOK)
 		n.expectTotals(0, 0)
 	})
 }
@@ -77,13 +77,13 @@ func TestAnonymizedEventsStayOnePersonWithoutIDsAndProperties(t *testing.T) {
 		}
 		n.send(events...)
 		n.exported()
-		n.call("DELETE", "/people/ann?mode=anonymize", "").is(http.StatusOK)
+		n.call("DELETE", "/people/ann?mode=anonymize", "").wantStatus(http.StatusOK)
 		for range 2 { // before and after the rewrite
 			time.Sleep(time.Second)
 			n.send(append(events, n.event("Probe", "ann", ago(time.Hour)))...)
-			n.ask("trend", "").has("rows.0.events", "4", "rows.0.people", "1", "rows.0.sessions", "3")
-			n.call("GET", "/people/ann", "").has("events", "[]")
-			n.pass(time.Minute)
+			n.runQuery("trend", "").wantJSON("rows.0.events", "4", "rows.0.people", "1", "rows.0.sessions", "3")
+			n.call("GET", "/people/ann", "").wantJSON("events", "[]")
+			n.advance(time.Minute)
 		}
 		got, _ := n.exported()
 		for _, e := range got {
@@ -96,62 +96,62 @@ func TestAnonymizedEventsStayOnePersonWithoutIDsAndProperties(t *testing.T) {
 		}
 
 		n.send(n.event("Paid", "bob", ago(0)))
-		n.call("DELETE", "/people/bob", "").is(http.StatusOK)
-		n.call("DELETE", "/people/bob?mode=anonymize", "").is(http.StatusOK)
+		n.call("DELETE", "/people/bob", "").wantStatus(http.StatusOK)
+		n.call("DELETE", "/people/bob?mode=anonymize", "").wantStatus(http.StatusOK)
 		n.expectTotals(4, 1)
 	})
 }
 
-func TestErasingAnAnonymizedPersonByEitherIDRemovesThemEverywhere(t *testing.T) {
+func TestErasingAnonymizedPersonByEitherIDRemovesThemEverywhere(t *testing.T) {
 	for _, byAlias := range []bool{false, true} {
 		for _, wait := range []time.Duration{0, time.Minute} {
 			withNode(t, func(n *node) {
 				n.send(n.event("/", "/d", ago(time.Minute)), n.event("identify", "ann/d", ago(0)), n.event("Paid", "ann", ago(0)))
-				n.call("DELETE", "/people/ann?mode=anonymize", "").is(http.StatusOK)
-				n.pass(wait)
+				n.call("DELETE", "/people/ann?mode=anonymize", "").wantStatus(http.StatusOK)
+				n.advance(wait)
 
 				id := "ann"
 				if byAlias {
-					id = n.ask("trend", `"group_by":"user_id"`).get("rows.0.group")
+					id = n.runQuery("trend", `"group_by":"user_id"`).get("rows.0.group")
 				}
 
-				n.call("DELETE", "/people/"+id, "").is(http.StatusOK)
+				n.call("DELETE", "/people/"+id, "").wantStatus(http.StatusOK)
 				n.expectTotals(0, 0)
-				n.call("GET", "/stream", "").has("events", "[]")
+				n.call("GET", "/stream", "").wantJSON("events", "[]")
 				n.expectExported()
 			})
 		}
 	}
 }
 
-func TestAWriteKeyCannotTurnADeletionAgainstOthers(t *testing.T) {
+func TestForgedIdentifyCannotExtendErasureToOtherUsers(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.send(n.event("Paid", "bob", ago(time.Hour)), n.event("/", "/phone", ago(time.Hour)), n.event("identify", "bob/phone", ago(time.Minute)))
 		n.send(n.event("identify", "mal/bob", ago(oneDay)))
-		n.call("DELETE", "/people/mal", "").is(http.StatusOK)
+		n.call("DELETE", "/people/mal", "").wantStatus(http.StatusOK)
 		n.send(n.event("identify", "mal/phone", ago(oneDay)), n.event("identify", "mal/bob", ago(oneDay)))
 		n.expectExported("m1", "m2", "m3")
 
-		n.call("DELETE", "/people/phone", "").is(http.StatusOK)
-		n.call("GET", "/people/bob", "").has("events.#.message_id", `["m1","m3"]`, "anonymous_ids", "[]")
+		n.call("DELETE", "/people/phone", "").wantStatus(http.StatusOK)
+		n.call("GET", "/people/bob", "").wantJSON("events.#.message_id", `["m1","m3"]`, "anonymous_ids", "[]")
 	})
 }
 
-func TestARetryFromADeviceWhoseClockIsAheadStaysErased(t *testing.T) {
+func TestRetryFromDeviceWhoseClockIsAheadStaysErased(t *testing.T) {
 	withNode(t, func(n *node) {
 		body := fmt.Sprintf(`{"batch":[%s],"sentAt":%q}`, n.event("Paid", "ann", ago(-2*time.Minute)), ago(-2*time.Minute))
-		n.post("batch", body).is(http.StatusOK)
-		n.call("DELETE", "/people/ann", "").is(http.StatusOK)
+		n.post("batch", body).wantStatus(http.StatusOK)
+		n.call("DELETE", "/people/ann", "").wantStatus(http.StatusOK)
 
 		for range 3 {
-			n.pass(3 * time.Minute)
-			n.post("batch", body).is(http.StatusOK)
+			n.advance(3 * time.Minute)
+			n.post("batch", body).wantStatus(http.StatusOK)
 			n.expectTotals(0, 0)
 		}
 	})
 }
 
-func TestADamagedFileDelaysNoOtherAndCanBeGivenUp(t *testing.T) {
+func TestDamagedFileDoesNotBlockOthersAndCanBeDropped(t *testing.T) {
 	run(t, true, func(n *node) {
 		for hours := range time.Duration(3) {
 			n.send(n.event("A", "ann", ago(hours*time.Hour)))
@@ -160,58 +160,58 @@ func TestADamagedFileDelaysNoOtherAndCanBeGivenUp(t *testing.T) {
 		export := n.call("POST", "/export", "{}")
 		_, err := n.objects.DeleteObject("bytes", strings.TrimPrefix(export.get("files.2.bucket_url"), "s3://bytes/"))
 		n.must(err)
-		n.call("DELETE", "/people/ann", "").is(http.StatusOK)
-		n.call("POST", "/export", "{}").says(http.StatusServiceUnavailable, "logs of the nodes")
-		n.call("DELETE", "/files/"+export.get("files.1.name"), "").is(http.StatusNotFound)
-		n.call("DELETE", "/files/"+export.get("files.3.name"), "").is(http.StatusNotFound)
-		n.call("DELETE", "/files/"+export.get("files.2.name"), "").has("events", "1")
+		n.call("DELETE", "/people/ann", "").wantStatus(http.StatusOK)
+		n.call("POST", "/export", "{}").wantBody(http.StatusServiceUnavailable, "logs of the nodes")
+		n.call("DELETE", "/files/"+export.get("files.1.name"), "").wantStatus(http.StatusNotFound)
+		n.call("DELETE", "/files/"+export.get("files.3.name"), "").wantStatus(http.StatusNotFound)
+		n.call("DELETE", "/files/"+export.get("files.2.name"), "").wantJSON("events", "1")
 		n.expectExported()
 	})
 }
 
-func TestALeaderWithStaleSettingsFlushesButExpiresNothing(t *testing.T) {
+func TestLeaderWithStaleSettingsFlushesButExpiresNothing(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.call("PUT", "", `{"retention_days":2}`).is(http.StatusOK)
+		n.call("PUT", "", `{"retention_days":2}`).wantStatus(http.StatusOK)
 		n.send(n.event("A", "ann", ago(47*time.Hour)), n.event("A", "ann", ago(0)))
-		n.isBehind.Store(true)
+		n.catalogStale.Store(true)
 		n.expectExported("m1", "m2")
-		n.pass(2 * time.Hour)
-		n.call("POST", "/export", "{}").says(http.StatusServiceUnavailable, "not up to date yet")
-		n.pass(oneDay)
+		n.advance(2 * time.Hour)
+		n.call("POST", "/export", "{}").wantBody(http.StatusServiceUnavailable, "not up to date yet")
+		n.advance(oneDay)
 
-		n.isBehind.Store(false)
-		n.call("PUT", "", `{"retention_days":30}`).is(http.StatusOK)
+		n.catalogStale.Store(false)
+		n.call("PUT", "", `{"retention_days":30}`).wantStatus(http.StatusOK)
 		n.expectExported("m1", "m2")
 	})
 }
 
-func TestTheLeaderFlushesEachHourAndMergesAndExpiresEachDay(t *testing.T) {
+func TestLeaderFlushesEachHourAndMergesAndExpiresEachDay(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.call("PUT", "", `{"retention_days":2}`).has("warnings.#", "1")
+		n.call("PUT", "", `{"retention_days":2}`).wantJSON("warnings.#", "1")
 		for range 3 {
 			n.send(n.event("A", "ann", ago(0)))
-			n.pass(time.Hour + time.Minute)
+			n.advance(time.Hour + time.Minute)
 		}
 
-		before := n.call("POST", "/export", "{}").has("files.#", "4")
-		n.pass(oneDay - 3*time.Hour)
+		before := n.call("POST", "/export", "{}").wantJSON("files.#", "4")
+		n.advance(oneDay - 3*time.Hour)
 		if events, files := n.exported(); len(events) != 3 || files != 1 {
 			t.Errorf("got %d events in %d files, want 3 in one", len(events), files)
 		}
 
-		n.fetch(before.get("files.1.url")).is(http.StatusForbidden)
-		n.pass(oneDay)
+		n.fetch(before.get("files.1.url")).wantStatus(http.StatusForbidden)
+		n.advance(oneDay)
 		n.expectTotals(2, 1)
 		n.expectExported("m2", "m3")
 
-		n.pass(3 * oneDay)
+		n.advance(3 * oneDay)
 		if rows := n.rows(); len(rows) != 2 {
 			t.Errorf("got the rows %q, want only the partition and the head of its pages", rows)
 		}
 	})
 }
 
-func TestWrongClocksMakeFewFiles(t *testing.T) {
+func TestScatteredTimestampsCreateBoundedNumberOfFiles(t *testing.T) {
 	withNode(t, func(n *node) {
 		var events []string
 		for i := range 200 {
@@ -233,8 +233,8 @@ func TestWrongClocksMakeFewFiles(t *testing.T) {
 			t.Errorf("got %d files for events of 700 hours and 230 months, want at most 60", files)
 		}
 
-		n.call("PUT", "", `{"retention_days":1}`).is(http.StatusOK)
-		n.call("GET", "/stream", "").has(`events.#(time<"2026-12-31")#`, "[]")
+		n.call("PUT", "", `{"retention_days":1}`).wantStatus(http.StatusOK)
+		n.call("GET", "/stream", "").wantJSON(`events.#(time<"2026-12-31")#`, "[]")
 	})
 }
 
@@ -249,43 +249,43 @@ func TestAFullPartitionIsFlushedAtOnceAndWaitsForAFailingBucket(t *testing.T) {
 			n.send(events...)
 		}
 
-		n.pass(time.Second)
+		n.advance(time.Second)
 		n.expectTotals(1200, 1)
 		n.bucketFails.Store(false)
 
-		n.pass(11 * time.Minute)
+		n.advance(11 * time.Minute)
 		if left := n.call("GET", "/stream", "").get("events.0.message_id"); len(left) != len("m1100") {
 			t.Errorf("the stream begins with %s, want an event after the first 32 MiB", left)
 		}
 
 		n.expectTotals(1200, 1)
-		export := n.call("POST", "/export", "{}").has("files.#", "3")
+		export := n.call("POST", "/export", "{}").wantJSON("files.#", "3")
 		if got := export.get("files.1.bucket_url"); !strings.HasPrefix(got, "s3://bytes/prefix/activity/") {
 			t.Errorf("got the bucket_url %q, want one below the prefix", got)
 		}
 	})
 }
 
-func TestTheURLsOfAnExportSupportRangesAndCannotBeChanged(t *testing.T) {
+func TestExportURLsSupportRangesAndRejectTampering(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.send(n.event("A", "ann", ago(0)), n.event("A", "ann", ago(oneDay)))
-		export := n.call("POST", "/export", fmt.Sprintf(`{"from":%q}`, ago(time.Hour))).has("files.#.events", "[0,1]", "files.0.name", "identities.parquet")
+		export := n.call("POST", "/export", fmt.Sprintf(`{"from":%q}`, ago(time.Hour))).wantJSON("files.#.events", "[0,1]", "files.0.name", "identities.parquet")
 
 		link := export.get("files.1.url")
-		if got := n.fetch(link, "Range", "bytes=-4").is(http.StatusPartialContent).Body.String(); got != "PAR1" {
+		if got := n.fetch(link, "Range", "bytes=-4").wantStatus(http.StatusPartialContent).Body.String(); got != "PAR1" {
 			t.Errorf("got the end %q, want PAR1", got)
 		}
 
-		n.do(n.Server.Routes, "HEAD", link, "").is(http.StatusOK, "Content-Length", export.get("files.1.bytes"))
-		n.do(n.Server.HTTP, "PUT", "/api/v1/activity/other", "{}").is(http.StatusOK)
-		n.fetch(strings.Replace(link, "/p/", "/other/", 1)).is(http.StatusForbidden)
-		n.fetch(strings.Replace(link, "hft_", "hft_A", 1)).is(http.StatusForbidden)
+		n.do(n.Server.Routes, "HEAD", link, "").wantStatus(http.StatusOK, "Content-Length", export.get("files.1.bytes"))
+		n.do(n.Server.HTTP, "PUT", "/api/v1/activity/other", "{}").wantStatus(http.StatusOK)
+		n.fetch(strings.Replace(link, "/p/", "/other/", 1)).wantStatus(http.StatusForbidden)
+		n.fetch(strings.Replace(link, "hft_", "hft_A", 1)).wantStatus(http.StatusForbidden)
 	})
 }
 
-func TestTheStreamHasEachEventInOrderUntilItsCursorIsTooOld(t *testing.T) {
+func TestStreamReturnsEventsInOrderUntilCursorExpires(t *testing.T) {
 	withNode(t, func(n *node) {
-		start := n.call("GET", "/stream", "").has("events", "[]").get("cursor")
+		start := n.call("GET", "/stream", "").wantJSON("events", "[]").get("cursor")
 		const count = 90
 		for i := range count {
 			n.send(n.event("A", fmt.Sprint("u", i), ago(0), fmt.Sprintf(`"text":%q`, strings.Repeat("x", 30_000))))
@@ -294,51 +294,51 @@ func TestTheStreamHasEachEventInOrderUntilItsCursorIsTooOld(t *testing.T) {
 		cursor := start
 		next := 1
 		for calls := 0; next <= count && calls < count; calls++ {
-			a := n.call("GET", "/stream?cursor="+cursor, "")
-			for id := range strings.SplitSeq(strings.Trim(a.get("events.#.message_id"), "[]"), ",") {
+			resp := n.call("GET", "/stream?cursor="+cursor, "")
+			for id := range strings.SplitSeq(strings.Trim(resp.get("events.#.message_id"), "[]"), ",") {
 				if id != fmt.Sprintf(`"m%d"`, next) {
 					t.Fatalf("got the event %s, want number %d", id, next)
 				}
 				next++
 			}
-			cursor = a.get("cursor")
+			cursor = resp.get("cursor")
 		}
 		late := n.event("Late", "ann", ago(0))
 		began := time.Now()
 		time.AfterFunc(5*time.Second, func() { n.send(late) })
-		cursor = n.call("GET", "/stream?wait_seconds=30&cursor="+cursor, "").has("events.#.event", `["Late"]`).get("cursor")
+		cursor = n.call("GET", "/stream?wait_seconds=30&cursor="+cursor, "").wantJSON("events.#.event", `["Late"]`).get("cursor")
 		if waited := time.Since(began); waited > 6*time.Second {
 			t.Errorf("the call has waited for %v, want it to end with the event", waited)
 		}
-		n.call("GET", "/stream?cursor=now", "").has("events", "[]")
-		n.call("GET", "/stream?cursor=wrong", "").is(http.StatusBadRequest)
+		n.call("GET", "/stream?cursor=now", "").wantJSON("events", "[]")
+		n.call("GET", "/stream?cursor=wrong", "").wantStatus(http.StatusBadRequest)
 
-		n.call("POST", "/export", "{}").is(http.StatusOK)
-		n.pass(9 * time.Minute)
-		n.call("GET", "/stream?cursor="+start, "").has("events.0.message_id", "m1")
-		n.pass(2 * time.Minute)
-		n.call("GET", "/stream?cursor="+start, "").says(http.StatusGone, "too old")
-		n.call("GET", "/stream?cursor="+cursor, "").has("events", "[]")
+		n.call("POST", "/export", "{}").wantStatus(http.StatusOK)
+		n.advance(9 * time.Minute)
+		n.call("GET", "/stream?cursor="+start, "").wantJSON("events.0.message_id", "m1")
+		n.advance(2 * time.Minute)
+		n.call("GET", "/stream?cursor="+start, "").wantBody(http.StatusGone, "too old")
+		n.call("GET", "/stream?cursor="+cursor, "").wantJSON("events", "[]")
 	})
 }
 
-func TestADeletedProjectLeavesNothingToItsSuccessor(t *testing.T) {
+func TestRecreatedProjectInheritsNoData(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.post("batch", batchOf(n.event("identify", "ann/d", ago(0)), n.event("A", "bob", ago(0)), "{}")).is(http.StatusOK)
-		n.call("DELETE", "/people/bob", "").is(http.StatusOK)
+		n.post("batch", batchOf(n.event("identify", "ann/d", ago(0)), n.event("A", "bob", ago(0)), "{}")).wantStatus(http.StatusOK)
+		n.call("DELETE", "/people/bob", "").wantStatus(http.StatusOK)
 		link := n.call("POST", "/export", "{}").get("files.1.url")
 		cursor := n.call("GET", "/stream", "").get("cursor")
 		n.Shards[1].FailNext(servetest.Lost)
-		n.call("DELETE", "", "").says(http.StatusServiceUnavailable, "delete it again")
-		n.ask("trend", "").says(http.StatusNotFound, "delete it again")
-		n.call("PUT", "", "{}").is(http.StatusConflict)
-		n.post("batch", batchOf()).is(http.StatusUnauthorized)
-		n.call("DELETE", "", "").is(http.StatusOK)
+		n.call("DELETE", "", "").wantBody(http.StatusServiceUnavailable, "delete it again")
+		n.runQuery("trend", "").wantBody(http.StatusNotFound, "delete it again")
+		n.call("PUT", "", "{}").wantStatus(http.StatusConflict)
+		n.post("batch", batchOf()).wantStatus(http.StatusUnauthorized)
+		n.call("DELETE", "", "").wantStatus(http.StatusOK)
 
-		n.call("PUT", "", "{}").is(http.StatusOK)
+		n.call("PUT", "", "{}").wantStatus(http.StatusOK)
 		n.expectTotals(0, 0)
-		n.fetch(link).is(http.StatusForbidden)
-		n.call("GET", "/stream?cursor="+cursor, "").is(http.StatusGone)
+		n.fetch(link).wantStatus(http.StatusForbidden)
+		n.call("GET", "/stream?cursor="+cursor, "").wantStatus(http.StatusGone)
 		for _, days := range []fsm.Time{1, 2, 3} {
 			for _, shard := range n.Shards {
 				shard.SweepUntil(servetest.Now() + days*fsm.Time(oneDay.Milliseconds()))
@@ -350,7 +350,7 @@ func TestADeletedProjectLeavesNothingToItsSuccessor(t *testing.T) {
 	})
 }
 
-func TestEventsThatDoNotCompressAreFlushedToFilesThatFitIntoABlob(t *testing.T) {
+func TestIncompressibleEventsAreSplitAtMaxBlobSize(t *testing.T) {
 	testenv.Slow(t)
 	withNode(t, func(n *node) {
 		// Random code points of all lengths use nearly all values of a byte, so they hardly compress.
@@ -376,7 +376,7 @@ func TestEventsThatDoNotCompressAreFlushedToFilesThatFitIntoABlob(t *testing.T) 
 		}
 
 		total := 0
-		for _, file := range gjson.Parse(n.call("POST", "/export", "{}").is(http.StatusOK).get("files")).Array() {
+		for _, file := range gjson.Parse(n.call("POST", "/export", "{}").wantStatus(http.StatusOK).get("files")).Array() {
 			total += int(file.Get("bytes").Int())
 			if size := file.Get("bytes").Int(); size > blobs.MaxSize {
 				t.Errorf("a file has %d bytes, want at most %d", size, blobs.MaxSize)

@@ -31,20 +31,22 @@ import (
 
 const oneDay = 24 * time.Hour
 
-// node is a cluster in memory and in virtual time, with the project "p". Its clock begins at noon on 1 January 2027.
+// node is an in-memory cluster with the project "p", running in synctest's virtual time. Its clock starts at noon UTC on 1 January
+// 2027.
 type node struct {
 	*servetest.Cluster
 	t           *testing.T
-	key         string
+	writeKey    string
 	objects     *s3mem.Backend
 	bucketFails atomic.Bool
-	// isBehind keeps the node from finding out whether its copy of the catalog is current.
-	isBehind atomic.Bool
-	sent     int
+	// catalogStale prevents the node from confirming that its catalog replica is current.
+	catalogStale  atomic.Bool
+	lastMessageID int
 }
 
 func withNode(t *testing.T, test func(n *node)) { run(t, false, test) }
 
+// inBothStores runs test twice: with files stored in the cluster, and with files stored in a fake S3 bucket.
 func inBothStores(t *testing.T, test func(n *node)) {
 	t.Run("cluster", func(t *testing.T) { run(t, false, test) })
 	t.Run("bucket", func(t *testing.T) { run(t, true, test) })
@@ -57,7 +59,7 @@ func run(t *testing.T, inBucket bool, test func(n *node)) {
 	}
 
 	synctest.Test(t, func(t *testing.T) {
-		time.Sleep(time.Until(at("2027-01-01T12:00:00Z")))
+		time.Sleep(time.Until(mustParseTime("2027-01-01T12:00:00Z")))
 		n, flags, bucket := &node{t: t}, blobs.Defaults(), memnet.Listen(1<<20)
 		if inBucket {
 			flags.Bucket = "s3://bytes/prefix?region=here&endpoint=http://bucket.example:9000"
@@ -66,7 +68,7 @@ func run(t *testing.T, inBucket bool, test func(n *node)) {
 
 		typ := Type
 		typ.Open = func(env serve.Env) (*serve.Service, error) {
-			env.Node = lagging{env.Node, &n.isBehind}
+			env.Node = staleCatalogNode{env.Node, &n.catalogStale}
 			env.Options = []serve.Options{flags}
 			env.Dial = func(ctx context.Context, _, _ string) (net.Conn, error) { return bucket.DialContext(ctx) }
 			return open(env)
@@ -75,25 +77,25 @@ func run(t *testing.T, inBucket bool, test func(n *node)) {
 		n.Cluster = servetest.New(t, nil, typ)
 		defer n.Close()
 
-		n.key = n.call("PUT", "", `{}`).get("write_key")
+		n.writeKey = n.call("PUT", "", `{}`).get("write_key")
 		test(n)
 		n.rows()
 	})
 }
 
-// lagging implements node.isBehind.
-type lagging struct {
+// staleCatalogNode wraps a node so that catalog queries block while catalogStale is set.
+type staleCatalogNode struct {
 	serve.Node
-	isBehind *atomic.Bool
+	catalogStale *atomic.Bool
 }
 
-func (l lagging) Replica(group uint32) (serve.Replica, bool) {
+func (l staleCatalogNode) Replica(group uint32) (serve.Replica, bool) {
 	r, here := l.Node.Replica(group)
-	return r, here || (group == serve.CatalogGroup && l.isBehind.Load())
+	return r, here || (group == serve.CatalogGroup && l.catalogStale.Load())
 }
 
-func (l lagging) Query(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
-	if group == serve.CatalogGroup && l.isBehind.Load() {
+func (l staleCatalogNode) Query(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+	if group == serve.CatalogGroup && l.catalogStale.Load() {
 		<-ctx.Done()
 		return nil, fsm.Applied{}, ctx.Err()
 	}
@@ -117,7 +119,7 @@ func (n *node) serveBucket(l net.Listener) (stop func()) {
 	return func() { _ = server.Close() }
 }
 
-func at(text string) time.Time {
+func mustParseTime(text string) time.Time {
 	t, err := time.Parse(time.RFC3339, text)
 	if err != nil {
 		panic(err)
@@ -125,7 +127,7 @@ func at(text string) time.Time {
 	return t
 }
 
-// ago returns a timestamp.
+// ago returns the time d before now in RFC 3339 format.
 func ago(d time.Duration) string { return time.Now().Add(-d).UTC().Format(time.RFC3339Nano) }
 
 func (n *node) must(err error) {
@@ -135,8 +137,8 @@ func (n *node) must(err error) {
 	}
 }
 
-// pass lets time pass, sweeps the shards, and waits until the node is idle.
-func (n *node) pass(d time.Duration) {
+// advance moves virtual time forward by d, runs the expiry sweep on every shard and waits until the node is idle.
+func (n *node) advance(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()
 	for _, shard := range n.Shards {
@@ -174,42 +176,43 @@ type response struct {
 	what string
 }
 
-// do sends a request. header has names and values in turn.
+// do sends an HTTP request to handler. header holds alternating names and values.
 func (n *node) do(handler http.Handler, method, target, body string, header ...string) response {
-	q := httptest.NewRequestWithContext(n.t.Context(), method, target, strings.NewReader(body))
+	req := httptest.NewRequestWithContext(n.t.Context(), method, target, strings.NewReader(body))
 	for pair := range slices.Chunk(header, 2) {
-		q.Header.Set(pair[0], pair[1])
+		req.Header.Set(pair[0], pair[1])
 	}
 
 	w := httptest.NewRecorder()
-	handler.ServeHTTP(w, q)
+	handler.ServeHTTP(w, req)
 	return response{w, n.t, fmt.Sprintf("%s %s %.200s", method, target, body)}
 }
 
-// call calls the API of the project.
+// call sends a request to a path under the REST API of project "p".
 func (n *node) call(method, path, body string, header ...string) response {
 	return n.do(n.Server.HTTP, method, "/api/v1/activity/p"+path, body, header...)
 }
 
-// post sends a body with the write key to the listener --public.
+// post sends body to a Segment-compatible endpoint on the public listener, authenticated with the write key.
 func (n *node) post(call, body string, header ...string) response {
-	q := http.Request{Header: make(http.Header)}
-	q.SetBasicAuth(n.key, "")
-	return n.do(n.Server.Routes, "POST", "/v1/"+call, body, append([]string{"Authorization", q.Header.Get("Authorization")}, header...)...)
+	req := http.Request{Header: make(http.Header)}
+	req.SetBasicAuth(n.writeKey, "")
+	return n.do(n.Server.Routes, "POST", "/v1/"+call, body, append([]string{"Authorization", req.Header.Get("Authorization")}, header...)...)
 }
 
 func batchOf(events ...string) string { return `{"batch":[` + strings.Join(events, ",") + `]}` }
 
 func (n *node) send(events ...string) {
 	n.t.Helper()
-	n.post("batch", batchOf(events...)).is(http.StatusOK, "Holdfast-Rejected", "")
+	n.post("batch", batchOf(events...)).wantStatus(http.StatusOK, "Holdfast-Rejected", "")
 }
 
-// event returns an event with a new message id. A name that begins with a slash is a page view. sender is USER, /DEVICE or USER/DEVICE.
+// event returns a JSON event with the next message ID (m1, m2, ...). A name that starts with a slash makes a page view. sender has
+// the form USER, /DEVICE or USER/DEVICE.
 func (n *node) event(name, sender, timestamp string, properties ...string) string {
-	n.sent++
+	n.lastMessageID++
 	user, device, _ := strings.Cut(sender, "/")
-	e := map[string]any{"type": "track", "event": name, "userId": user, "anonymousId": device, "timestamp": timestamp, "messageId": fmt.Sprint("m", n.sent)}
+	e := map[string]any{"type": "track", "event": name, "userId": user, "anonymousId": device, "timestamp": timestamp, "messageId": fmt.Sprint("m", n.lastMessageID)}
 
 	switch {
 	case name == "identify":
@@ -224,24 +227,25 @@ func (n *node) event(name, sender, timestamp string, properties ...string) strin
 	return string(text)
 }
 
-func (n *node) ask(kind, fields string) response {
+// runQuery runs a query of the given kind. fields holds extra JSON fields, without braces.
+func (n *node) runQuery(kind, fields string) response {
 	return n.call("POST", "/query", strings.Replace(fmt.Sprintf(`{"kind":%q,%s}`, kind, fields), ",}", "}", 1))
 }
 
 func (n *node) expectTotals(events, people int) {
 	n.t.Helper()
 	if events == 0 {
-		n.ask("trend", "").has("rows.#", "0")
+		n.runQuery("trend", "").wantJSON("rows.#", "0")
 		return
 	}
-	n.ask("trend", "").has("rows.0.events", fmt.Sprint(events), "rows.0.people", fmt.Sprint(people))
+	n.runQuery("trend", "").wantJSON("rows.0.events", fmt.Sprint(events), "rows.0.people", fmt.Sprint(people))
 }
 
-// beforeAndAfterFlush checks the same before and after a flush to Parquet.
+// beforeAndAfterFlush runs check, flushes all events to Parquet, and runs check again.
 func (n *node) beforeAndAfterFlush(check func()) {
 	n.t.Helper()
 	check()
-	n.call("POST", "/export", "{}").is(http.StatusOK)
+	n.call("POST", "/export", "{}").wantStatus(http.StatusOK)
 	check()
 }
 
@@ -251,11 +255,12 @@ func (n *node) fetch(link string, header ...string) response {
 	return n.do(n.Server.Routes, "GET", u.EscapedPath(), "", header...)
 }
 
-// exported returns the events in the files of an export, and the number of these files.
+// exported runs an export and returns the events in its files and the number of event files. It skips the first file, which holds
+// identities.
 func (n *node) exported() (events []event.Event, files int) {
 	n.t.Helper()
 	for _, f := range gjson.Parse(n.call("POST", "/export", "{}").get("files")).Array()[1:] {
-		data := n.fetch(f.Get("url").Str).is(http.StatusOK).Body.Bytes()
+		data := n.fetch(f.Get("url").Str).wantStatus(http.StatusOK).Body.Bytes()
 		file, err := columnar.Open(bytes.NewReader(data), int64(len(data)))
 		n.must(err)
 
@@ -283,46 +288,46 @@ func (n *node) expectExported(messageIDs ...string) {
 	}
 }
 
-// is checks the status, and pairs of a header and its value.
-func (a response) is(status int, header ...string) response {
-	a.t.Helper()
-	if a.Code != status {
-		a.t.Fatalf("%s: got status %d, want %d: %.300s", a.what, a.Code, status, a.Body)
+// wantStatus checks the status code and headers. header holds alternating names and expected values.
+func (resp response) wantStatus(status int, header ...string) response {
+	resp.t.Helper()
+	if resp.Code != status {
+		resp.t.Fatalf("%s: got status %d, want %d: %.300s", resp.what, resp.Code, status, resp.Body)
 	}
 
 	for pair := range slices.Chunk(header, 2) {
-		if got := a.Header().Get(pair[0]); got != pair[1] {
-			a.t.Errorf("%s: got %s %q, want %q", a.what, pair[0], got, pair[1])
+		if got := resp.Header().Get(pair[0]); got != pair[1] {
+			resp.t.Errorf("%s: got %s %q, want %q", resp.what, pair[0], got, pair[1])
 		}
 	}
-	return a
+	return resp
 }
 
-// get returns a value of a successful response, by a path of package gjson. Lists and objects have no spaces.
-func (a response) get(path string) string {
-	a.t.Helper()
-	value := gjson.GetBytes(a.is(http.StatusOK).Body.Bytes(), path)
+// get checks for status 200 and returns the value at a gjson path. Arrays and objects are returned as compact JSON.
+func (resp response) get(path string) string {
+	resp.t.Helper()
+	value := gjson.GetBytes(resp.wantStatus(http.StatusOK).Body.Bytes(), path)
 	if value.Type == gjson.JSON {
 		return value.Get("@ugly").Raw
 	}
 	return value.String()
 }
 
-// has checks pairs of a path and its value.
-func (a response) has(pairs ...string) response {
-	a.t.Helper()
+// wantJSON checks for status 200 and compares JSON fields. pairs holds alternating gjson paths and expected values.
+func (resp response) wantJSON(pairs ...string) response {
+	resp.t.Helper()
 	for pair := range slices.Chunk(pairs, 2) {
-		if got := a.get(pair[0]); got != pair[1] {
-			a.t.Errorf("%s: got %s %s, want %s", a.what, pair[0], got, pair[1])
+		if got := resp.get(pair[0]); got != pair[1] {
+			resp.t.Errorf("%s: got %s %s, want %s", resp.what, pair[0], got, pair[1])
 		}
 	}
-	return a
+	return resp
 }
 
-// says checks the status of an error, and a part of its text.
-func (a response) says(status int, part string) {
-	a.t.Helper()
-	if !strings.Contains(a.is(status).Body.String(), part) {
-		a.t.Errorf("%s: got %.300s, want %q in it", a.what, a.Body, part)
+// wantBody checks the status code and that the body contains part.
+func (resp response) wantBody(status int, part string) {
+	resp.t.Helper()
+	if !strings.Contains(resp.wantStatus(status).Body.String(), part) {
+		resp.t.Errorf("%s: got %.300s, want %q in it", resp.what, resp.Body, part)
 	}
 }

@@ -33,12 +33,12 @@ func TestTheAccessLogGivesTheSameResultsInAnyOrder(t *testing.T) {
 			reorder(lines)
 
 			withNode(t, func(n *node) {
-				n.call("PUT", "", `{"retention_days":0}`).is(http.StatusOK)
+				n.call("PUT", "", `{"retention_days":0}`).wantStatus(http.StatusOK)
 				for _, before := range []int{0, 2500, 5000, 7500, 2500} {
 					body, err := json.Marshal(map[string]any{"format": "access-log", "lines": lines[before:][:2500], "lines_before": before})
 					n.must(err)
-					if n.call("POST", "/import", string(body)).has("stored", "2500"); before == 2500 {
-						n.call("POST", "/export", "{}").is(http.StatusOK)
+					if n.call("POST", "/import", string(body)).wantJSON("stored", "2500"); before == 2500 {
+						n.call("POST", "/export", "{}").wantStatus(http.StatusOK)
 					}
 				}
 
@@ -47,26 +47,26 @@ func TestTheAccessLogGivesTheSameResultsInAnyOrder(t *testing.T) {
 				}
 
 				const funnel = `"include_bots":true,"window_seconds":86400,"steps":[%s]`
-				n.ask("trend", `"include_bots":true`).has("rows.0.events", "10000", "rows.0.people", "1862", "rows.0.sessions", "3224")
-				n.ask("funnel", fmt.Sprintf(funnel, on("eq", "/projects/xdotool/")+","+on("eq", "/projects/xdotool/xdotool.xhtml"))).has("rows.0.people", "[191,35]")
-				n.ask("funnel", fmt.Sprintf(funnel, on("eq", "/")+","+on("prefix", "/blog")+","+on("prefix", "/projects"))).has("rows.0.people", "[223,28,7]")
+				n.runQuery("trend", `"include_bots":true`).wantJSON("rows.0.events", "10000", "rows.0.people", "1862", "rows.0.sessions", "3224")
+				n.runQuery("funnel", fmt.Sprintf(funnel, on("eq", "/projects/xdotool/")+","+on("eq", "/projects/xdotool/xdotool.xhtml"))).wantJSON("rows.0.people", "[191,35]")
+				n.runQuery("funnel", fmt.Sprintf(funnel, on("eq", "/")+","+on("prefix", "/blog")+","+on("prefix", "/projects"))).wantJSON("rows.0.people", "[223,28,7]")
 			})
 		})
 	}
 }
 
-func TestTwoEventsOfOneInstantServeTwoSteps(t *testing.T) {
+func TestFunnelCountsSimultaneousEventsAsSeparateSteps(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.send(n.event("Signed Up", "ann", "2026-12-31T13:01:00Z"), n.event("Viewed", "ann", "2026-12-31T13:10:00Z"), n.event("Viewed", "ann", "2026-12-31T13:10:00Z"))
 		const steps = `"steps":[{"event":"Signed Up"},{"event":"Viewed"},{"event":"Viewed"},{"event":"Viewed"}]`
 		n.beforeAndAfterFlush(func() {
-			n.ask("funnel", steps).has("rows.0.people", "[1,1,1,0]")
-			n.ask("funnel", steps+`,"window_seconds":539`).has("rows.0.people", "[1,0,0,0]")
+			n.runQuery("funnel", steps).wantJSON("rows.0.people", "[1,1,1,0]")
+			n.runQuery("funnel", steps+`,"window_seconds":539`).wantJSON("rows.0.people", "[1,0,0,0]")
 		})
 	})
 }
 
-func TestAnonymousEventsBelongToTheFirstUserInAnyOrderOfArrival(t *testing.T) {
+func TestAnonymousEventsBelongToFirstUserInAnyOrderOfArrival(t *testing.T) {
 	for seed := range uint64(8) {
 		withNode(t, func(n *node) {
 			events := []string{
@@ -79,42 +79,42 @@ func TestAnonymousEventsBelongToTheFirstUserInAnyOrderOfArrival(t *testing.T) {
 			}
 
 			n.beforeAndAfterFlush(func() {
-				n.call("GET", "/people/U1", "").has("events.#.path", `["/a","/b","/c",""]`, "anonymous_ids", `["d"]`)
-				n.call("GET", "/people/d", "").has("id", "U1", "events.#", "4")
-				n.call("GET", "/people/U2", "").has("events.#.path", `["","/d"]`, "anonymous_ids", `[]`)
-				n.ask("trend", `"event":"page"`).has("rows.0.events", "4", "rows.0.people", "2", "rows.0.sessions", "1")
+				n.call("GET", "/people/U1", "").wantJSON("events.#.path", `["/a","/b","/c",""]`, "anonymous_ids", `["d"]`)
+				n.call("GET", "/people/d", "").wantJSON("id", "U1", "events.#", "4")
+				n.call("GET", "/people/U2", "").wantJSON("events.#.path", `["","/d"]`, "anonymous_ids", `[]`)
+				n.runQuery("trend", `"event":"page"`).wantJSON("rows.0.events", "4", "rows.0.people", "2", "rows.0.sessions", "1")
 			})
 		})
 	}
 }
 
-func TestOnlyAPauseEndsASession(t *testing.T) {
+func TestSessionEndsOnlyAfterInactivity(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.send(n.event("/", "/d", "2026-01-31T23:50:00Z"), n.event("/", "/d", "2026-02-01T00:10:00Z"))
-		n.beforeAndAfterFlush(func() { n.ask("trend", "").has("rows.0.people", "1", "rows.0.sessions", "1") })
+		n.beforeAndAfterFlush(func() { n.runQuery("trend", "").wantJSON("rows.0.people", "1", "rows.0.sessions", "1") })
 
 		// An event that the trend does not count bridges the first pause.
 		n.send(n.event("Other", "/d", "2026-02-01T00:40:00Z"), n.event("/", "/d", "2026-02-01T01:10:00Z"), n.event("/", "/d", "2026-02-01T01:40:00.001Z"))
-		n.ask("trend", `"event":"page"`).has("rows.0.sessions", "2")
-		n.call("GET", "/people/d", "").has("events.#.session", "[1,1,1,1,2]")
+		n.runQuery("trend", `"event":"page"`).wantJSON("rows.0.sessions", "2")
+		n.call("GET", "/people/d", "").wantJSON("events.#.session", "[1,1,1,1,2]")
 
 		token := n.call("GET", "/people/d?page_size=3", "").get("next_page_token")
 		n.send(n.event("/", "/d", "2026-01-31T23:45:00Z"))
-		n.call("GET", "/people/d?page_token="+token, "").has("events.#.session", "[1,2]", "next_page_token", "")
+		n.call("GET", "/people/d?page_token="+token, "").wantJSON("events.#.session", "[1,2]", "next_page_token", "")
 	})
 }
 
-func TestIntervalsFollowTheClocksOfTheZone(t *testing.T) {
+func TestTrendIntervalsFollowTimeZoneAndDST(t *testing.T) {
 	withNode(t, func(n *node) {
 		for _, timestamp := range []string{"2026-09-06T12:00:00Z", "2026-10-24T22:00:00Z", "2026-10-25T00:30:00Z", "2026-10-25T01:30:00Z", "2026-10-25T22:59:59Z"} {
 			n.send(n.event("A", "ann", timestamp))
 		}
 
 		const october = `"from":"2026-10-24T22:00:00Z","to":"2026-10-25T22:59:59Z",`
-		n.ask("trend", `"interval":"day","zone":"Europe/Berlin"`).has("rows.#.time", `["2026-09-05T22:00:00Z","2026-10-24T22:00:00Z"]`, "rows.#.events", "[1,4]")
-		n.ask("trend", october+`"interval":"hour","zone":"Europe/Berlin"`).has("rows.#.events", "[1,1,1]")
-		n.ask("trend", october+`"interval":"hour","zone":"Asia/Kolkata"`).has("rows.0.time", "2026-10-24T21:30:00Z")
-		n.ask("trend", `"interval":"day","zone":"America/Santiago"`).has("rows.0.time", "2026-09-06T04:00:00Z") // that day has no midnight
+		n.runQuery("trend", `"interval":"day","zone":"Europe/Berlin"`).wantJSON("rows.#.time", `["2026-09-05T22:00:00Z","2026-10-24T22:00:00Z"]`, "rows.#.events", "[1,4]")
+		n.runQuery("trend", october+`"interval":"hour","zone":"Europe/Berlin"`).wantJSON("rows.#.events", "[1,1,1]")
+		n.runQuery("trend", october+`"interval":"hour","zone":"Asia/Kolkata"`).wantJSON("rows.0.time", "2026-10-24T21:30:00Z")
+		n.runQuery("trend", `"interval":"day","zone":"America/Santiago"`).wantJSON("rows.0.time", "2026-09-06T04:00:00Z") // that day has no midnight
 	})
 }
 
@@ -133,11 +133,11 @@ func TestFiltersGroupsAndSums(t *testing.T) {
 				`"properties.gift","value":true`: "1", `"properties.cart.size","value":2`: "1", `"properties.id","value":"9007199254740993"`: "1",
 				`"user_id","op":"prefix","value":"b"`: "2", `"time","op":"lt","value":"2027-01-01T11:59:58Z"`: "1",
 			} {
-				n.ask("trend", `"filters":[{"field":`+filter+`}]`).has("rows.0.events", want)
+				n.runQuery("trend", `"filters":[{"field":`+filter+`}]`).wantJSON("rows.0.events", want)
 			}
 
-			n.ask("trend", `"group_by":"properties.plan","sum":"total"`).has("rows.#.group", `["","free","pro"]`, "rows.#.sum", "[100,10,9.5]")
-			n.ask("schema", "").has(`rows.#(property=="total").types`, `["number","string"]`, `rows.#(property=="cart").last_seen`, "2027-01-01T11:59:57Z")
+			n.runQuery("trend", `"group_by":"properties.plan","sum":"total"`).wantJSON("rows.#.group", `["","free","pro"]`, "rows.#.sum", "[100,10,9.5]")
+			n.runQuery("schema", "").wantJSON(`rows.#(property=="total").types`, `["number","string"]`, `rows.#(property=="cart").last_seen`, "2027-01-01T11:59:57Z")
 		})
 	})
 }
@@ -150,15 +150,15 @@ func TestInvalidActivityQueriesAreRejected(t *testing.T) {
 			{"trend", `"filters":[{"field":"path"}]`, "needs a value"}, {"trend", `"filters":[{"field":"time","value":"now"}]`, "with a time"},
 			{"trend", `"from":"2027-01-01T00:00:00Z","to":"2027-01-01T00:00:00Z"`, "before to"}, {"experiment", `"experiment_id":"x"`, "control and goal"},
 		} {
-			n.ask(c[0], c[1]).says(http.StatusBadRequest, c[2])
+			n.runQuery(c[0], c[1]).wantBody(http.StatusBadRequest, c[2])
 		}
 
 		n.send(slices.Repeat([]string{`{"type":"page","userId":"ann"}`}, 20_001)...)
-		n.ask("trend", `"group_by":"message_id"`).says(http.StatusBadRequest, "activity export")
+		n.runQuery("trend", `"group_by":"message_id"`).wantBody(http.StatusBadRequest, "activity export")
 	})
 }
 
-func TestPathsFollowTheFirstStartOfEachSession(t *testing.T) {
+func TestPathsBeginAtFirstStartEventOfEachSession(t *testing.T) {
 	withNode(t, func(n *node) {
 		walk := func(who string, minutesAgo time.Duration, names ...string) {
 			for i, name := range names {
@@ -173,13 +173,13 @@ func TestPathsFollowTheFirstStartOfEachSession(t *testing.T) {
 		walk("cat", 100, "Signed Up")
 
 		n.beforeAndAfterFlush(func() {
-			n.ask("paths", `"start":{"filters":[{"field":"path","value":"/pricing"}]},"depth":2`).
-				has("rows.#.path", `[["/pricing","Signed Up","/app"],["/pricing"]]`, "rows.#.people", "[2,1]")
+			n.runQuery("paths", `"start":{"filters":[{"field":"path","value":"/pricing"}]},"depth":2`).
+				wantJSON("rows.#.path", `[["/pricing","Signed Up","/app"],["/pricing"]]`, "rows.#.people", "[2,1]")
 		})
 	})
 }
 
-func TestAnExperimentCountsGoalsAfterThePersonsFirstView(t *testing.T) {
+func TestExperimentCountsGoalsAfterPersonsFirstView(t *testing.T) {
 	withNode(t, func(n *node) {
 		view := func(who, variant string, minutesAgo time.Duration) string {
 			return n.event("Experiment Viewed", who, ago(minutesAgo*time.Minute), `"experiment_id":"x"`, fmt.Sprintf(`"variation_name":%q`, variant))
@@ -197,14 +197,14 @@ func TestAnExperimentCountsGoalsAfterThePersonsFirstView(t *testing.T) {
 		}
 
 		n.send(append(events, view("u0", "new", 20))...)
-		const question = `"experiment_id":"x","control":"old","goal":{"event":"Paid"}`
+		const fields = `"experiment_id":"x","control":"old","goal":{"event":"Paid"}`
 
-		a := n.ask("experiment", question).has("variants.#.people", "[100,100]", "variants.#.rate", "[0.4,0.2]", "variants.#.verdict", `["higher",""]`, "crossovers", "1")
-		if p := a.get("variants.0.p_value"); !strings.HasPrefix(p, "0.002028") {
+		resp := n.runQuery("experiment", fields).wantJSON("variants.#.people", "[100,100]", "variants.#.rate", "[0.4,0.2]", "variants.#.verdict", `["higher",""]`, "crossovers", "1")
+		if p := resp.get("variants.0.p_value"); !strings.HasPrefix(p, "0.002028") {
 			t.Errorf("got the p-value %s, want 0.002028", p)
 		}
 
-		n.ask("experiment", question+`,"weights":{"old":9,"new":1}`).has("variants.0.verdict", "sample_ratio_mismatch")
+		n.runQuery("experiment", fields+`,"weights":{"old":9,"new":1}`).wantJSON("variants.0.verdict", "sample_ratio_mismatch")
 	})
 }
 

@@ -10,11 +10,11 @@ import (
 	"github.com/prometheus/prometheus/prompb"
 )
 
-// oddSeries returns two series of the histogram h and two of the gauge f, with three samples each. Only the first series of each
-// has odd values.
-func (n *node) oddSeries(threshold, value float64, schema int8, offset int32) (all []prompb.TimeSeries) {
+// fuzzedSeries returns two series of the histogram h and two of the gauge f, with three samples each, built from the fuzzer's
+// values. The second histogram series is always well formed.
+func (n *node) fuzzedSeries(threshold, value float64, schema int8, offset int32) (all []prompb.TimeSeries) {
 	for step := range 3 {
-		at := n.zero.Add(time.Duration(step) * scrapeEvery)
+		at := n.baseTime.Add(time.Duration(step) * scrapeInterval)
 
 		odd := &histogram.FloatHistogram{
 			Schema: int32(schema), ZeroThreshold: threshold, ZeroCount: 1, Count: value, Sum: value,
@@ -57,26 +57,26 @@ func FuzzQueriesOverOddSamplesStayWithinTheirLimits(f *testing.F) {
 	}
 
 	f.Fuzz(func(t *testing.T, expr string, threshold, value float64, schema int8, offset int32) {
-		// The node has virtual time, which stands still during a loop. So this timer is outside of it, and is long enough for
-		// a busy machine. A panic is the only way to end a goroutine that hangs.
+		// Virtual time does not advance during a busy loop, so the watchdog uses real time, with a margin for slow machines.
+		// It panics because a hung goroutine cannot be stopped otherwise.
 		watchdog := time.AfterFunc(2*time.Minute, func() { panic("the query does not end: " + expr) })
 		defer watchdog.Stop()
 
 		setup{memory: 256 << 20}.run(t, func(n *node) {
-			if got := n.send(n.oddSeries(threshold, value, schema, offset)...); got.Code != http.StatusBadRequest {
-				got.is(http.StatusNoContent)
+			if got := n.send(n.fuzzedSeries(threshold, value, schema, offset)...); got.Code != http.StatusBadRequest {
+				got.wantStatus(http.StatusNoContent)
 			}
 
 			n.beforeAndAfterCompaction(func() {
 				var got httpResponse
 				allocated := allocatedBy(func() {
-					got = n.form("/query_range", "query", expr, "start", n.time(0), "end", n.time(time.Minute), "step", "10s")
+					got = n.postForm("/query_range", "query", expr, "start", n.time(0), "end", n.time(time.Minute), "step", "10s")
 				})
 				if got.Code != http.StatusBadRequest && got.Code != http.StatusUnprocessableEntity {
-					got.is(http.StatusOK)
+					got.wantStatus(http.StatusOK)
 				}
 
-				// This includes garbage, so it is more than the memory of a query.
+				// The total includes garbage, so the bound is higher than the per-query memory limit.
 				const maxAllocated = 512 << 20
 				if allocated > maxAllocated {
 					t.Errorf("%q allocated %d MiB", expr, allocated>>20)

@@ -31,22 +31,22 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/query"
 )
 
-const oneDay, scrapeEvery = 24 * time.Hour, 15 * time.Second
+const oneDay, scrapeInterval = 24 * time.Hour, 15 * time.Second
 
-// node is a cluster in memory and in virtual time. Its clock begins at noon on 1 January 2027.
+// node is an in-memory cluster running in synctest's virtual time. Its clock starts at noon UTC on 1 January 2027.
 type node struct {
 	*servetest.Cluster
 	t       *testing.T
 	service *serve.Service
-	// zero is the time of the first value in a description of a series.
-	zero time.Time
-	// as is the caller, or nil for one who may do everything.
-	as      *access.Principal
-	objects *s3mem.Backend
-	// outside serves the requests to hosts other than the bucket.
-	outside atomic.Pointer[http.HandlerFunc]
-	// isBehind keeps the node from finding out whether its copy of the catalog is current.
-	isBehind atomic.Bool
+	// baseTime is the timestamp of the first sample in a series description. Query times are relative to it.
+	baseTime time.Time
+	// principal is the identity that requests use. Nil means unrestricted access.
+	principal *access.Principal
+	objects   *s3mem.Backend
+	// externalHandler serves outgoing requests to hosts other than the bucket.
+	externalHandler atomic.Pointer[http.HandlerFunc]
+	// catalogStale prevents the node from confirming that its catalog replica is current.
+	catalogStale atomic.Bool
 }
 
 func withNode(t *testing.T, test func(n *node)) { setup{}.run(t, test) }
@@ -68,12 +68,12 @@ func (s setup) run(t *testing.T, test func(n *node)) {
 
 	synctest.Test(t, func(t *testing.T) {
 		time.Sleep(time.Until(time.Date(2027, 1, 1, 12, 0, 0, 0, time.UTC)))
-		n, network := &node{t: t, zero: time.Now().Add(-time.Hour)}, memnet.Listen(1<<20)
-		defer n.serveOutside(network)()
+		n, network := &node{t: t, baseTime: time.Now().Add(-time.Hour)}, memnet.Listen(1<<20)
+		defer n.serveExternal(network)()
 
 		typ := Type
 		typ.Open = func(env serve.Env) (*serve.Service, error) {
-			env.Node = lagging{env.Node, &n.isBehind}
+			env.Node = staleCatalogNode{env.Node, &n.catalogStale}
 			env.Options = []serve.Options{flags}
 			env.Dial = func(ctx context.Context, _, _ string) (net.Conn, error) { return network.DialContext(ctx) }
 			env.Memory = s.memory
@@ -89,26 +89,27 @@ func (s setup) run(t *testing.T, test func(n *node)) {
 	})
 }
 
-// lagging implements node.isBehind.
-type lagging struct {
+// staleCatalogNode wraps a node so that catalog queries block while catalogStale is set.
+type staleCatalogNode struct {
 	serve.Node
-	isBehind *atomic.Bool
+	catalogStale *atomic.Bool
 }
 
-func (l lagging) Replica(group uint32) (serve.Replica, bool) {
+func (l staleCatalogNode) Replica(group uint32) (serve.Replica, bool) {
 	r, here := l.Node.Replica(group)
-	return r, here || (group == serve.CatalogGroup && l.isBehind.Load())
+	return r, here || (group == serve.CatalogGroup && l.catalogStale.Load())
 }
 
-func (l lagging) Query(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
-	if group == serve.CatalogGroup && l.isBehind.Load() {
+func (l staleCatalogNode) Query(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+	if group == serve.CatalogGroup && l.catalogStale.Load() {
 		<-ctx.Done()
 		return nil, fsm.Applied{}, ctx.Err()
 	}
 	return l.Node.Query(ctx, group, calls)
 }
 
-func (n *node) serveOutside(l net.Listener) (stop func()) {
+// serveExternal serves the node's outgoing HTTP requests: a fake S3 for the bucket's host, and externalHandler for all others.
+func (n *node) serveExternal(l net.Listener) (stop func()) {
 	n.objects = s3mem.New()
 	n.must(n.objects.CreateBucket("bytes"))
 
@@ -118,7 +119,7 @@ func (n *node) serveOutside(l net.Listener) (stop func()) {
 			s3.ServeHTTP(w, r)
 			return
 		}
-		(*n.outside.Load())(w, r)
+		(*n.externalHandler.Load())(w, r)
 	})}
 
 	go func() { _ = server.Serve(l) }()
@@ -132,8 +133,8 @@ func (n *node) must(err error) {
 	}
 }
 
-// pass lets time pass, sweeps the shards, and waits until the node is idle.
-func (n *node) pass(d time.Duration) {
+// advance moves virtual time forward by d, runs the expiry sweep on every shard and waits until the node is idle.
+func (n *node) advance(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()
 	for _, shard := range n.Shards {
@@ -171,24 +172,25 @@ type httpResponse struct {
 	what string
 }
 
-// call sends a request for a path below /api/v1. header has names and values in turn.
+// call sends an HTTP request to a path under /api/v1. header holds alternating names and values.
 func (n *node) call(method, path, body string, header ...string) httpResponse {
 	ctx := n.t.Context()
-	if n.as != nil {
-		ctx = access.With(ctx, n.as)
+	if n.principal != nil {
+		ctx = access.With(ctx, n.principal)
 	}
 
-	q := httptest.NewRequestWithContext(ctx, method, "/api/v1"+path, strings.NewReader(body))
+	req := httptest.NewRequestWithContext(ctx, method, "/api/v1"+path, strings.NewReader(body))
 	for pair := range slices.Chunk(header, 2) {
-		q.Header.Set(pair[0], pair[1])
+		req.Header.Set(pair[0], pair[1])
 	}
 
 	w := httptest.NewRecorder()
-	n.Server.HTTP.ServeHTTP(w, q)
+	n.Server.HTTP.ServeHTTP(w, req)
 	return httpResponse{w, n.t, fmt.Sprintf("%s %.200s %.200q", method, path, body)}
 }
 
-// series returns a series in the notation of Prometheus' tests, such as `a{x="1"} 1 _ 3+1x5 stale`, with a value every 15 seconds.
+// series parses a series in promtool test notation, such as `a{x="1"} 1 _ 3+1x5 stale`. Samples are scrapeInterval apart, starting
+// at baseTime.
 func (n *node) series(description string) (s prompb.TimeSeries) {
 	n.t.Helper()
 	all, values, err := query.Parser().ParseSeriesDesc(description)
@@ -196,7 +198,7 @@ func (n *node) series(description string) (s prompb.TimeSeries) {
 	s.Labels = prompb.FromLabels(all, nil)
 
 	for i, v := range values {
-		switch at := n.zero.Add(time.Duration(i) * scrapeEvery).UnixMilli(); {
+		switch at := n.baseTime.Add(time.Duration(i) * scrapeInterval).UnixMilli(); {
 		case v.Histogram != nil:
 			s.Histograms = append(s.Histograms, prompb.FromFloatHistogram(at, v.Histogram))
 		case !v.Omitted:
@@ -206,7 +208,7 @@ func (n *node) series(description string) (s prompb.TimeSeries) {
 	return s
 }
 
-// post sends a message of remote write.
+// post sends a Snappy-compressed remote-write request.
 func (n *node) post(message interface{ Marshal() ([]byte, error) }, header ...string) httpResponse {
 	n.t.Helper()
 	body, err := message.Marshal()
@@ -219,26 +221,27 @@ func (n *node) send(series ...prompb.TimeSeries) httpResponse {
 	return n.post(&prompb.WriteRequest{Timeseries: series})
 }
 
-// write stores some series in one request.
+// write sends the described series in one remote-write request and checks that it succeeds.
 func (n *node) write(descriptions ...string) {
 	n.t.Helper()
 	var all []prompb.TimeSeries
 	for _, d := range descriptions {
 		all = append(all, n.series(d))
 	}
-	n.send(all...).is(http.StatusNoContent)
+	n.send(all...).wantStatus(http.StatusNoContent)
 }
 
+// push imports samples in the Prometheus text format.
 func (n *node) push(text string) httpResponse { return n.call("POST", "/import/prometheus", text) }
 
 func (n *node) compact(metrics ...string) {
 	n.t.Helper()
 	for _, name := range metrics {
-		n.call("POST", "/metrics/"+name+"/fold", "{}").is(http.StatusOK)
+		n.call("POST", "/metrics/"+name+"/fold", "{}").wantStatus(http.StatusOK)
 	}
 }
 
-// beforeAndAfterCompaction checks the same before and after compacting all metrics.
+// beforeAndAfterCompaction runs check, compacts every metric, and runs check again.
 func (n *node) beforeAndAfterCompaction(check func()) {
 	n.t.Helper()
 	check()
@@ -248,15 +251,15 @@ func (n *node) beforeAndAfterCompaction(check func()) {
 	check()
 }
 
-// time returns the parameter for some time after zero.
-func (n *node) time(d time.Duration) string { return n.zero.Add(d).UTC().Format(time.RFC3339Nano) }
+// time formats baseTime+d as a query parameter.
+func (n *node) time(d time.Duration) string { return n.baseTime.Add(d).UTC().Format(time.RFC3339Nano) }
 
-// ask evaluates an expression some time after zero. more has further parameters and their values in turn.
-func (n *node) ask(expr string, d time.Duration, more ...string) httpResponse {
-	return n.form("/query", append(more, "query", expr, "time", n.time(d))...)
+// instantQuery evaluates expr at baseTime+d. params holds alternating names and values of extra parameters.
+func (n *node) instantQuery(expr string, d time.Duration, params ...string) httpResponse {
+	return n.postForm("/query", append(params, "query", expr, "time", n.time(d))...)
 }
 
-func (n *node) form(path string, pairs ...string) httpResponse {
+func (n *node) postForm(path string, pairs ...string) httpResponse {
 	values := make(url.Values)
 	for pair := range slices.Chunk(pairs, 2) {
 		values.Add(pair[0], pair[1])
@@ -264,14 +267,14 @@ func (n *node) form(path string, pairs ...string) httpResponse {
 	return n.call("POST", path, values.Encode(), "Content-Type", "application/x-www-form-urlencoded")
 }
 
-// expect checks the values of an instant query, which are rounded to six places and joined by spaces.
-func (n *node) expect(expr string, d time.Duration, want string, more ...string) httpResponse {
+// expect runs an instant query at baseTime+d. want lists the expected values, rounded to six decimals and separated by spaces.
+func (n *node) expect(expr string, d time.Duration, want string, params ...string) httpResponse {
 	n.t.Helper()
-	a := n.ask(expr, d, more...)
-	if got := rounded(a.get("data.result.#.value.1")); got != want {
+	resp := n.instantQuery(expr, d, params...)
+	if got := rounded(resp.get("data.result.#.value.1")); got != want {
 		n.t.Errorf("%s at %v: got %q, want %q", expr, d, got, want)
 	}
-	return a
+	return resp
 }
 
 func rounded(list string) string {
@@ -287,47 +290,47 @@ func quoted(text string) string {
 	return string(encoded)
 }
 
-// is checks the status, and pairs of a header and its value.
-func (a httpResponse) is(status int, header ...string) httpResponse {
-	a.t.Helper()
-	if a.Code != status {
-		a.t.Fatalf("%s: got status %d, want %d: %.300s", a.what, a.Code, status, a.Body)
+// wantStatus checks the status code and headers. header holds alternating names and expected values.
+func (resp httpResponse) wantStatus(status int, header ...string) httpResponse {
+	resp.t.Helper()
+	if resp.Code != status {
+		resp.t.Fatalf("%s: got status %d, want %d: %.300s", resp.what, resp.Code, status, resp.Body)
 	}
 
 	for pair := range slices.Chunk(header, 2) {
-		if got := a.Header().Get(pair[0]); got != pair[1] {
-			a.t.Errorf("%s: got %s %q, want %q", a.what, pair[0], got, pair[1])
+		if got := resp.Header().Get(pair[0]); got != pair[1] {
+			resp.t.Errorf("%s: got %s %q, want %q", resp.what, pair[0], got, pair[1])
 		}
 	}
-	return a
+	return resp
 }
 
-// get returns a value of a successful response, by a path of package gjson. Lists and objects have no spaces.
-func (a httpResponse) get(path string) string {
-	a.t.Helper()
-	value := gjson.GetBytes(a.is(http.StatusOK).Body.Bytes(), path)
+// get checks for status 200 and returns the value at a gjson path. Arrays and objects are returned as compact JSON.
+func (resp httpResponse) get(path string) string {
+	resp.t.Helper()
+	value := gjson.GetBytes(resp.wantStatus(http.StatusOK).Body.Bytes(), path)
 	if value.Type == gjson.JSON {
 		return value.Get("@ugly").Raw
 	}
 	return value.String()
 }
 
-// has checks pairs of a path and its value.
-func (a httpResponse) has(pairs ...string) httpResponse {
-	a.t.Helper()
+// wantJSON checks for status 200 and compares JSON fields. pairs holds alternating gjson paths and expected values.
+func (resp httpResponse) wantJSON(pairs ...string) httpResponse {
+	resp.t.Helper()
 	for pair := range slices.Chunk(pairs, 2) {
-		if got := a.get(pair[0]); got != pair[1] {
-			a.t.Errorf("%s: got %s %s, want %s", a.what, pair[0], got, pair[1])
+		if got := resp.get(pair[0]); got != pair[1] {
+			resp.t.Errorf("%s: got %s %s, want %s", resp.what, pair[0], got, pair[1])
 		}
 	}
-	return a
+	return resp
 }
 
-// says checks the status, and a part of the body.
-func (a httpResponse) says(status int, part string) httpResponse {
-	a.t.Helper()
-	if !strings.Contains(a.is(status).Body.String(), part) {
-		a.t.Errorf("%s: got %.400s, want %q in it", a.what, a.Body, part)
+// wantBody checks the status code and that the body contains part.
+func (resp httpResponse) wantBody(status int, part string) httpResponse {
+	resp.t.Helper()
+	if !strings.Contains(resp.wantStatus(status).Body.String(), part) {
+		resp.t.Errorf("%s: got %.400s, want %q in it", resp.what, resp.Body, part)
 	}
-	return a
+	return resp
 }

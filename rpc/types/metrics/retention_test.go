@@ -16,77 +16,77 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// keep makes a class for all metrics that has only the given resolutions.
-func (n *node) keep(raw, m1, m5, h1, d1 int) httpResponse {
+// setRetentionDays sets the retention of each resolution for all metrics. Zero disables a resolution.
+func (n *node) setRetentionDays(raw, m1, m5, h1, d1 int) httpResponse {
 	n.t.Helper()
 	class := fmt.Sprintf(`{"match":["*"],"keep_days":{"raw":%d,"m1":%d,"m5":%d,"h1":%d,"d1":%d}}`, raw, m1, m5, h1, d1)
-	return n.call("PUT", "/metric-classes/all", class).is(http.StatusOK)
+	return n.call("PUT", "/metric-classes/all", class).wantStatus(http.StatusOK)
 }
 
-// age lets some days pass without the leader's visits every two hours, and then does their work for some metrics.
-func (n *node) age(days int, metrics ...string) {
+// ageAndCompact advances time by days and then compacts the given metrics explicitly instead of waiting for the leader job.
+func (n *node) ageAndCompact(days int, metrics ...string) {
 	n.t.Helper()
-	n.pass(time.Duration(days) * oneDay)
+	n.advance(time.Duration(days) * oneDay)
 	n.compact(metrics...)
-	n.pass(10 * time.Minute)
+	n.advance(10 * time.Minute)
 }
 
 func (n *node) expectNoRawSegments(metric string) {
 	n.t.Helper()
-	n.call("POST", "/metrics/"+metric+"/fold", "{}").has("raw_bytes", "0")
+	n.call("POST", "/metrics/"+metric+"/fold", "{}").wantJSON("raw_bytes", "0")
 }
 
-func TestRatesAreRightOnRollups(t *testing.T) {
+func TestRateIsCorrectOnRollups(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.keep(1, 0, 90, 0, 0)
-		n.zero = time.Now().Add(-3 * time.Hour)
+		n.setRetentionDays(1, 0, 90, 0, 0)
+		n.baseTime = time.Now().Add(-3 * time.Hour)
 		n.write("c_total 0+15x720")
-		n.age(3, "c_total")
+		n.ageAndCompact(3, "c_total")
 		n.expectNoRawSegments("c_total")
 
 		for _, length := range []string{"1m", "5m", "10m"} {
-			a := n.form("/query_range", "query", "rate(c_total["+length+"])", "start", n.time(11*time.Minute), "end", n.time(3*time.Hour), "step", "7")
-			if got := rounded(a.get("data.result.0.values.#.1")); strings.Trim(got, "1 ") != "" || len(got) < 2*1440 {
+			resp := n.postForm("/query_range", "query", "rate(c_total["+length+"])", "start", n.time(11*time.Minute), "end", n.time(3*time.Hour), "step", "7")
+			if got := rounded(resp.get("data.result.0.values.#.1")); strings.Trim(got, "1 ") != "" || len(got) < 2*1440 {
 				t.Errorf("rate over %s: got %s, want 1 at each step", length, got)
 			}
-			a.says(http.StatusOK, "rollups of 5m")
+			resp.wantBody(http.StatusOK, "rollups of 5m")
 		}
 	})
 }
 
 func TestRollupsKeepSpikesResetsAndGaps(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.keep(1, 0, 0, 90, 0)
-		n.zero = time.Now().Add(-6 * time.Hour)
+		n.setRetentionDays(1, 0, 0, 90, 0)
+		n.baseTime = time.Now().Add(-6 * time.Hour)
 		n.write("g 1x500 100 1x500", "c_total 0+1x100 0+1x100", "up 1x239 _x480 1x239", "h {{sum:0 count:0}}+{{sum:2 count:1 buckets:[1]}}x960")
 
-		check := func(more ...string) {
-			n.expect("max_over_time(g[1d])", 6*time.Hour, "100", more...)
-			n.expect("min_over_time(g[1d])", 6*time.Hour, "1", more...)
-			n.expect("sum_over_time(g[1d])", 6*time.Hour, "1102", more...)
-			n.expect("round(increase(c_total[1d]), 100)", 6*time.Hour, "200", more...)
-			n.expect("up", 30*time.Minute, "1", more...)
-			n.expect("up", 2*time.Hour, "", more...)
-			n.expect("absent_over_time(up[1m])", 33*time.Minute, "", more...)
-			n.expect("up", 33*time.Minute, "1", append(more, "lookback_delta", "1m")...)
-			n.expect("histogram_sum(rate(h[5m])) * 15", 2*time.Hour, "2", more...)
+		check := func(params ...string) {
+			n.expect("max_over_time(g[1d])", 6*time.Hour, "100", params...)
+			n.expect("min_over_time(g[1d])", 6*time.Hour, "1", params...)
+			n.expect("sum_over_time(g[1d])", 6*time.Hour, "1102", params...)
+			n.expect("round(increase(c_total[1d]), 100)", 6*time.Hour, "200", params...)
+			n.expect("up", 30*time.Minute, "1", params...)
+			n.expect("up", 2*time.Hour, "", params...)
+			n.expect("absent_over_time(up[1m])", 33*time.Minute, "", params...)
+			n.expect("up", 33*time.Minute, "1", append(params, "lookback_delta", "1m")...)
+			n.expect("histogram_sum(rate(h[5m])) * 15", 2*time.Hour, "2", params...)
 		}
 
 		check()
 		check("max_source_resolution", "1h")
-		n.age(12, "g", "c_total", "up", "h")
+		n.ageAndCompact(12, "g", "c_total", "up", "h")
 		n.expectNoRawSegments("g")
 		check()
-		n.ask("count_over_time(g[1d])", 6*time.Hour).says(http.StatusOK, "wrong on rollups")
+		n.instantQuery("count_over_time(g[1d])", 6*time.Hour).wantBody(http.StatusOK, "wrong on rollups")
 	})
 }
 
-// The model: whenever samples arrive and whatever is stored already, each resolution gives the totals of the raw samples.
-func TestEachResolutionHasTheTotalsOfTheRawSamples(t *testing.T) {
+// Regardless of arrival order and compaction timing, every resolution must give the same sum and maximum as the raw samples.
+func TestRollupsMatchRawSumAndMax(t *testing.T) {
 	testenv.Slow(t)
 	for seed := range uint64(3) {
 		withNode(t, func(n *node) {
-			n.keep(400, 400, 400, 400, 400)
+			n.setRetentionDays(400, 400, 400, 400, 400)
 			rng := rand.New(rand.NewPCG(seed, 0))
 			began := time.Now()
 			sum := 0
@@ -102,11 +102,11 @@ func TestEachResolutionHasTheTotalsOfTheRawSamples(t *testing.T) {
 					}
 				}
 
-				n.push(lines.String()).is(http.StatusNoContent)
-				n.pass(time.Duration(rng.IntN(30)) * time.Hour)
+				n.push(lines.String()).wantStatus(http.StatusNoContent)
+				n.advance(time.Duration(rng.IntN(30)) * time.Hour)
 
 				for _, resolution := range []string{"0", "1m", "5m", "1h", "1d"} {
-					at := time.Since(n.zero) + oneDay
+					at := time.Since(n.baseTime) + oneDay
 					n.expect("sum_over_time(g[60d])", at, fmt.Sprint(sum), "max_source_resolution", resolution)
 					n.expect("max_over_time(g[60d])", at, fmt.Sprint(largest), "max_source_resolution", resolution)
 				}
@@ -119,70 +119,70 @@ func TestEachResolutionHasTheTotalsOfTheRawSamples(t *testing.T) {
 	}
 }
 
-func TestTheLeaderCompactsRollsUpAndExpiresUntilNoRowIsLeft(t *testing.T) {
+func TestLeaderCompactsRollsUpAndExpiresUntilNoRowIsLeft(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.keep(1, 2, 3, 0, 0)
+		n.setRetentionDays(1, 2, 3, 0, 0)
 		n.write("g 1x240")
 		open := n.rows()
 		n.write("g 1x240")
-		n.pass(31 * time.Minute)
+		n.advance(31 * time.Minute)
 
-		n.pass(6 * time.Minute)
-		if folded := n.rows(); folded != open+2 {
-			t.Errorf("got %d rows, want a segment with its record and block instead of the page among %d", folded, open)
+		n.advance(6 * time.Minute)
+		if compacted := n.rows(); compacted != open+2 {
+			t.Errorf("got %d rows, want %d + 2: a segment, its blob record and its block replace the page", compacted, open)
 		}
 
 		for _, want := range []string{"rollups of 1m", "rollups of 5m"} {
-			n.pass(oneDay)
-			n.expect("sum_over_time(g[2h])", 90*time.Minute, "241").says(http.StatusOK, want)
+			n.advance(oneDay)
+			n.expect("sum_over_time(g[2h])", 90*time.Minute, "241").wantBody(http.StatusOK, want)
 		}
 
-		n.pass(oneDay)
+		n.advance(oneDay)
 		n.expect("g", 0, "")
 
 		for range 4 {
-			n.pass(oneDay)
+			n.advance(oneDay)
 		}
 
 		if rows := n.rows(); rows != 0 {
 			t.Errorf("got %d rows, want none", rows)
 		}
 
-		n.zero = time.Now()
+		n.baseTime = time.Now()
 		n.write("g 5")
 		n.expect("g", 0, "5")
 	})
 }
 
-func TestAShorterRetentionWarnsAndALongerOneReadsWhatIsLeft(t *testing.T) {
+func TestShorteningRetentionWarnsAndExtendingItReadsRemainingRollups(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write("g 1x240")
-		n.keep(1, 0, 90, 730, 2557).says(http.StatusOK, "raw: 1 days instead of 15")
-		n.age(3, "g")
-		n.keep(15, 15, 90, 730, 2557)
-		n.expect("sum_over_time(g[2h])", 90*time.Minute, "241").says(http.StatusOK, "rollups of 5m")
-		n.call("PUT", "/metric-classes/other", `{"match":["*"]}`).is(http.StatusConflict)
-		n.call("PUT", "/metric-classes/other", `{"match":["a*b"]}`).says(http.StatusBadRequest, "only be at the end")
-		n.call("PUT", "/metric-classes/other", `{"match":["g*"]}`).has("keep_days.d1", "2557")
-		n.call("GET", "/metrics", "").has("metrics.0.class", "other")
+		n.setRetentionDays(1, 0, 90, 730, 2557).wantBody(http.StatusOK, "raw: 1 days instead of 15")
+		n.ageAndCompact(3, "g")
+		n.setRetentionDays(15, 15, 90, 730, 2557)
+		n.expect("sum_over_time(g[2h])", 90*time.Minute, "241").wantBody(http.StatusOK, "rollups of 5m")
+		n.call("PUT", "/metric-classes/other", `{"match":["*"]}`).wantStatus(http.StatusConflict)
+		n.call("PUT", "/metric-classes/other", `{"match":["a*b"]}`).wantBody(http.StatusBadRequest, "only be at the end")
+		n.call("PUT", "/metric-classes/other", `{"match":["g*"]}`).wantJSON("keep_days.d1", "2557")
+		n.call("GET", "/metrics", "").wantJSON("metrics.0.class", "other")
 	})
 }
 
-func TestALongerRetentionDoesNotReadRollupsThatWereNeverMade(t *testing.T) {
+func TestExtendingRetentionDoesNotReadMissingRollups(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.keep(15, 0, 0, 0, 0)
+		n.setRetentionDays(15, 0, 0, 0, 0)
 		n.write("g 1x240")
-		n.age(3, "g")
-		n.call("DELETE", "/metric-classes/all", "").is(http.StatusOK)
+		n.ageAndCompact(3, "g")
+		n.call("DELETE", "/metric-classes/all", "").wantStatus(http.StatusOK)
 		n.expect("sum_over_time(g[2d])", oneDay, "241", "max_source_resolution", "1d")
 	})
 }
 
-func TestAQueryForRawSamplesGetsTheKeptOnesAndANote(t *testing.T) {
+func TestRawQueryReturnsUnexpiredSamplesWithNote(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.keep(1, 0, 90, 0, 0)
+		n.setRetentionDays(1, 0, 90, 0, 0)
 		n.write("g 1x240")
-		n.pass(oneDay - 30*time.Minute - time.Second)
+		n.advance(oneDay - 30*time.Minute - time.Second)
 
 		got, err := pb.NewMetricsClient(n.Conn).Query(n.t.Context(), &pb.MetricQuery{Query: "g[2d]", OnlyRaw: true})
 		n.must(err)
@@ -194,48 +194,48 @@ func TestAQueryForRawSamplesGetsTheKeptOnesAndANote(t *testing.T) {
 
 func TestSamplesExpireOnFullDisks(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.keep(1, 0, 0, 0, 0)
+		n.setRetentionDays(1, 0, 0, 0, 0)
 		n.write("g 1")
-		n.age(0, "g")
+		n.ageAndCompact(0, "g")
 		n.write("g _ 2")
 
 		before := n.rows()
 		n.Full.Store(true)
-		n.pass(oneDay + 2*time.Hour)
+		n.advance(oneDay + 2*time.Hour)
 
-		n.pass(10 * time.Minute)
+		n.advance(10 * time.Minute)
 		if got := n.rows(); got != before-3 {
 			t.Errorf("got %d rows, want %d without a segment, its record and its block", got, before)
 		}
 	})
 }
 
-func TestANodeThatLacksTheLatestClassesCompactsButExpiresNothing(t *testing.T) {
+func TestNodeWithStaleCatalogCompactsButDoesNotExpire(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.keep(1, 0, 0, 0, 0)
+		n.setRetentionDays(1, 0, 0, 0, 0)
 		n.write("g 1")
-		n.pass(31 * time.Minute)
-		n.isBehind.Store(true)
-		n.pass(3 * time.Hour)
+		n.advance(31 * time.Minute)
+		n.catalogStale.Store(true)
+		n.advance(3 * time.Hour)
 
 		before := n.rows()
 		n.write("g _ 2")
-		n.pass(31 * time.Minute)
+		n.advance(31 * time.Minute)
 
-		n.pass(6 * time.Minute)
+		n.advance(6 * time.Minute)
 		if got := n.rows(); got != before+3 {
 			t.Errorf("got %d rows, want %d and a segment with its record and block", got, before)
 		}
 
-		n.pass(oneDay)
-		n.call("POST", "/metrics/g/fold", "{}").is(http.StatusServiceUnavailable)
-		n.isBehind.Store(false)
-		n.keep(9, 0, 0, 0, 0)
-		n.expect("sum_over_time(g[1m])", scrapeEvery, "3")
+		n.advance(oneDay)
+		n.call("POST", "/metrics/g/fold", "{}").wantStatus(http.StatusServiceUnavailable)
+		n.catalogStale.Store(false)
+		n.setRetentionDays(9, 0, 0, 0, 0)
+		n.expect("sum_over_time(g[1m])", scrapeInterval, "3")
 	})
 }
 
-func TestOldSegmentsMoveIntoTheBucketAndLeaveItWithTheirMetric(t *testing.T) {
+func TestOldSegmentsMoveToBucketAndAreDeletedWithMetric(t *testing.T) {
 	setup{withBucket: true}.run(t, func(n *node) {
 		objects := func() int {
 			list, err := n.objects.ListBucket("bytes", nil, gofakes3.ListBucketPage{})
@@ -244,19 +244,19 @@ func TestOldSegmentsMoveIntoTheBucketAndLeaveItWithTheirMetric(t *testing.T) {
 		}
 
 		n.write("g 1x240")
-		if n.age(1, "g"); objects() != 0 {
+		if n.ageAndCompact(1, "g"); objects() != 0 {
 			t.Errorf("got %d objects after a day, want none", objects())
 		}
 
-		if n.age(2, "g"); objects() == 0 {
+		if n.ageAndCompact(2, "g"); objects() == 0 {
 			t.Error("the bucket is empty after three days")
 		}
 
 		n.expect("count_over_time(g[2h])", 90*time.Minute, "241")
-		n.call("DELETE", "/metrics/g", "").is(http.StatusOK)
+		n.call("DELETE", "/metrics/g", "").wantStatus(http.StatusOK)
 
 		for range 3 {
-			n.pass(time.Hour)
+			n.advance(time.Hour)
 		}
 
 		if objects() != 0 {
@@ -287,10 +287,10 @@ func TestNoSampleIsLostOrDoubledWhereverACompactionIsInterrupted(t *testing.T) {
 
 				n.Publish()
 				n.write(`g{x="1"} _x9 1 1`)
-				n.pass(time.Hour)
+				n.advance(time.Hour)
 
 				n.beforeAndAfterCompaction(func() {
-					if got := gjson.Parse(n.ask("g[1h]", time.Hour/2).get("data.result.#.values.#")).Raw; got != "[11,10]" {
+					if got := gjson.Parse(n.instantQuery("g[1h]", time.Hour/2).get("data.result.#.values.#")).Raw; got != "[11,10]" {
 						t.Errorf("%s before step %d: got %s samples, want [11,10]", name, step, got)
 					}
 				})

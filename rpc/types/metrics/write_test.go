@@ -24,9 +24,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-const version2 = "application/x-protobuf;proto=io.prometheus.write.v2.Request"
+const remoteWrite2ContentType = "application/x-protobuf;proto=io.prometheus.write.v2.Request"
 
-func TestOfTwoSamplesWithTheSameTimeTheFirstStays(t *testing.T) {
+func TestFirstSampleWinsOnDuplicateTimestamp(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write("b 1")
 		n.write("a 1", "b 2")
@@ -37,7 +37,7 @@ func TestOfTwoSamplesWithTheSameTimeTheFirstStays(t *testing.T) {
 	})
 }
 
-func TestARepeatedRequestAndLateSamplesCountOnce(t *testing.T) {
+func TestRepeatedRequestAndLateSamplesCountOnce(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write("a _ 1 2")
 		n.write("a _ _ _ 3")
@@ -55,7 +55,7 @@ func labelsOf(pairs ...string) (all []prompb.Label) {
 	return all
 }
 
-func TestABadSeriesDoesNotAffectTheRestOfItsRequest(t *testing.T) {
+func TestBadSeriesDoesNotAffectRestOfItsRequest(t *testing.T) {
 	var many []string
 	for i := range 129 {
 		many = append(many, fmt.Sprint("l", i), "v")
@@ -71,7 +71,7 @@ func TestABadSeriesDoesNotAffectTheRestOfItsRequest(t *testing.T) {
 
 	withNode(t, func(n *node) {
 		stored := 0
-		for reason, spoil := range map[string]func(*prompb.TimeSeries){
+		for reason, corrupt := range map[string]func(*prompb.TimeSeries){
 			"twice":             withLabels("__name__", "m", "x", "1", "x", "2"),
 			"is missing":        withLabels("x", "1"),
 			"has no name":       withLabels("__name__", "m", "", "1"),
@@ -83,42 +83,42 @@ func TestABadSeriesDoesNotAffectTheRestOfItsRequest(t *testing.T) {
 			"than 24 hours old": shifted(-25 * time.Hour),
 			"is not valid": func(s *prompb.TimeSeries) {
 				h := &histogram.FloatHistogram{PositiveSpans: []histogram.Span{{Length: 2}}, PositiveBuckets: []float64{1}}
-				s.Samples, s.Histograms = nil, []prompb.Histogram{prompb.FromFloatHistogram(n.zero.UnixMilli(), h)}
+				s.Samples, s.Histograms = nil, []prompb.Histogram{prompb.FromFloatHistogram(n.baseTime.UnixMilli(), h)}
 			},
 		} {
 			bad := n.series("m 1")
-			spoil(&bad)
+			corrupt(&bad)
 			stored += 2
 			n.send(n.series(fmt.Sprintf(`good{n="%d"} 1`, stored)), bad, n.series(fmt.Sprintf(`good{n="-%d"} 1`, stored))).
-				is(http.StatusBadRequest, "X-Prometheus-Remote-Write-Samples-Written", "2").says(http.StatusBadRequest, reason)
+				wantStatus(http.StatusBadRequest, "X-Prometheus-Remote-Write-Samples-Written", "2").wantBody(http.StatusBadRequest, reason)
 			n.expect(`count({__name__=~".+"})`, 0, fmt.Sprint(stored))
 		}
 	})
 }
 
-func TestASampleFromTheFutureDoesNotBlockItsSeries(t *testing.T) {
+func TestSampleFromFutureDoesNotBlockItsSeries(t *testing.T) {
 	withNode(t, func(n *node) {
 		s := n.series("a 1 2")
 		s.Samples = append([]prompb.Sample{{Timestamp: time.Now().Add(11 * time.Minute).UnixMilli(), Value: 9}}, s.Samples...)
-		n.send(s).says(http.StatusBadRequest, "1 samples were rejected, and 2 stored")
+		n.send(s).wantBody(http.StatusBadRequest, "1 samples were rejected, and 2 stored")
 		n.write("a _ _ 3")
 		n.expect("sum_over_time(a[3h])", 2*time.Hour, "6")
 	})
 }
 
-func TestTheOrderOfLabelsAndEmptyOnesMakeNoOtherSeries(t *testing.T) {
+func TestSeriesIdentityIgnoresLabelOrderAndEmptyLabels(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write(`m{a="1",b="2"} 1`)
 		s := n.series("m _ 2")
 		s.Labels = labelsOf("b", "2", "__name__", "m", "c", "", "a", "1")
-		n.send(s).is(http.StatusNoContent)
-		n.expect("count_over_time(m[1m])", scrapeEvery, "2")
+		n.send(s).wantStatus(http.StatusNoContent)
+		n.expect("count_over_time(m[1m])", scrapeInterval, "2")
 	})
 }
 
-func TestAtItsLimitAMetricKeepsItsSeriesAndTakesNewOnesWhenOldOnesHaveEnded(t *testing.T) {
+func TestCardinalityLimitRejectsNewSeriesUntilOldOnesAreInactive(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.call("PUT", "/metric-classes/few", `{"match":["m*"],"max_series":1000}`).is(http.StatusOK)
+		n.call("PUT", "/metric-classes/few", `{"match":["m*"],"max_series":1000}`).wantStatus(http.StatusOK)
 		sendFrom := func(first, count int) httpResponse {
 			var all []prompb.TimeSeries
 			for i := range count {
@@ -135,24 +135,24 @@ func TestAtItsLimitAMetricKeepsItsSeriesAndTakesNewOnesWhenOldOnesHaveEnded(t *t
 
 		n.expect("count(many)", 0, "1000")
 		for range 4 {
-			n.pass(time.Hour)
-			n.zero = time.Now()
-			sendFrom(0, 1200).says(http.StatusBadRequest, "200 samples were rejected, and 1000 stored")
+			n.advance(time.Hour)
+			n.baseTime = time.Now()
+			sendFrom(0, 1200).wantBody(http.StatusBadRequest, "200 samples were rejected, and 1000 stored")
 		}
 
 		n.expect("count(count_over_time(many[1d]) == 5)", 0, "1000")
-		n.call("GET", "/status/tsdb", "").has("data.seriesCountByMetricName", `[{"name":"many","value":1000}]`)
-		n.pass(3 * time.Hour)
-		n.zero = time.Now()
-		sendFrom(5000, 1000).is(http.StatusNoContent)
+		n.call("GET", "/status/tsdb", "").wantJSON("data.seriesCountByMetricName", `[{"name":"many","value":1000}]`)
+		n.advance(3 * time.Hour)
+		n.baseTime = time.Now()
+		sendFrom(5000, 1000).wantStatus(http.StatusNoContent)
 	})
 }
 
-func TestVersion2HasMetadataAndReportsWhatIsWritten(t *testing.T) {
+func TestRemoteWrite2StoresMetadataAndReportsWrittenCounts(t *testing.T) {
 	withNode(t, func(n *node) {
-		at := n.zero.UnixMilli()
+		at := n.baseTime.UnixMilli()
 		h := &histogram.Histogram{Count: 3, Sum: 6, PositiveSpans: []histogram.Span{{Length: 2}}, PositiveBuckets: []int64{1, 1}}
-		q := &writev2.Request{Symbols: []string{"", "__name__", "jobs_total", "Jobs.", "took"}, Timeseries: []writev2.TimeSeries{
+		req := &writev2.Request{Symbols: []string{"", "__name__", "jobs_total", "Jobs.", "took"}, Timeseries: []writev2.TimeSeries{
 			{
 				LabelsRefs: []uint32{1, 2}, Samples: []writev2.Sample{{Timestamp: at, Value: 7}}, Exemplars: []writev2.Exemplar{{Value: 1}},
 				Metadata: writev2.Metadata{Type: writev2.Metadata_METRIC_TYPE_COUNTER, HelpRef: 3},
@@ -160,33 +160,33 @@ func TestVersion2HasMetadataAndReportsWhatIsWritten(t *testing.T) {
 			{LabelsRefs: []uint32{1, 4}, Histograms: []writev2.Histogram{writev2.FromIntHistogram(0, at, h)}},
 		}}
 		const written = "X-Prometheus-Remote-Write-"
-		n.post(q, "Content-Type", version2).is(http.StatusNoContent, written+"Samples-Written", "1", written+"Histograms-Written", "1", written+"Exemplars-Written", "0")
+		n.post(req, "Content-Type", remoteWrite2ContentType).wantStatus(http.StatusNoContent, written+"Samples-Written", "1", written+"Histograms-Written", "1", written+"Exemplars-Written", "0")
 		n.beforeAndAfterCompaction(func() { n.expect("jobs_total + histogram_sum(took)", 0, "13") })
-		n.call("GET", "/metadata", "").has("data", `{"jobs_total":[{"help":"Jobs.","type":"counter","unit":""}]}`)
+		n.call("GET", "/metadata", "").wantJSON("data", `{"jobs_total":[{"help":"Jobs.","type":"counter","unit":""}]}`)
 
-		q.Timeseries[1].LabelsRefs[1] = 99
-		n.post(q, "Content-Type", version2).is(http.StatusBadRequest, written+"Samples-Written", "1", written+"Histograms-Written", "0")
-		n.post(q).says(http.StatusBadRequest, "this version")
-		n.post(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{n.series("a 1")}}, "Content-Type", version2).says(http.StatusBadRequest, "this version")
+		req.Timeseries[1].LabelsRefs[1] = 99
+		n.post(req, "Content-Type", remoteWrite2ContentType).wantStatus(http.StatusBadRequest, written+"Samples-Written", "1", written+"Histograms-Written", "0")
+		n.post(req).wantBody(http.StatusBadRequest, "this version")
+		n.post(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{n.series("a 1")}}, "Content-Type", remoteWrite2ContentType).wantBody(http.StatusBadRequest, "this version")
 	})
 }
 
-func TestBadInputIsNeverAServerError(t *testing.T) {
+func TestBadInputIsNeverServerError(t *testing.T) {
 	withNode(t, func(n *node) {
-		q := &prompb.WriteRequest{Timeseries: []prompb.TimeSeries{n.series("a 1")}}
-		n.post(q, "Content-Type", "application/json").is(http.StatusUnsupportedMediaType)
-		n.post(q, "Content-Type", "application/x-protobuf;proto=other").is(http.StatusUnsupportedMediaType)
-		n.post(q, "Content-Encoding", "zstd").is(http.StatusUnsupportedMediaType)
-		n.post(q, pb.HeaderDatabase, "a|b").is(http.StatusBadRequest)
-		n.call("POST", "/write", "not snappy").is(http.StatusBadRequest)
-		n.call("POST", "/write", string(snappy.Encode(nil, []byte("\x0a\x7f")))).is(http.StatusBadRequest)
-		n.call("POST", "/write", "\xff\xff\xff\xff\x07").is(http.StatusRequestEntityTooLarge)
-		n.call("POST", "/import/prometheus", "a 1", "Content-Encoding", "gzip").is(http.StatusBadRequest)
-		n.call("POST", "/import/prometheus", gzipped(strings.Repeat(" ", 33<<20)), "Content-Encoding", "gzip").is(http.StatusRequestEntityTooLarge)
-		n.call("POST", "/otlp/v1/metrics", "{", "Content-Type", "application/json").is(http.StatusBadRequest)
-		n.call("POST", "/otlp/v1/metrics", "\x0a\x7f", "Content-Type", "application/x-protobuf").is(http.StatusBadRequest)
+		req := &prompb.WriteRequest{Timeseries: []prompb.TimeSeries{n.series("a 1")}}
+		n.post(req, "Content-Type", "application/json").wantStatus(http.StatusUnsupportedMediaType)
+		n.post(req, "Content-Type", "application/x-protobuf;proto=other").wantStatus(http.StatusUnsupportedMediaType)
+		n.post(req, "Content-Encoding", "zstd").wantStatus(http.StatusUnsupportedMediaType)
+		n.post(req, pb.HeaderDatabase, "a|b").wantStatus(http.StatusBadRequest)
+		n.call("POST", "/write", "not snappy").wantStatus(http.StatusBadRequest)
+		n.call("POST", "/write", string(snappy.Encode(nil, []byte("\x0a\x7f")))).wantStatus(http.StatusBadRequest)
+		n.call("POST", "/write", "\xff\xff\xff\xff\x07").wantStatus(http.StatusRequestEntityTooLarge)
+		n.call("POST", "/import/prometheus", "a 1", "Content-Encoding", "gzip").wantStatus(http.StatusBadRequest)
+		n.call("POST", "/import/prometheus", gzipped(strings.Repeat(" ", 33<<20)), "Content-Encoding", "gzip").wantStatus(http.StatusRequestEntityTooLarge)
+		n.call("POST", "/otlp/v1/metrics", "{", "Content-Type", "application/json").wantStatus(http.StatusBadRequest)
+		n.call("POST", "/otlp/v1/metrics", "\x0a\x7f", "Content-Type", "application/x-protobuf").wantStatus(http.StatusBadRequest)
 
-		n.call("POST", "/otlp/v1/metrics", "{}").is(http.StatusUnsupportedMediaType)
+		n.call("POST", "/otlp/v1/metrics", "{}").wantStatus(http.StatusUnsupportedMediaType)
 		if rows := n.rows(); rows != 0 {
 			t.Errorf("got %d rows, want none", rows)
 		}
@@ -201,11 +201,11 @@ func gzipped(text string) string {
 	return packed.String()
 }
 
-func TestSendersAreToldToRetryWhatTheClusterCannotTakeNow(t *testing.T) {
+func TestWriteReturns503WhenDiskIsFullOrShardIsUnavailable(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write("a 1")
 		n.Full.Store(true)
-		n.send(n.series("a _ 2")).is(http.StatusServiceUnavailable, "Retry-After", "1")
+		n.send(n.series("a _ 2")).wantStatus(http.StatusServiceUnavailable, "Retry-After", "1")
 		n.expect("a", 0, "1")
 		n.Full.Store(false)
 
@@ -213,22 +213,22 @@ func TestSendersAreToldToRetryWhatTheClusterCannotTakeNow(t *testing.T) {
 			shard.Silent.Store(true)
 		}
 
-		n.push("a 2").is(http.StatusServiceUnavailable, "Retry-After", "1")
+		n.push("a 2").wantStatus(http.StatusServiceUnavailable, "Retry-After", "1")
 		for _, shard := range n.Shards {
 			shard.Silent.Store(false)
 		}
 	})
 }
 
-func TestInABurstOnlyLowPrioritiesAreShedBeforeAnythingIsRejected(t *testing.T) {
+func TestOverloadShedsLowPrioritySamplesBeforeRejecting(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.call("PUT", "/metric-classes/debug", `{"match":["debug"],"priority":"low"}`).is(http.StatusOK)
+		n.call("PUT", "/metric-classes/debug", `{"match":["debug"],"priority":"low"}`).wantStatus(http.StatusOK)
 		n.write("debug 1x7", "vital 1x7")
 
 		// A shard without a leader keeps the samples of its metric waiting.
 		var stuck string
 		for i := 0; stuck == ""; i++ {
-			stuck = n.aloneInItsShard(fmt.Sprint("stuck", i), "debug", "vital")
+			stuck = n.silenceShardOf(fmt.Sprint("stuck", i), "debug", "vital")
 		}
 
 		var waiting sync.WaitGroup
@@ -237,7 +237,7 @@ func TestInABurstOnlyLowPrioritiesAreShedBeforeAnythingIsRejected(t *testing.T) 
 			for len(s.Samples) < 210_000 {
 				s.Samples = append(s.Samples, s.Samples[0])
 			}
-			waiting.Go(func() { n.send(s).is(http.StatusServiceUnavailable) })
+			waiting.Go(func() { n.send(s).wantStatus(http.StatusServiceUnavailable) })
 			synctest.Wait()
 		}
 
@@ -246,15 +246,16 @@ func TestInABurstOnlyLowPrioritiesAreShedBeforeAnythingIsRejected(t *testing.T) 
 		n.expect("count_over_time(debug[5m])", 4*time.Minute, "10")
 		n.expect("count_over_time(vital[5m])", 4*time.Minute, "16")
 		fill()
-		n.send(n.series("vital 1")).says(http.StatusServiceUnavailable, "too many samples")
-		n.as = servetest.Principal(t, "other", "write:metrics:default")
+		n.send(n.series("vital 1")).wantBody(http.StatusServiceUnavailable, "too many samples")
+		n.principal = servetest.Principal(t, "other", "write:metrics:default")
 		n.write("vital 1")
 		waiting.Wait()
 	})
 }
 
-// aloneInItsShard silences the shard of a metric and returns its name, unless one of some other metrics is there too.
-func (n *node) aloneInItsShard(name string, others ...string) string {
+// silenceShardOf makes the shard of metric name unresponsive and returns name. If that shard also holds one of others, it leaves
+// the shard running and returns "".
+func (n *node) silenceShardOf(name string, others ...string) string {
 	shardOf := func(name string) (shard uint32) {
 		n.write(name + " 1")
 		n.BeforeStep(1, func(id uint32) { shard = id })
@@ -273,33 +274,33 @@ func (n *node) aloneInItsShard(name string, others ...string) string {
 	return name
 }
 
-func TestTheTextFormatStoresEachGoodLine(t *testing.T) {
+func TestTextFormatStoresEachGoodLine(t *testing.T) {
 	withNode(t, func(n *node) {
-		text := fmt.Sprintf("# HELP a Some things.\n# TYPE a gauge\na{x=\"1\"} 1 %d\r\na{x=} 2\n\n{\"b.c\"} 3", n.zero.UnixMilli())
-		n.call("POST", "/import/prometheus", gzipped(text), "Content-Encoding", "gzip").says(http.StatusBadRequest, "line 4")
+		text := fmt.Sprintf("# HELP a Some things.\n# TYPE a gauge\na{x=\"1\"} 1 %d\r\na{x=} 2\n\n{\"b.c\"} 3", n.baseTime.UnixMilli())
+		n.call("POST", "/import/prometheus", gzipped(text), "Content-Encoding", "gzip").wantBody(http.StatusBadRequest, "line 4")
 		n.expect("a", 0, "1")
 		n.expect(`{"b.c"}`, time.Hour, "3")
-		n.call("GET", "/metrics", "").has("metrics.#.name", `["a","b.c"]`, "metrics.0.help", "Some things.", "metrics.0.active_series", "1")
+		n.call("GET", "/metrics", "").wantJSON("metrics.#.name", `["a","b.c"]`, "metrics.0.help", "Some things.", "metrics.0.active_series", "1")
 	})
 }
 
-func TestAnOverrideOfMetadataOutlastsWhatSendersSay(t *testing.T) {
+func TestMetadataOverrideTakesPrecedenceOverSenders(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.call("PUT", "/metric-metadata/a", `{"type":"counter"}`).is(http.StatusOK)
-		n.push("# TYPE a gauge\na 1").is(http.StatusNoContent)
-		n.call("GET", "/metadata?metric=a", "").has("data.a.0.type", "counter")
-		n.call("PUT", "/metric-metadata/a", `{}`).is(http.StatusOK)
-		n.call("GET", "/metadata?metric=a", "").has("data.a.0.type", "gauge")
+		n.call("PUT", "/metric-metadata/a", `{"type":"counter"}`).wantStatus(http.StatusOK)
+		n.push("# TYPE a gauge\na 1").wantStatus(http.StatusNoContent)
+		n.call("GET", "/metadata?metric=a", "").wantJSON("data.a.0.type", "counter")
+		n.call("PUT", "/metric-metadata/a", `{}`).wantStatus(http.StatusOK)
+		n.call("GET", "/metadata?metric=a", "").wantJSON("data.a.0.type", "gauge")
 
 		for _, text := range []string{"# TYPE a summary", "# TYPE a gauge", "# HELP a Text."} {
-			n.push(text).is(http.StatusNoContent)
+			n.push(text).wantStatus(http.StatusNoContent)
 		}
 
-		n.call("GET", "/metadata?metric=a", "").has("data.a.0.type", "gauge", "data.a.0.help", "Text.")
+		n.call("GET", "/metadata?metric=a", "").wantJSON("data.a.0.type", "gauge", "data.a.0.help", "Text.")
 	})
 }
 
-func TestOTLPRejectsDeltasAndTranslatesTheRest(t *testing.T) {
+func TestOTLPRejectsDeltasAndTranslatesRest(t *testing.T) {
 	const request = `{"resourceMetrics":[{"resource":{"attributes":[{"key":"service.name","value":{"stringValue":"shop"}},
 		{"key":"service.instance.id","value":{"stringValue":"i1"}},{"key":"host.arch","value":{"stringValue":"arm"}}]},"scopeMetrics":[{"metrics":[
 		{"name":"orders","sum":{"aggregationTemporality":1,"isMonotonic":true,"dataPoints":[{AT,"asInt":"1"}]}},
@@ -310,8 +311,8 @@ func TestOTLPRejectsDeltasAndTranslatesTheRest(t *testing.T) {
 		{"name":"wait","summary":{"dataPoints":[{AT,"count":"5","sum":6,"quantileValues":[{"quantile":0.5,"value":1.5}]}]}}]}]}]}`
 
 	withNode(t, func(n *node) {
-		body := strings.ReplaceAll(request, "AT", fmt.Sprintf(`"timeUnixNano":"%d"`, n.zero.UnixNano()))
-		n.call("POST", "/otlp/v1/metrics", body, "Content-Type", "application/json").has("partialSuccess.rejectedDataPoints", "1")
+		body := strings.ReplaceAll(request, "AT", fmt.Sprintf(`"timeUnixNano":"%d"`, n.baseTime.UnixNano()))
+		n.call("POST", "/otlp/v1/metrics", body, "Content-Type", "application/json").wantJSON("partialSuccess.rejectedDataPoints", "1")
 
 		for expr, want := range map[string]string{
 			`orders_total`: "", `queue_size{job="shop",instance="i1",queue_id="7"}`: "2.5", `sent_bytes_total`: "9", `sort(took_seconds_bucket)`: "1 3",
@@ -322,37 +323,37 @@ func TestOTLPRejectsDeltasAndTranslatesTheRest(t *testing.T) {
 	})
 }
 
-func TestAKeyUsesItsOnlyDatabaseAndNoOther(t *testing.T) {
+func TestScopedKeyDefaultsToItsDatabaseAndCannotAccessOthers(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write("a 1")
-		n.as = servetest.Principal(t, "shop", "write:metrics:shop")
+		n.principal = servetest.Principal(t, "shop", "write:metrics:shop")
 		n.write("a 2")
 		n.expect("a", 0, "2")
-		n.call("GET", "/query?query=a", "", pb.HeaderDatabase, "default").is(http.StatusForbidden)
-		n.call("POST", "/import/prometheus", "a 3", pb.HeaderDatabase, "default").is(http.StatusForbidden)
-		n.call("GET", "/metrics", "", pb.HeaderDatabase, "default").is(http.StatusForbidden)
-		n.call("GET", "/metric-databases", "").has("databases", `["shop"]`)
-		n.as = servetest.Principal(t, "reader", "read:metrics:shop")
-		n.push("a 3").is(http.StatusForbidden)
-		n.as = nil
+		n.call("GET", "/query?query=a", "", pb.HeaderDatabase, "default").wantStatus(http.StatusForbidden)
+		n.call("POST", "/import/prometheus", "a 3", pb.HeaderDatabase, "default").wantStatus(http.StatusForbidden)
+		n.call("GET", "/metrics", "", pb.HeaderDatabase, "default").wantStatus(http.StatusForbidden)
+		n.call("GET", "/metric-databases", "").wantJSON("databases", `["shop"]`)
+		n.principal = servetest.Principal(t, "reader", "read:metrics:shop")
+		n.push("a 3").wantStatus(http.StatusForbidden)
+		n.principal = nil
 		n.expect("a", 0, "1")
 	})
 }
 
-func TestADeletionLeavesNoRowAndLaterSamplesStartAfresh(t *testing.T) {
+func TestDeletionLeavesNoRowAndLaterSamplesStartAfresh(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write(`a{x="1"} 1`, `b 1`)
 		n.compact("a", "b")
 		n.write(`a{x="1"} _ 2`)
-		n.call("DELETE", "/metrics/a", "").is(http.StatusOK)
-		n.call("GET", "/label/__name__/values", "").has("data", `["b"]`)
+		n.call("DELETE", "/metrics/a", "").wantStatus(http.StatusOK)
+		n.call("GET", "/label/__name__/values", "").wantJSON("data", `["b"]`)
 		n.write(`a{x="1"} 5`)
-		n.beforeAndAfterCompaction(func() { n.expect("sum_over_time(a[1m])", scrapeEvery, "5") })
-		n.call("DELETE", "/metric-databases/default", "").is(http.StatusOK)
+		n.beforeAndAfterCompaction(func() { n.expect("sum_over_time(a[1m])", scrapeInterval, "5") })
+		n.call("DELETE", "/metric-databases/default", "").wantStatus(http.StatusOK)
 		n.expect("a or b", 0, "")
 
 		for range 3 {
-			n.pass(oneDay)
+			n.advance(oneDay)
 		}
 
 		if rows := n.rows(); rows != 0 {
@@ -361,65 +362,65 @@ func TestADeletionLeavesNoRowAndLaterSamplesStartAfresh(t *testing.T) {
 	})
 }
 
-func TestAWrongNameNeverMeansTheDefaultDatabase(t *testing.T) {
+func TestInvalidDatabaseNameDoesNotFallBackToDefault(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write("a 1")
-		n.call("DELETE", "/metric-databases/", "").is(http.StatusBadRequest)
-		n.call("DELETE", "/metrics/a", "", pb.HeaderDatabase, "prüf").is(http.StatusBadRequest)
-		n.call("POST", "/import/prometheus", "a 2", pb.HeaderDatabase, "prüf").is(http.StatusBadRequest)
+		n.call("DELETE", "/metric-databases/", "").wantStatus(http.StatusBadRequest)
+		n.call("DELETE", "/metrics/a", "", pb.HeaderDatabase, "prüf").wantStatus(http.StatusBadRequest)
+		n.call("POST", "/import/prometheus", "a 2", pb.HeaderDatabase, "prüf").wantStatus(http.StatusBadRequest)
 		n.expect("a", 0, "1")
 	})
 }
 
-func TestANodeThatMayHaveMissedTheDeletionOfADatabaseWritesOnlyIntoMetricsThatAreUsed(t *testing.T) {
+func TestNodeWithStaleCatalogWritesOnlyToExistingMetrics(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write("used 1", "deleted 1")
-		n.call("DELETE", "/metrics/deleted", "").is(http.StatusOK)
-		n.isBehind.Store(true)
+		n.call("DELETE", "/metrics/deleted", "").wantStatus(http.StatusOK)
+		n.catalogStale.Store(true)
 		n.write(`used{x="new"} 1`)
 
 		for _, name := range []string{"deleted", "new"} {
-			n.push(name+" 1").says(http.StatusServiceUnavailable, "the catalog is unavailable")
+			n.push(name+" 1").wantBody(http.StatusServiceUnavailable, "the catalog is unavailable")
 		}
 
-		n.isBehind.Store(false)
+		n.catalogStale.Store(false)
 		n.write("deleted 1", "new 1")
 	})
 }
 
-func TestWideSeriesCountSeveralTimesAndHideNoOther(t *testing.T) {
+func TestSeriesWithLargeLabelsCountMoreTowardCardinalityLimit(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.call("PUT", "/metric-classes/c", `{"match":["a"],"max_series":100}`).is(http.StatusOK)
-		n.push(`a{i="small"} 1`).is(http.StatusNoContent)
-		n.push(manySeries(0, 100, 1, 10_000)).says(http.StatusBadRequest, "91 samples were rejected")
-		n.expect(`a{i="small"}`, time.Since(n.zero), "1")
+		n.call("PUT", "/metric-classes/c", `{"match":["a"],"max_series":100}`).wantStatus(http.StatusOK)
+		n.push(`a{i="small"} 1`).wantStatus(http.StatusNoContent)
+		n.push(manySeries(0, 100, 1, 10_000)).wantBody(http.StatusBadRequest, "91 samples were rejected")
+		n.expect(`a{i="small"}`, time.Since(n.baseTime), "1")
 	})
 }
 
-func TestLinesThatAreNoTextAreRejectedAndCountAgainstTheSizeOfARequest(t *testing.T) {
+func TestTextImportRejectsBinaryLinesAndTooManyLines(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.push("\x00a 1").says(http.StatusBadRequest, "line 1")
-		n.push(strings.Repeat("#\n", 1_000_001)).is(http.StatusRequestEntityTooLarge)
+		n.push("\x00a 1").wantBody(http.StatusBadRequest, "line 1")
+		n.push(strings.Repeat("#\n", 1_000_001)).wantStatus(http.StatusRequestEntityTooLarge)
 	})
 }
 
-func TestOTLPInProtobufSurvivesABadTextAndGetsItsErrorsInProtobuf(t *testing.T) {
+func TestOTLPProtobufToleratesInvalidUTF8AndReturnsProtobufErrors(t *testing.T) {
 	withNode(t, func(n *node) {
-		var q collector.ExportMetricsServiceRequest
+		var req collector.ExportMetricsServiceRequest
 		n.must(protojson.Unmarshal(fmt.Appendf(nil, `{"resourceMetrics":[{"scopeMetrics":[{"metrics":[{"name":"a","gauge":{"dataPoints":[
-			{"timeUnixNano":"%d","asInt":"1","attributes":[{"key":"x","value":{"stringValue":"bad#"}}]}]}}]}]}]}`, n.zero.UnixNano()), &q))
+			{"timeUnixNano":"%d","asInt":"1","attributes":[{"key":"x","value":{"stringValue":"bad#"}}]}]}}]}]}]}`, n.baseTime.UnixNano()), &req))
 
-		body, err := proto.Marshal(&q)
+		body, err := proto.Marshal(&req)
 		n.must(err)
 		post := func(body string) httpResponse {
 			return n.call("POST", "/otlp/v1/metrics", body, "Content-Type", "application/x-protobuf")
 		}
 
-		post(strings.Replace(string(body), "bad#", "bad\xff", 1)).is(http.StatusOK)
+		post(strings.Replace(string(body), "bad#", "bad\xff", 1)).wantStatus(http.StatusOK)
 		n.expect(`a{x="bad?"}`, 0, "1")
 		var problem spb.Status
 
-		n.must(proto.Unmarshal(post("\xff").is(http.StatusBadRequest, "Content-Type", "application/x-protobuf").Body.Bytes(), &problem))
+		n.must(proto.Unmarshal(post("\xff").wantStatus(http.StatusBadRequest, "Content-Type", "application/x-protobuf").Body.Bytes(), &problem))
 		if !strings.Contains(problem.Message, "not a request of OTLP") {
 			t.Errorf("got the message %q, want the reason", problem.Message)
 		}

@@ -16,42 +16,42 @@ func (n testNode) complete(t *pb.Task, result string) {
 	n.send(200, "POST tasks/"+t.TaskId+"/complete", fmt.Sprintf(`{"lease_token": %q, "result": %s}`, t.LeaseToken, result))
 }
 
-func TestACustomersOnlyTaskIsAmongTheFirstTwoBehindAHundredThousand(t *testing.T) {
+func TestSmallFairnessKeyIsNotStarvedByLargeBacklog(t *testing.T) {
 	testenv.Slow(t)
 	withNode(t, func(t *testing.T, n testNode) {
 		for range 10 {
 			batch := &pb.EnqueueBatchRequest{Queue: "q", Tasks: slices.Repeat([]*pb.NewTask{{FairnessKey: "large"}}, 10_000)}
-			r, err := n.EnqueueBatch(t.Context(), batch)
-			same(t, "enqueued", fmt.Sprint(r.GetEnqueued(), err), "10000 <nil>")
+			resp, err := n.EnqueueBatch(t.Context(), batch)
+			wantEqual(t, "enqueued", fmt.Sprint(resp.GetEnqueued(), err), "10000 <nil>")
 		}
 
-		id := n.put("q", `{"fairness_key": "small"}`)
-		same(t, "the second task", n.lease(&pb.LeaseRequest{Queue: "q", Max: new(uint32(2))})[1].TaskId, id)
+		id := n.mustEnqueue("q", `{"fairness_key": "small"}`)
+		wantEqual(t, "the second task", n.lease(&pb.LeaseRequest{Queue: "q", Max: new(uint32(2))})[1].TaskId, id)
 	})
 }
 
-func TestADebouncedTaskRunsOnceWithTheLastPayloadAndAgainIfItChangesWhileRunning(t *testing.T) {
+func TestDebounceKeepsLastPayloadAndReenqueuesWhileRunning(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		debounce := func(payload int) map[string]any {
 			return n.send(200, "POST queues/q/tasks", fmt.Sprintf(`{"unique_key": "doc", "replace": true, "delay": 10, "payload": %d}`, payload))
 		}
 		id := debounce(1)["task_id"].(string)
 		time.Sleep(9 * time.Second)
-		same(t, "the second response", fmt.Sprint(debounce(2)), "map[replaced:true state:scheduled task_id:"+id+"]")
+		wantEqual(t, "the second response", fmt.Sprint(debounce(2)), "map[replaced:true state:scheduled task_id:"+id+"]")
 		time.Sleep(9 * time.Second)
-		n.expect()
+		n.wantLeased()
 		time.Sleep(time.Second)
-		same(t, "payload", string(n.expect(id)[0].Payload), "2")
+		wantEqual(t, "payload", string(n.wantLeased(id)[0].Payload), "2")
 
 		next := debounce(3)["task_id"].(string)
 		time.Sleep(10 * time.Second)
-		same(t, "payload of the next task", string(n.expect(next)[0].Payload), "3")
+		wantEqual(t, "payload of the next task", string(n.wantLeased(next)[0].Payload), "3")
 	})
 }
 
-func TestRequestsThatCannotHaveTheirEffectAreRejected(t *testing.T) {
+func TestInvalidOrConflictingOptionsAreRejected(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		id := n.put("q", `{"unique_key": "k", "expires_in": 60}`)
+		id := n.mustEnqueue("q", `{"unique_key": "k", "expires_in": 60}`)
 		n.send(400, "POST queues/q/tasks", `{"replace": true}`)
 		n.send(409, "POST queues/q/tasks", `{"replace": true, "unique_key": "k", "type": "other"}`)
 		n.send(400, "POST queues/q/tasks", `{"attributes": {"n": {"type": "Number", "value": "x"}}}`)
@@ -68,41 +68,41 @@ func TestRequestsThatCannotHaveTheirEffectAreRejected(t *testing.T) {
 	})
 }
 
-func TestACallerWaitsForAResult(t *testing.T) {
+func TestAwaitTaskReturnsOnTimeoutOrCompletion(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		id := n.put("q", `{}`)
+		id := n.mustEnqueue("q", `{}`)
 		began := time.Now()
-		same(t, "state after the wait", n.send(200, "GET tasks/"+id+"/wait?wait_seconds=5", "")["state"], "ready")
-		same(t, "time of the wait", time.Since(began), 5*time.Second)
+		wantEqual(t, "state after the wait", n.send(200, "GET tasks/"+id+"/wait?wait_seconds=5", "")["state"], "ready")
+		wantEqual(t, "time of the wait", time.Since(began), 5*time.Second)
 
-		task := n.expect(id)[0]
+		task := n.wantLeased(id)[0]
 		n.send(200, "POST tasks/"+id+"/progress", fmt.Sprintf(`{"lease_token": %q, "percent": 40, "note": "page 2"}`, task.LeaseToken))
 		n.send(200, "POST tasks/"+id+"/progress", fmt.Sprintf(`{"lease_token": %q, "note": "page 3"}`, task.LeaseToken))
 		progress := n.send(200, "GET tasks/"+id, "")["progress"].(map[string]any)
-		same(t, "progress", fmt.Sprint(progress["percent"], " ", progress["note"]), "40 page 3")
+		wantEqual(t, "progress", fmt.Sprint(progress["percent"], " ", progress["note"]), "40 page 3")
 		time.AfterFunc(time.Second, func() { n.complete(task, "42") })
 		began = time.Now()
-		same(t, "result", fmt.Sprint(n.send(200, "GET tasks/"+id+"/wait", "")["result"]), "42")
+		wantEqual(t, "result", fmt.Sprint(n.send(200, "GET tasks/"+id+"/wait", "")["result"]), "42")
 		if late := time.Since(began) - time.Second; late > 100*time.Millisecond {
 			t.Errorf("the response came %v after the completion", late)
 		}
 	})
 }
 
-func TestAWaitForAResultOutlastsASplit(t *testing.T) {
+func TestAwaitTaskSurvivesSplit(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		id := n.put("q", `{}`)
-		task := n.expect(id)[0]
+		id := n.mustEnqueue("q", `{}`)
+		task := n.wantLeased(id)[0]
 		time.AfterFunc(time.Second, n.SplitAll)
 		time.AfterFunc(2*time.Second, func() { n.complete(task, "1") })
 
 		began := time.Now()
-		same(t, "state", n.send(200, "GET tasks/"+id+"/wait", "")["state"], "completed")
-		same(t, "responded soon", time.Since(began) < 3*time.Second, true)
+		wantEqual(t, "state", n.send(200, "GET tasks/"+id+"/wait", "")["state"], "completed")
+		wantEqual(t, "responded soon", time.Since(began) < 3*time.Second, true)
 	})
 }
 
-func TestPagesListEachWorkflowOnce(t *testing.T) {
+func TestListWorkflowsPaginatesWithoutDuplicates(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		var want []string
 		for i := range 20 {
@@ -124,38 +124,38 @@ func TestPagesListEachWorkflowOnce(t *testing.T) {
 			return slices.Sorted(slices.Values(ids))
 		}
 
-		same(t, "all", fmt.Sprint(list("")), fmt.Sprint(want))
-		same(t, "by prefix", fmt.Sprint(list("&prefix=w1")), fmt.Sprint(want[10:]))
-		same(t, "by state", fmt.Sprint(list("&state=cancelled")), "[w07]")
+		wantEqual(t, "all", fmt.Sprint(list("")), fmt.Sprint(want))
+		wantEqual(t, "by prefix", fmt.Sprint(list("&prefix=w1")), fmt.Sprint(want[10:]))
+		wantEqual(t, "by state", fmt.Sprint(list("&state=cancelled")), "[w07]")
 	})
 }
 
-func TestAScheduleRunsOnRequestAndKeepsItsTimes(t *testing.T) {
+func TestRunScheduleEnqueuesWithoutChangingSchedule(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		before := n.send(200, "PUT schedules/s", `{"cron": "@daily", "task": {"queue": "q", "payload": 1, "unique_key": "k"}}`)
 		id := n.send(200, "POST schedules/s/run", "")["task_id"].(string)
-		same(t, "the schedule of the task", n.expect(id)[0].Schedule, "s")
-		same(t, "holder", n.send(409, "POST schedules/s/run", "")["task_id"], any(id))
-		same(t, "the schedule", fmt.Sprint(n.send(200, "GET schedules/s", "")), fmt.Sprint(before))
+		wantEqual(t, "the schedule of the task", n.wantLeased(id)[0].Schedule, "s")
+		wantEqual(t, "holder", n.send(409, "POST schedules/s/run", "")["task_id"], any(id))
+		wantEqual(t, "the schedule", fmt.Sprint(n.send(200, "GET schedules/s", "")), fmt.Sprint(before))
 	})
 }
 
-func TestALongQueueIsDeletedByForceUnlessItGetsNewTasks(t *testing.T) {
+func TestForceDeleteRemovesLargeQueueUnlessNewTasksArrive(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		for _, queue := range []string{"gone", "kept"} {
 			_, err := n.EnqueueBatch(t.Context(), &pb.EnqueueBatchRequest{Queue: queue, Tasks: slices.Repeat([]*pb.NewTask{{}}, 1100)})
-			same(t, "error", err, nil)
+			wantEqual(t, "error", err, nil)
 			n.lease(&pb.LeaseRequest{Queue: queue})
-			same(t, "warnings", len(n.send(200, "DELETE queues/"+queue+"?force=true", "")["warnings"].([]any)), 1)
+			wantEqual(t, "warnings", len(n.send(200, "DELETE queues/"+queue+"?force=true", "")["warnings"].([]any)), 1)
 		}
 
-		n.put("kept", "{}")
+		n.mustEnqueue("kept", "{}")
 		for _, shard := range n.Shards {
 			shard.SweepUntil(servetest.Now())
 		}
 
 		left := n.send(200, "GET queues", "")["queues"].([]any)
-		same(t, "queues", len(left), 1)
-		same(t, "tasks", fmt.Sprint(n.send(200, "GET queues/kept/tasks", "")["total"]), "1")
+		wantEqual(t, "queues", len(left), 1)
+		wantEqual(t, "tasks", fmt.Sprint(n.send(200, "GET queues/kept/tasks", "")["total"]), "1")
 	})
 }

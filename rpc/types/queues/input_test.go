@@ -9,9 +9,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func TestAZeroThatCannotBeHonouredIsRejected(t *testing.T) {
+func TestExplicitZeroIsRejectedForPositiveFields(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		task := n.expect(n.put("q", ""))[0]
+		task := n.wantLeased(n.mustEnqueue("q", ""))[0]
 		for _, c := range [][3]string{
 			{"queues/q/tasks", "max_attempts"},
 			{"queues/q/tasks", "timeout"},
@@ -29,58 +29,58 @@ func TestAZeroThatCannotBeHonouredIsRejected(t *testing.T) {
 	})
 }
 
-func TestAJobWithoutAFilterMustSayAll(t *testing.T) {
+func TestJobWithoutFilterRequiresAll(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		n.put("q", "")
+		n.mustEnqueue("q", "")
 		for _, action := range []string{"delete", "cancel", "retry"} {
 			n.send(400, "POST queues/q/jobs", fmt.Sprintf(`{"action":%q}`, action))
 		}
-		same(t, "deleted", n.send(200, "POST queues/q/jobs", `{"action":"delete","all":true}`)["changed"], 1.0)
+		wantEqual(t, "deleted", n.send(200, "POST queues/q/jobs", `{"action":"delete","all":true}`)["changed"], 1.0)
 	})
 }
 
-func TestAFailureWithBrokenTextIsAccepted(t *testing.T) {
+func TestFailAcceptsInvalidUnicodeInError(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		for text, want := range map[string]string{`cut \ud83d`: "cut \uFFFD", "cut \xf0\x9f": "cut \uFFFD", `\ud83d\ude00 \\ud83d`: `😀 \ud83d`} {
-			task := n.expect(n.put("q", ""))[0]
+			task := n.wantLeased(n.mustEnqueue("q", ""))[0]
 			n.send(200, "POST tasks/"+task.TaskId+"/fail", fmt.Sprintf(`{"lease_token":%q,"permanent":true,"error":"%s"}`, task.LeaseToken, text))
-			same(t, "error", n.send(200, "GET tasks/"+task.TaskId, "")["error"], any(want))
+			wantEqual(t, "error", n.send(200, "GET tasks/"+task.TaskId, "")["error"], any(want))
 		}
 	})
 }
 
-func TestJSONThatCommonParsersRejectComesAsBase64(t *testing.T) {
+func TestNonPortableJSONPayloadIsReturnedAsBase64(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		for payload, want := range map[string]bool{
 			strings.Repeat("1", 5000): true, "1e999": true, `"\ud83d"`: true, strings.Repeat("[", 200) + strings.Repeat("]", 200): true,
 			`"` + strings.Repeat("1", 5000) + `"`: false, `["\ud83d\ude00", -1.5e300]`: false,
 		} {
-			r, err := n.Enqueue(t.Context(), &pb.NewTask{Queue: "q", Payload: []byte(payload)})
-			same(t, "error", err, nil)
-			_, encoded := n.send(200, "GET tasks/"+r.TaskId, "")["payload_base64"]
-			same(t, fmt.Sprintf("%.20s is encoded", payload), encoded, want)
+			resp, err := n.Enqueue(t.Context(), &pb.NewTask{Queue: "q", Payload: []byte(payload)})
+			wantEqual(t, "error", err, nil)
+			_, encoded := n.send(200, "GET tasks/"+resp.TaskId, "")["payload_base64"]
+			wantEqual(t, fmt.Sprintf("%.20s is encoded", payload), encoded, want)
 		}
 	})
 }
 
-func TestPausingANameThatDoesNotExistIsNoticed(t *testing.T) {
+func TestUnknownQueueOrTypeReturnsErrorOrWarning(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		n.put("q", `{"type":"mail"}`)
+		n.mustEnqueue("q", `{"type":"mail"}`)
 		n.send(404, "POST queues/typo/pause", "")
 		n.send(404, "POST queues/typo/resume", "")
-		same(t, "warnings for a wrong name", fmt.Sprint(n.send(200, "DELETE queues/qq", "")["warnings"]), `[there is no queue "qq": check the name]`)
-		same(t, "warnings for a type that exists", n.send(200, "POST queues/q/pause", `{"type":"mail"}`)["warnings"], nil)
-		same(t, "warnings", fmt.Sprint(n.send(200, "POST queues/q/pause", `{"type":"mial"}`)["warnings"]), `[queue "q" has no tasks of the type "mial": check the name]`)
+		wantEqual(t, "warnings for a wrong name", fmt.Sprint(n.send(200, "DELETE queues/qq", "")["warnings"]), `[there is no queue "qq": check the name]`)
+		wantEqual(t, "warnings for a type that exists", n.send(200, "POST queues/q/pause", `{"type":"mail"}`)["warnings"], nil)
+		wantEqual(t, "warnings", fmt.Sprint(n.send(200, "POST queues/q/pause", `{"type":"mial"}`)["warnings"]), `[queue "q" has no tasks of the type "mial": check the name]`)
 	})
 }
 
-func TestOnlyAnAdminEndsTheLeaseOfAnotherWorker(t *testing.T) {
+func TestForcedRetryRequiresAdmin(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		id := n.expect(n.put("q", ""))[0].TaskId
+		id := n.wantLeased(n.mustEnqueue("q", ""))[0].TaskId
 		for _, grant := range []string{"write:queues", "admin:queues:other", "admin:queues:q"} {
 			status, _ := n.As(servetest.Principal(t, "ann", "write:queues", grant)).REST("POST", "/api/v1/tasks/"+id+"/retry", `{"force":true}`)
-			same(t, "allowed with "+grant, status == 200, grant == "admin:queues:q")
+			wantEqual(t, "allowed with "+grant, status == 200, grant == "admin:queues:q")
 		}
-		n.expect(id)
+		n.wantLeased(id)
 	})
 }

@@ -11,30 +11,30 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func TestAQueueRejectsTasksBeyondItsQuota(t *testing.T) {
+func TestQueueRejectsTasksBeyondItsQuota(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		n.send(200, "PUT queue-quota", `{"max_tasks": 2}`)
 		n.SplitAll()
-		n.put("q", `{}`)
-		n.put("q", `{}`)
-		same(t, "reason", n.send(429, "POST queues/q/tasks", `{}`)["reason"], "EXHAUSTED")
-		n.put("other", `{}`)
+		n.mustEnqueue("q", `{}`)
+		n.mustEnqueue("q", `{}`)
+		wantEqual(t, "reason", n.send(429, "POST queues/q/tasks", `{}`)["reason"], "EXHAUSTED")
+		n.mustEnqueue("other", `{}`)
 
 		n.report(200, "complete", n.lease(&pb.LeaseRequest{Queue: "q"})[0])
-		n.put("q", `{}`)
+		n.mustEnqueue("q", `{}`)
 
 		n.send(200, "PATCH queues/q", `{"max_tasks": 0, "max_bytes": 2000}`)
-		large := n.put("q", `{"payload": "`+strings.Repeat("x", 2000)+`"}`)
+		large := n.mustEnqueue("q", `{"payload": "`+strings.Repeat("x", 2000)+`"}`)
 		n.send(429, "POST queues/q/tasks", `{}`)
 		n.send(200, "DELETE tasks/"+large, ``)
-		n.put("q", `{}`)
+		n.mustEnqueue("q", `{}`)
 
 		n.send(200, "PATCH queues/q", `{"default_quota": true}`)
 		n.send(429, "POST queues/q/tasks", `{}`)
 	})
 }
 
-func TestATenantCannotLiftItsQuota(t *testing.T) {
+func TestTenantCannotLiftItsQuota(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		n.send(200, "PATCH queues/shop.q", `{"max_tasks": 1}`)
 		shop := n.As(servetest.Principal(t, "shop", "admin:queues:shop.*"))
@@ -48,43 +48,44 @@ func TestATenantCannotLiftItsQuota(t *testing.T) {
 			{"DELETE", "queues/shop.q", ``, 409},
 		} {
 			status, _ := shop.REST(request.method, "/api/v1/"+request.path, request.body)
-			same(t, fmt.Sprint(request), status, request.want)
+			wantEqual(t, fmt.Sprint(request), status, request.want)
 		}
 	})
 }
 
-// completeWith completes a new task of the queue q with follow-ups, and returns the status.
-func (n testNode) completeWith(queue string, followUps int) int {
-	n.put("q", `{}`)
+// completeWithFollowUps enqueues and leases a task in "q", completes it with followUps follow-up tasks for queue, and returns the
+// HTTP status.
+func (n testNode) completeWithFollowUps(queue string, followUps int) int {
+	n.mustEnqueue("q", `{}`)
 	task := n.lease(&pb.LeaseRequest{Queue: "q", LeaseSeconds: new(3600.0)})[0]
 	list := strings.TrimSuffix(strings.Repeat(`{"queue": "`+queue+`"},`, followUps), ",")
 	status, _ := n.REST("POST", "/api/v1/tasks/"+task.TaskId+"/complete", `{"lease_token": "`+task.LeaseToken+`", "follow_ups": [`+list+`]}`)
 	return status
 }
 
-func TestFollowUpsStopAtTwiceTheQuota(t *testing.T) {
+func TestFollowUpsStopAtTwiceQuota(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		target := n.elsewhere()
+		target := n.queueInOtherShard()
 		n.send(200, "PATCH queues/"+target, `{"max_tasks": 2}`)
 
 		accepted := 0
-		for accepted < 10 && n.completeWith(target, 1) == 200 {
+		for accepted < 10 && n.completeWithFollowUps(target, 1) == 200 {
 			accepted++
 			time.Sleep(2 * usageTTL)
 		}
 
 		if accepted < 4 || accepted > 5 {
-			t.Errorf("%d follow-ups were accepted, want 4, or one more because the node learns it late", accepted)
+			t.Errorf("%d follow-ups were accepted, want 4, or one more because queue usage is cached", accepted)
 		}
 	})
 }
 
-func TestAFollowUpInTheOwnQueueDoesNotHideAnotherFullQueue(t *testing.T) {
+func TestSameQueueFollowUpDoesNotBypassOtherQueueQuota(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		other := n.elsewhere()
+		other := n.queueInOtherShard()
 		for _, queue := range []string{"q", other} {
 			for range 5 {
-				n.put(queue, `{}`)
+				n.mustEnqueue(queue, `{}`)
 			}
 			n.send(200, "PATCH queues/"+queue, `{"max_tasks": 1}`)
 		}
@@ -107,32 +108,32 @@ func TestSchedulesWaitWhileTheirQueueIsFull(t *testing.T) {
 		n.send(200, "PUT schedules/s", `{"cron": "@every 2s", "queue": "q"}`)
 		time.Sleep(time.Minute)
 		if got := n.send(200, "GET queues/q", ``)["backlog"]; got != 3.0 && got != 4.0 {
-			t.Errorf("the queue has %v tasks, want 3, or one more because the node learns it late", got)
+			t.Errorf("the queue has %v tasks, want 3, or one more because queue usage is cached", got)
 		}
 	})
 }
 
-func TestTheOutboxHasACapAndIsShown(t *testing.T) {
+func TestOutboxIsBoundedAndReported(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		target := n.elsewhere()
+		target := n.queueInOtherShard()
 		n.Of(target).Silent.Store(true)
 		begin := time.Now()
 		for range outbox.MaxWaiting / 1000 {
-			same(t, "status below the cap", n.completeWith(target, 1000), 200)
+			wantEqual(t, "status below the cap", n.completeWithFollowUps(target, 1000), 200)
 		}
-		same(t, "status at the cap", n.completeWith(target, 1), 429)
-		same(t, "time spent waiting for the silent shard", time.Since(begin), 0)
-		same(t, "outbox", n.send(200, "GET queues/q", ``)["outbox"], any(float64(outbox.MaxWaiting)))
-		same(t, "metric", EngineOf(n.Conn).outboxBacklog().Waiting, outbox.MaxWaiting)
+		wantEqual(t, "status at the cap", n.completeWithFollowUps(target, 1), 429)
+		wantEqual(t, "time spent waiting for the silent shard", time.Since(begin), 0)
+		wantEqual(t, "outbox", n.send(200, "GET queues/q", ``)["outbox"], any(float64(outbox.MaxWaiting)))
+		wantEqual(t, "metric", EngineOf(n.Conn).outboxBacklog().Waiting, outbox.MaxWaiting)
 
 		n.Of(target).Silent.Store(false)
 		time.Sleep(time.Minute)
-		same(t, "outbox afterwards", n.send(200, "GET queues/q", ``)["outbox"], any(0.0))
-		same(t, "status afterwards", n.completeWith(target, 1), 200)
+		wantEqual(t, "outbox afterwards", n.send(200, "GET queues/q", ``)["outbox"], any(0.0))
+		wantEqual(t, "status afterwards", n.completeWithFollowUps(target, 1), 200)
 	})
 }
 
-func TestATenantGetsAShareOfTheSchedules(t *testing.T) {
+func TestTenantIsLimitedToFairShareOfSchedules(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		c := &EngineOf(n.Conn).scheduleCache
 		c.refreshedAt = time.Now()
@@ -144,15 +145,15 @@ func TestATenantGetsAShareOfTheSchedules(t *testing.T) {
 		for tenant, want := range map[string]int{"shop": 429, "bank": 200} {
 			caller := n.As(servetest.Principal(t, tenant, "write:queues:"+tenant+".*"))
 			status, _ := caller.REST("PUT", "/api/v1/schedules/"+tenant+".new", `{"cron": "@daily", "queue": "`+tenant+`.q"}`)
-			same(t, tenant, status, want)
+			wantEqual(t, tenant, status, want)
 		}
 	})
 }
 
-func TestATaskCanAlwaysBeReplacedByOneFollowUp(t *testing.T) {
+func TestSingleSameQueueFollowUpIsAllowedOverQuota(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		for range 5 {
-			n.put("q", `{}`)
+			n.mustEnqueue("q", `{}`)
 		}
 
 		n.send(200, "PATCH queues/q", `{"max_tasks": 1}`)
@@ -164,11 +165,11 @@ func TestATaskCanAlwaysBeReplacedByOneFollowUp(t *testing.T) {
 	})
 }
 
-func TestAWorkflowSeesHowFullItsQueueIsNow(t *testing.T) {
+func TestWorkflowSubmitChecksCurrentQueueUsage(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		const workflow = `{"workflow_id": "w", "tasks": [{"name": "a", "queue": "q"}]}`
 		n.send(200, "PATCH queues/q", `{"max_tasks": 1}`)
-		task := n.put("q", `{}`)
+		task := n.mustEnqueue("q", `{}`)
 		n.send(429, "POST workflows", workflow)
 		n.send(200, "DELETE tasks/"+task, ``)
 		time.Sleep(time.Hour)
@@ -176,19 +177,19 @@ func TestAWorkflowSeesHowFullItsQueueIsNow(t *testing.T) {
 	})
 }
 
-func TestARequestThatFoundNoRoomIsExecutedWhenItIsRepeated(t *testing.T) {
+func TestQuotaRejectionIsNotStoredAsIdempotencyRecord(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		n.send(200, "PATCH queues/q", `{"max_tasks": 1}`)
-		task := n.put("q", `{}`)
+		task := n.mustEnqueue("q", `{}`)
 
 		repeat := func() int {
 			status, _ := n.REST("POST", "/api/v1/queues/q/tasks", `{}`, "Idempotency-Key", "k")
 			return status
 		}
 
-		same(t, "while the queue is full", repeat(), 429)
+		wantEqual(t, "while the queue is full", repeat(), 429)
 		n.send(200, "DELETE tasks/"+task, ``)
-		same(t, "with room", repeat(), 200)
-		same(t, "once more", repeat(), 200)
+		wantEqual(t, "with room", repeat(), 200)
+		wantEqual(t, "once more", repeat(), 200)
 	})
 }

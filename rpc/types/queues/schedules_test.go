@@ -13,58 +13,58 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// occurrences leases the tasks of f.b, and expects them to be for the given minutes since the start of the test.
-func (f *flow) occurrences(minutes ...int) {
+// wantOccurrences leases all tasks in queue f.b and checks their scheduled times, given in minutes since the start of the test.
+func (f *flowCluster) wantOccurrences(minutes ...int) {
 	f.t.Helper()
-	for i, t := range f.take(f.b, len(minutes)) {
+	for i, t := range f.leaseAll(f.b, len(minutes)) {
 		f.equal("occurrence", t.Occurrence.AsTime(), time.Date(2000, 1, 1, 0, minutes[i], 0, 0, time.UTC))
 	}
 }
 
-func TestAScheduleFiresOnTimeWithoutPolling(t *testing.T) {
-	withFlow(t, func(f *flow) {
+func TestScheduleFiresOnTimeWithoutPolling(t *testing.T) {
+	withFlowCluster(t, func(f *flowCluster) {
 		f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: f.a, Cron: "10 * * * *", Queue: f.b, Payload: []byte("p")}))
-		asked := f.Asked.Load()
+		queriesBefore := f.Asked.Load()
 		time.Sleep(8 * time.Minute)
-		f.equal("queries while idle", f.Asked.Load()-asked, 0)
+		f.equal("queries while idle", f.Asked.Load()-queriesBefore, 0)
 		f.Of(f.a).FailNext(servetest.ResponseLost)
 		time.Sleep(3 * time.Minute)
 
-		got := f.take(f.b, 1)[0]
+		got := f.leaseAll(f.b, 1)[0]
 		f.equal("task", []string{got.Schedule, got.Type, string(got.Payload)}, []string{f.a, f.a, "p"})
 		f.equal("created", got.CreatedAt.AsTime(), got.Occurrence.AsTime())
 	})
 }
 
-func TestARecurringTaskGoesOnAfterARunWentToTheDeadLetters(t *testing.T) {
-	withFlow(t, func(f *flow) {
+func TestScheduleContinuesAfterRunIsDeadLettered(t *testing.T) {
+	withFlowCluster(t, func(f *flowCluster) {
 		f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: "sync", Cron: "* * * * *", Task: &pb.NewTask{Queue: f.b, UniqueKey: "sync", MaxAttempts: new(uint32(1))}}))
 		time.Sleep(2 * time.Minute) // the second run finds the key taken
-		first := f.take(f.b, 1)[0]
-		f.kill(first)
+		first := f.leaseAll(f.b, 1)[0]
+		f.failPermanently(first)
 		time.Sleep(time.Minute)
-		f.occurrences(3)
+		f.wantOccurrences(3)
 		f.equal("first run", f.get(first.TaskId).State, "dead")
 	})
 }
 
-func TestAScheduleCatchesUpWithTheLatestTimes(t *testing.T) {
+func TestScheduleCatchesUpOnLatestMissedRuns(t *testing.T) {
 	for catchUp, want := range [][]int{{}, {9}, {6, 9}} {
-		withFlow(t, func(f *flow) {
+		withFlowCluster(t, func(f *flowCluster) {
 			f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: f.a, Cron: "*/3 * * * *", Queue: f.b, CatchUp: new(uint32(catchUp))}))
 			f.Of(f.a).Silent.Store(true)
 			time.Sleep(10 * time.Minute)
 			f.Of(f.a).Silent.Store(false)
 			time.Sleep(time.Minute)
-			f.occurrences(want...)
+			f.wantOccurrences(want...)
 			time.Sleep(time.Minute)
-			f.occurrences(12)
+			f.wantOccurrences(12)
 		})
 	}
 }
 
 func TestPausedAndDeletedSchedulesEnqueueNothing(t *testing.T) {
-	withFlow(t, func(f *flow) {
+	withFlowCluster(t, func(f *flowCluster) {
 		ctx := f.t.Context()
 		ref := &pb.ScheduleRequest{Name: f.a}
 		f.ok(f.PutSchedule(ctx, &pb.PutScheduleRequest{Name: f.a, Cron: "@daily", Queue: f.b}))
@@ -75,31 +75,31 @@ func TestPausedAndDeletedSchedulesEnqueueNothing(t *testing.T) {
 		time.Sleep(time.Minute)
 		f.ok(f.DeleteSchedule(ctx, ref))
 		time.Sleep(2 * time.Minute)
-		f.occurrences(3)
+		f.wantOccurrences(3)
 	})
 }
 
-func TestRegisteringAScheduleAgainKeepsItsNextTime(t *testing.T) {
-	withFlow(t, func(f *flow) {
+func TestRegisteringScheduleAgainKeepsItsNextTime(t *testing.T) {
+	withFlowCluster(t, func(f *flowCluster) {
 		for range 4 {
 			f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: f.a, Cron: "@every 90s", Queue: f.b}))
 			time.Sleep(time.Minute)
 		}
-		f.take(f.b, 2)
+		f.leaseAll(f.b, 2)
 	})
 }
 
 func TestSchedulesAreListedByName(t *testing.T) {
-	withFlow(t, func(f *flow) {
+	withFlowCluster(t, func(f *flowCluster) {
 		for _, name := range []string{"shop%2Fc", "other", "shop%2Fa", "shop%2Fb"} {
 			status, s := f.REST("PUT", "/api/v1/schedules/"+name, `{"cron": "@daily", "payload": {"n": 1}}`)
 			f.equal("status", status, http.StatusOK)
-			f.mentions(s["task"], "payload:map[n:1]")
+			f.wantContains(s["task"], "payload:map[n:1]")
 		}
 
-		q := &pb.ListSchedulesRequest{Prefix: "shop/", PageSize: 2}
+		req := &pb.ListSchedulesRequest{Prefix: "shop/", PageSize: 2}
 		for _, want := range []string{"[shop/a shop/b]", "[shop/c]"} {
-			page, err := f.ListSchedules(f.t.Context(), q)
+			page, err := f.ListSchedules(f.t.Context(), req)
 			f.ok(page, err)
 
 			var names []string
@@ -108,38 +108,38 @@ func TestSchedulesAreListedByName(t *testing.T) {
 			}
 
 			f.equal("page", names, want)
-			q.PageToken = page.NextPageToken
+			req.PageToken = page.NextPageToken
 		}
 
-		f.equal("last token", q.PageToken, "")
+		f.equal("last token", req.PageToken, "")
 	})
 }
 
 func TestPreviewShowsTimesInTheirZone(t *testing.T) {
-	withFlow(t, func(f *flow) {
+	withFlowCluster(t, func(f *flowCluster) {
 		_, got := f.REST("POST", "/api/v1/schedules:preview", `{"cron": "30 2 * * *", "zone": "Europe/Berlin", "after": "2026-10-24T12:00:00+02:00", "next": 2}`)
 		f.equal("times", got["times"], "[2026-10-25T02:30:00+02:00 2026-10-26T02:30:00+01:00]")
 	})
 }
 
 func TestBadSchedulesAreRejected(t *testing.T) {
-	withFlow(t, func(f *flow) {
-		for want, q := range map[string]*pb.PutScheduleRequest{
+	withFlowCluster(t, func(f *flowCluster) {
+		for want, req := range map[string]*pb.PutScheduleRequest{
 			"never":      {Cron: "0 0 30 2 *"},
 			"Mars":       {Cron: "@daily", Zone: "Mars"},
 			"catch_up":   {Cron: "@daily", CatchUp: new(uint32(1001))},
 			"run_at":     {Cron: "@daily", Task: &pb.NewTask{RunAt: timestamppb.Now()}},
 			"depends_on": {Cron: "@daily", Task: &pb.NewTask{DependsOn: []string{fmt.Sprint(1 << 16)}}},
 		} {
-			q.Name = "s"
-			_, err := f.PutSchedule(f.t.Context(), q)
-			f.mentions(err, want)
+			req.Name = "s"
+			_, err := f.PutSchedule(f.t.Context(), req)
+			f.wantContains(err, want)
 		}
 	})
 }
 
-func TestRunsThatAScheduleSkipsAreCounted(t *testing.T) {
-	withFlow(t, func(f *flow) {
+func TestScheduleCountsSkippedRuns(t *testing.T) {
+	withFlowCluster(t, func(f *flowCluster) {
 		skipped := func(runs, lastMinute int) {
 			f.t.Helper()
 			s, err := f.GetSchedule(f.t.Context(), &pb.ScheduleRequest{Name: f.a})
@@ -158,27 +158,27 @@ func TestRunsThatAScheduleSkipsAreCounted(t *testing.T) {
 	})
 }
 
-func TestAWindowAsLongAsTheIntervalDropsNoRun(t *testing.T) {
-	withFlow(t, func(f *flow) {
+func TestUniqueWindowEqualToIntervalDropsNoRun(t *testing.T) {
+	withFlowCluster(t, func(f *flowCluster) {
 		f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: f.a, Cron: "* * * * *", Task: &pb.NewTask{Queue: f.b, UniqueKey: "k", UniqueWindow: 60}}))
 		f.Of(f.b).FailNext(servetest.Rejected) // the first run arrives late
 		time.Sleep(10 * time.Second)
 
 		for range 3 {
 			time.Sleep(time.Minute)
-			f.complete(f.take(f.b, 1)[0], "")
+			f.complete(f.leaseAll(f.b, 1)[0], "")
 		}
 	})
 }
 
-func TestAScheduleDoesNotMoveToAnotherQueueUnnoticed(t *testing.T) {
-	withFlow(t, func(f *flow) {
+func TestChangingScheduleQueueWarnsOrFailsWithKeepQueue(t *testing.T) {
+	withFlowCluster(t, func(f *flowCluster) {
 		ctx := serve.WithWarnings(f.t.Context())
 		f.ok(f.PutSchedule(ctx, &pb.PutScheduleRequest{Name: f.a, Cron: "@daily", Queue: f.b, KeepQueue: true}))
 		_, err := f.PutSchedule(ctx, &pb.PutScheduleRequest{Name: f.a, Cron: "@daily", Queue: f.c, KeepQueue: true})
-		f.mentions(err, "exists for another queue")
+		f.wantContains(err, "exists for another queue")
 		ctx = serve.WithWarnings(ctx)
 		f.ok(f.PutSchedule(ctx, &pb.PutScheduleRequest{Name: f.a, Cron: "@daily", Queue: f.c}))
-		f.mentions(serve.Warnings(ctx), "gets no more runs")
+		f.wantContains(serve.Warnings(ctx), "gets no more runs")
 	})
 }

@@ -25,7 +25,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/queues/restjson"
 )
 
-// testNode is a node in virtual time.
+// testNode is an in-memory cluster with a Tasks client, running in synctest's virtual time.
 type testNode struct {
 	*servetest.Cluster
 	pb.TasksClient
@@ -41,7 +41,7 @@ func withNode(t *testing.T, test func(*testing.T, testNode)) {
 	})
 }
 
-func same[T comparable](t *testing.T, what string, got, want T) {
+func wantEqual[T comparable](t *testing.T, what string, got, want T) {
 	t.Helper()
 	if got != want {
 		t.Fatalf("%s: got %v, want %v", what, got, want)
@@ -66,22 +66,23 @@ func (n testNode) get(path string) string {
 	return w.Body.String()
 }
 
-func (n testNode) put(queue, task string) string {
+// mustEnqueue enqueues a task given as JSON and returns its ID.
+func (n testNode) mustEnqueue(queue, task string) string {
 	n.t.Helper()
 	return n.send(200, "POST queues/"+queue+"/tasks", task)["task_id"].(string)
 }
 
-func (n testNode) lease(q *pb.LeaseRequest, headers ...string) []*pb.Task {
+func (n testNode) lease(req *pb.LeaseRequest, headers ...string) []*pb.Task {
 	n.t.Helper()
-	r, err := n.Lease(metadata.AppendToOutgoingContext(n.t.Context(), headers...), q)
+	resp, err := n.Lease(metadata.AppendToOutgoingContext(n.t.Context(), headers...), req)
 	if err != nil {
-		n.t.Errorf("lease %v: %v", q, err)
+		n.t.Errorf("lease %v: %v", req, err)
 	}
-	return r.GetTasks()
+	return resp.GetTasks()
 }
 
-// expect leases all tasks of queue q and checks their ids.
-func (n testNode) expect(ids ...string) []*pb.Task {
+// wantLeased leases up to 10 tasks from queue "q" and checks their IDs. Without arguments, it asserts that no task can be leased.
+func (n testNode) wantLeased(ids ...string) []*pb.Task {
 	n.t.Helper()
 	tasks := n.lease(&pb.LeaseRequest{Queue: "q", Max: new(uint32(10))})
 	var got []string
@@ -89,47 +90,48 @@ func (n testNode) expect(ids ...string) []*pb.Task {
 		got = append(got, t.TaskId)
 	}
 
-	same(n.t, "leased tasks", fmt.Sprint(got), fmt.Sprint(ids))
+	wantEqual(n.t, "leased tasks", fmt.Sprint(got), fmt.Sprint(ids))
 	return tasks
 }
 
+// report calls a lease operation such as "complete" or "fail" with the task's token, and checks the HTTP status.
 func (n testNode) report(status int, verb string, t *pb.Task) map[string]any {
 	n.t.Helper()
 	return n.send(status, "POST tasks/"+t.TaskId+"/"+verb, fmt.Sprintf(`{"lease_token":%q}`, t.LeaseToken))
 }
 
-// frame sends a frame with the same request several times to the shard of queue q.
-func (n testNode) frame(seq uint64, method uint32, q proto.Message, times int) []*corepb.OpResult {
+// frame sends one frame holding several copies of req to the shard of queue "q", and returns the results.
+func (n testNode) frame(seq uint64, method uint32, req proto.Message, times int) []*corepb.OpResult {
 	n.t.Helper()
-	return n.frameTo(n.Of("q").ID, seq, method, q, times)
+	return n.frameTo(n.Of("q").ID, seq, method, req, times)
 }
 
-func (n testNode) frameTo(shard uint32, seq uint64, method uint32, q proto.Message, times int) []*corepb.OpResult {
+func (n testNode) frameTo(shard uint32, seq uint64, method uint32, req proto.Message, times int) []*corepb.OpResult {
 	n.t.Helper()
-	request, _ := proto.Marshal(q)
+	request, _ := proto.Marshal(req)
 	ops := servetest.Packed(&corepb.Op{Type: pb.TypeID, Method: method, Request: request})
-	r := n.Frames(&corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: shard, Seq: seq, Ops: slices.Repeat(ops, times)})[0]
-	same(n.t, "error of the frame", r.Error, nil)
-	return r.Results
+	resp := n.Frames(&corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: shard, Seq: seq, Ops: slices.Repeat(ops, times)})[0]
+	wantEqual(n.t, "error of the frame", resp.Error, nil)
+	return resp.Results
 }
 
-func TestADeletedOrCancelledTaskFreesItsUniqueKeyAtOnce(t *testing.T) {
+func TestDeletedOrCancelledTaskFreesItsUniqueKeyAtOnce(t *testing.T) {
 	for _, end := range []string{"POST tasks/%s/cancel", "DELETE tasks/%s"} {
 		withNode(t, func(t *testing.T, n testNode) {
 			const task = `{"unique_key":"k","unique_window":120,"delay":3600}`
-			first := n.put("q", task)
+			first := n.mustEnqueue("q", task)
 			problem := n.send(409, "POST queues/q/tasks", task)
-			same(t, "problem", fmt.Sprint(problem["reason"], problem["task_id"]), "DUPLICATE"+first)
+			wantEqual(t, "problem", fmt.Sprint(problem["reason"], problem["task_id"]), "DUPLICATE"+first)
 
 			r := n.frame(1, pb.FrameEnqueue, &pb.NewTask{Queue: "q", UniqueKey: "k"}, 1)[0]
-			same(t, "rejection in a frame", r.Reason+r.Holder, "DUPLICATE"+first)
+			wantEqual(t, "rejection in a frame", r.Reason+r.Holder, "DUPLICATE"+first)
 			n.send(200, fmt.Sprintf(end, first), "")
-			same(t, "the id is used again", n.put("q", task) == first, false)
+			wantEqual(t, "the id is used again", n.mustEnqueue("q", task) == first, false)
 		})
 	}
 }
 
-func TestADelayLongerThanAnyLeaseIsDeliveredOnce(t *testing.T) {
+func TestTaskWithDelayLongerThanLeaseIsDeliveredOnce(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		begin := time.Now()
 		deliveries := make(chan string, 4)
@@ -144,73 +146,73 @@ func TestADelayLongerThanAnyLeaseIsDeliveredOnce(t *testing.T) {
 		}
 		synctest.Wait()
 
-		n.put("q", `{"delay":7}`)
+		n.mustEnqueue("q", `{"delay":7}`)
 		workers.Wait()
-		same(t, "deliveries", len(deliveries), 1)
-		same(t, "time and attempt", <-deliveries, "7s 1")
+		wantEqual(t, "deliveries", len(deliveries), 1)
+		wantEqual(t, "time and attempt", <-deliveries, "7s 1")
 	})
 }
 
-func TestOneTaskOfAGroupAtATimeAlsoWithinOneCall(t *testing.T) {
+func TestLeaseReturnsAtMostOneTaskPerGroup(t *testing.T) {
 	withNode(t, func(_ *testing.T, n testNode) {
 		const a = `{"group":"A"}`
-		a1 := n.put("q", a)
-		a2 := n.put("q", a)
-		n.put("q", a)
+		a1 := n.mustEnqueue("q", a)
+		a2 := n.mustEnqueue("q", a)
+		n.mustEnqueue("q", a)
 
-		first := n.expect(a1, n.put("q", `{"group":"B"}`))
-		n.put("q", a)
-		n.expect()
+		first := n.wantLeased(a1, n.mustEnqueue("q", `{"group":"B"}`))
+		n.mustEnqueue("q", a)
+		n.wantLeased()
 		n.report(200, "complete", first[0])
-		n.expect(a2)
+		n.wantLeased(a2)
 	})
 }
 
-func TestADeadTaskNoLongerHoldsUpItsGroup(t *testing.T) {
+func TestDeadTaskDoesNotBlockGroup(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		n.send(200, "PUT queues/q", `{"max_attempts":2,"backoff":{"initial":0}}`)
-		a1 := n.put("q", `{"group":"A"}`)
-		a2 := n.put("q", `{"group":"A"}`)
-		n.report(200, "fail", n.expect(a1)[0])
-		n.report(200, "fail", n.expect(a1)[0])
-		same(t, "dead tasks", n.send(200, "GET queues/q/dead", "")["total"], 1.0)
+		a1 := n.mustEnqueue("q", `{"group":"A"}`)
+		a2 := n.mustEnqueue("q", `{"group":"A"}`)
+		n.report(200, "fail", n.wantLeased(a1)[0])
+		n.report(200, "fail", n.wantLeased(a1)[0])
+		wantEqual(t, "dead tasks", n.send(200, "GET queues/q/dead", "")["total"], 1.0)
 
-		second := n.expect(a2)[0]
-		same(t, "attempt", second.Attempt, 1)
+		second := n.wantLeased(a2)[0]
+		wantEqual(t, "attempt", second.Attempt, 1)
 		job := n.send(200, "POST queues/q/dead/redrive", "")["job_id"].(string)
-		same(t, "redriven tasks", n.send(200, "GET queues/q/jobs/"+job, "")["changed"], 1.0)
-		n.expect()
+		wantEqual(t, "redriven tasks", n.send(200, "GET queues/q/jobs/"+job, "")["changed"], 1.0)
+		n.wantLeased()
 		n.report(200, "complete", second)
-		n.expect(a1)
+		n.wantLeased(a1)
 	})
 }
 
-func TestAWorkerThatDiesCostsOneDeliveryNotTheTask(t *testing.T) {
+func TestExpiredLeaseUsesOneAttemptAndTaskIsRedelivered(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		id := n.put("q", `{"max_attempts":3}`)
+		id := n.mustEnqueue("q", `{"max_attempts":3}`)
 		first := n.lease(&pb.LeaseRequest{Queue: "q", LeaseSeconds: new(1.0)})[0]
 		time.Sleep(1200 * time.Millisecond)
-		same(t, "state", n.send(200, "GET tasks/"+id, "")["state"], "retrying")
+		wantEqual(t, "state", n.send(200, "GET tasks/"+id, "")["state"], "retrying")
 		time.Sleep(time.Second)
 
-		second := n.expect(id)[0]
-		same(t, "attempt", second.Attempt, 2)
+		second := n.wantLeased(id)[0]
+		wantEqual(t, "attempt", second.Attempt, 2)
 
 		p := n.report(409, "complete", first)
 		if p["reason"] != "LEASE_LOST" || p["retryable"] != false || !strings.Contains(p["detail"].(string), "lease was lost") {
 			t.Errorf("got %v, want a lost lease", p)
 		}
 
-		same(t, "repeated", n.report(200, "complete", second)["repeated"], false)
-		same(t, "repeated", n.report(200, "complete", second)["repeated"], true)
+		wantEqual(t, "repeated", n.report(200, "complete", second)["repeated"], false)
+		wantEqual(t, "repeated", n.report(200, "complete", second)["repeated"], true)
 	})
 }
 
-func TestATokenIsNotValidForAnotherTaskOfItsLease(t *testing.T) {
+func TestLeaseTokenIsBoundToOneTask(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		tasks := n.expect(n.put("q", ""), n.put("q", ""))
+		tasks := n.wantLeased(n.mustEnqueue("q", ""), n.mustEnqueue("q", ""))
 		tasks[0].LeaseToken = tasks[1].LeaseToken
-		same(t, "reason", n.report(409, "complete", tasks[0])["reason"], "LEASE_LOST")
+		wantEqual(t, "reason", n.report(409, "complete", tasks[0])["reason"], "LEASE_LOST")
 	})
 }
 
@@ -224,7 +226,7 @@ func TestRESTKeepsPayloadsByteForByte(t *testing.T) {
 		} {
 			n.send(200, "POST queues/shop%2Fq/tasks:batch", `{"tasks":[ {`+field+`} ]}`)
 			task := n.lease(&pb.LeaseRequest{Queue: "shop/q"})[0]
-			same(t, "payload", string(task.Payload), stored)
+			wantEqual(t, "payload", string(task.Payload), stored)
 
 			result := strings.Replace(field, "payload", "result", 1)
 			n.send(200, "POST tasks/"+task.TaskId+"/complete", fmt.Sprintf(`{"lease_token":%q,%s}`, task.LeaseToken, result))
@@ -239,9 +241,9 @@ func TestDeeplyNestedPayloadsAreReturnedInBase64(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		nested := func(depth int) string { return strings.Repeat("[", depth) + `"\"["` + strings.Repeat("]", depth) }
 		for depth, field := range map[int]string{90: "payload", 91: "payload_base64", 9999: "payload_base64"} {
-			n.put("q", `{"payload":`+nested(depth)+`}`)
+			n.mustEnqueue("q", `{"payload":`+nested(depth)+`}`)
 			task := n.send(200, "POST queues/q/lease", `{}`)["tasks"].([]any)[0].(map[string]any)
-			same(t, fmt.Sprint("has ", field, " at depth ", depth), task[field] != nil, true)
+			wantEqual(t, fmt.Sprint("has ", field, " at depth ", depth), task[field] != nil, true)
 		}
 	})
 }
@@ -250,18 +252,18 @@ func FuzzRESTForm(f *testing.F) {
 	f.Add([]byte(`{"result":[1e400],"follow_ups":[{"payload_base64":"/w=="},{"requires":{"payload":"x"}}]}`))
 	f.Fuzz(func(t *testing.T, text []byte) {
 		_ = restjson.Unmarshal(text, &pb.CompleteRequest{}) // must not panic
-		usual := fmt.Appendf(nil, `{"payload":%q}`, base64.StdEncoding.EncodeToString(text))
+		protoJSON := fmt.Appendf(nil, `{"payload":%q}`, base64.StdEncoding.EncodeToString(text))
 		task := &pb.Task{}
-		form, err := restjson.Form{}.Rewrite(task, usual)
+		form, err := restjson.Form{}.Rewrite(task, protoJSON)
 
-		same(t, "error", cmp.Or(err, restjson.Unmarshal(form, task)), nil)
+		wantEqual(t, "error", cmp.Or(err, restjson.Unmarshal(form, task)), nil)
 		if want := string(bytes.TrimSpace(text)); want != "null" {
-			same(t, "payload", string(bytes.TrimSpace(task.Payload)), want)
+			wantEqual(t, "payload", string(bytes.TrimSpace(task.Payload)), want)
 		}
 	})
 }
 
-func TestInvalidRequestsNeverReachTheLog(t *testing.T) {
+func TestInvalidRequestsNeverReachLog(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		for request, bodies := range map[string][]string{
 			"POST queues/q/tasks": {
@@ -281,32 +283,32 @@ func TestInvalidRequestsNeverReachTheLog(t *testing.T) {
 			"GET queues?page_token=!":    {""},
 		} {
 			for _, body := range bodies {
-				same(t, "reason", n.send(400, request, body)["reason"], "INVALID")
+				wantEqual(t, "reason", n.send(400, request, body)["reason"], "INVALID")
 			}
 		}
 
-		same(t, "log entries", n.Of("q").Entries, 0)
+		wantEqual(t, "log entries", n.Of("q").Entries, 0)
 	})
 }
 
-func TestARepeatedBatchEnqueuesEachTaskOnce(t *testing.T) {
+func TestRepeatedBatchEnqueuesEachTaskOnce(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		large := `,{"payload":` + strings.Repeat("1", maxPayload) + `}`
 		body := `{"tasks":[{"unique_key":"k"},{"priority":11},{"unique_key":"k"}` + large + large + strings.Repeat(",{}", 600) + `]}`
 		first := n.send(200, "POST queues/q/tasks:batch", body, "Idempotency-Key", "a")
 		result := func(i int) map[string]any { return first["results"].([]any)[i].(map[string]any) }
-		same(t, "enqueued and failed", fmt.Sprint(first["enqueued"], first["failed"]), "603 2")
-		same(t, "reason", result(1)["reason"], "INVALID")
-		same(t, "holder", result(2)["duplicate_of"], result(0)["task_id"])
-		same(t, "second response", fmt.Sprint(n.send(200, "POST queues/q/tasks:batch", body, "Idempotency-Key", "a")), fmt.Sprint(first))
-		same(t, "backlog", n.send(200, "GET queues/q", "")["backlog"], 603.0)
+		wantEqual(t, "enqueued and failed", fmt.Sprint(first["enqueued"], first["failed"]), "603 2")
+		wantEqual(t, "reason", result(1)["reason"], "INVALID")
+		wantEqual(t, "holder", result(2)["duplicate_of"], result(0)["task_id"])
+		wantEqual(t, "second response", fmt.Sprint(n.send(200, "POST queues/q/tasks:batch", body, "Idempotency-Key", "a")), fmt.Sprint(first))
+		wantEqual(t, "backlog", n.send(200, "GET queues/q", "")["backlog"], 603.0)
 	})
 }
 
 func TestQueuesAreListedByNameAcrossShards(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		for _, name := range "gcaebfd" {
-			n.put(string(name), "")
+			n.mustEnqueue(string(name), "")
 		}
 
 		got := ""
@@ -318,40 +320,40 @@ func TestQueuesAreListedByNameAcrossShards(t *testing.T) {
 			token = page["next_page_token"].(string)
 		}
 
-		same(t, "pages", got, "abc def g ")
+		wantEqual(t, "pages", got, "abc def g ")
 	})
 }
 
-func TestMetricsNameOnlyTheLargestQueues(t *testing.T) {
+func TestMetricsLabelOnlyLargestQueues(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		for i := range maxLabeledQueues + 4 {
-			n.put(fmt.Sprint("a", i), "")
+			n.mustEnqueue(fmt.Sprint("a", i), "")
 		}
 
-		task := n.expect(n.put("q", ""))[0]
-		n.put("q", "")
+		task := n.wantLeased(n.mustEnqueue("q", ""))[0]
+		n.mustEnqueue("q", "")
 		time.Sleep(3 * time.Second)
 		n.report(200, "complete", task)
 
 		got := n.get("/metrics")
-		same(t, "queues", strings.Count(got, "holdfast_queue_oldest_seconds{"), maxLabeledQueues+1)
-		same(t, "queues with counters", strings.Count(got, `holdfast_queue_events_total{event="dead"`), maxLabeledQueues)
+		wantEqual(t, "queues", strings.Count(got, "holdfast_queue_oldest_seconds{"), maxLabeledQueues+1)
+		wantEqual(t, "queues with counters", strings.Count(got, `holdfast_queue_events_total{event="dead"`), maxLabeledQueues)
 
 		for _, want := range []string{
 			`events_total{event="enqueued",queue="q"} 2`, `events_total{event="completed",queue="q"} 1`, `paused{queue="q"} 0`,
 			`tasks{queue="other",state="ready"} 5`, `oldest_seconds{queue="q"} 3`, `task_seconds_sum{outcome="completed"} 3`,
 		} {
-			same(t, want, strings.Contains(got, "holdfast_queue_"+want+"\n"), true)
+			wantEqual(t, want, strings.Contains(got, "holdfast_queue_"+want+"\n"), true)
 		}
 	})
 }
 
-func TestASmallFrameCannotAskForManyLargeTasks(t *testing.T) {
+func TestQueryFrameResponseSizeIsBounded(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		request, _ := proto.Marshal(&pb.TaskRequest{TaskId: n.put("q", `{"payload":`+strings.Repeat("1", maxPayload)+`}`)})
+		request, _ := proto.Marshal(&pb.TaskRequest{TaskId: n.mustEnqueue("q", `{"payload":`+strings.Repeat("1", maxPayload)+`}`)})
 		ops := servetest.Packed(&corepb.Op{Type: pb.TypeID, Method: serve.FirstQuery, Request: request})
-		r := n.Frames(&corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: n.Of("q").ID, Query: true, Ops: slices.Repeat(ops, 512)})[0]
-		if size := r.SizeVT(); size > frameLeaseBytes {
+		resp := n.Frames(&corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: n.Of("q").ID, Query: true, Ops: slices.Repeat(ops, 512)})[0]
+		if size := resp.SizeVT(); size > frameLeaseBytes {
 			t.Errorf("got a response of %d bytes, want at most %d", size, frameLeaseBytes)
 		}
 	})

@@ -18,10 +18,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// separate splits the shard of a name, which goes to the new shard.
-func (n testNode) separate(name string) uint32 { return n.SplitAt(n.Of(name).ID, routing.Slot(name)) }
+// splitOff splits the shard that holds name so that name moves to the new shard, and returns that shard's ID.
+func (n testNode) splitOff(name string) uint32 { return n.SplitAt(n.Of(name).ID, routing.Slot(name)) }
 
-// neighbor returns a name in the shard of q that stays there when q is separated.
+// neighbor returns a name that shares a shard with "q" and stays in that shard after splitOff("q").
 func (n testNode) neighbor() string {
 	for i := 0; ; i++ {
 		if name := fmt.Sprint("r", i); n.Of(name) == n.Of("q") && routing.Slot(name) < routing.Slot("q") {
@@ -30,11 +30,11 @@ func (n testNode) neighbor() string {
 	}
 }
 
-// atEachStep runs a test once for each of its commands and queries, and separates q from its neighbor before that one.
-func atEachStep(t *testing.T, test func(t *testing.T, n testNode, neighbor string)) {
+// withSplitAtEachStep runs test repeatedly. Run i splits "q" from its neighbor just before the test's i-th command or query.
+func withSplitAtEachStep(t *testing.T, test func(t *testing.T, n testNode, neighbor string)) {
 	for step, reached := 1, true; reached; step++ {
 		withNode(t, func(t *testing.T, n testNode) {
-			fired := n.BeforeStep(step, func(uint32) { n.separate("q") })
+			fired := n.BeforeStep(step, func(uint32) { n.splitOff("q") })
 			t.Log("split before step", step)
 			test(t, n, n.neighbor())
 			reached = fired()
@@ -42,37 +42,37 @@ func atEachStep(t *testing.T, test func(t *testing.T, n testNode, neighbor strin
 	}
 }
 
-func TestABatchIsEnqueuedOnceAcrossASplit(t *testing.T) {
-	atEachStep(t, func(t *testing.T, n testNode, _ string) {
+func TestBatchIsEnqueuedOnceAcrossSplit(t *testing.T) {
+	withSplitAtEachStep(t, func(t *testing.T, n testNode, _ string) {
 		var responses [2]string
 		for i := range responses {
 			responses[i] = fmt.Sprint(n.send(200, "POST queues/q/tasks:batch", `{"tasks":[{}`+strings.Repeat(",{}", chunkTasks)+`]}`, serve.HeaderIdempotency, "a"))
 		}
-		same(t, "the retry has the same response", responses[1] == responses[0], true)
-		same(t, "tasks", len(n.lease(&pb.LeaseRequest{Queue: "q", Max: new(uint32(1000))})), chunkTasks+1)
+		wantEqual(t, "the retry has the same response", responses[1] == responses[0], true)
+		wantEqual(t, "tasks", len(n.lease(&pb.LeaseRequest{Queue: "q", Max: new(uint32(1000))})), chunkTasks+1)
 	})
 }
 
-func TestARepeatedLeaseReturnsItsTasksAcrossASplit(t *testing.T) {
-	atEachStep(t, func(t *testing.T, n testNode, neighbor string) {
+func TestRepeatedLeaseReturnsItsTasksAcrossSplit(t *testing.T) {
+	withSplitAtEachStep(t, func(t *testing.T, n testNode, neighbor string) {
 		n.limitTo3PerMinute("token_bucket")
-		n.put("q", `{"payload":7}`)
-		q := &pb.LeaseRequest{Queues: []string{neighbor, "q"}, Max: new(uint32(5))}
-		first := n.lease(q, serve.HeaderIdempotency, "q") // the key moves, too
-		same(t, "tasks", len(first), 1)
-		same(t, "payload", string(first[0].Payload), "7")
-		n.put("q", "")
-		n.put(neighbor, "")
-		same(t, "tasks of the retry", fmt.Sprint(n.lease(q, serve.HeaderIdempotency, "q")), fmt.Sprint(first))
+		n.mustEnqueue("q", `{"payload":7}`)
+		req := &pb.LeaseRequest{Queues: []string{neighbor, "q"}, Max: new(uint32(5))}
+		first := n.lease(req, serve.HeaderIdempotency, "q") // the idempotency key "q" moves to the new shard with the queue
+		wantEqual(t, "tasks", len(first), 1)
+		wantEqual(t, "payload", string(first[0].Payload), "7")
+		n.mustEnqueue("q", "")
+		n.mustEnqueue(neighbor, "")
+		wantEqual(t, "tasks of the retry", fmt.Sprint(n.lease(req, serve.HeaderIdempotency, "q")), fmt.Sprint(first))
 		n.report(200, "extend", first[0])
 		n.report(200, "complete", first[0])
-		same(t, "other tasks", len(n.lease(q)), 2)
+		wantEqual(t, "other tasks", len(n.lease(req)), 2)
 	})
 }
 
-func TestARepeatedFrameLeasesOnceAcrossASplit(t *testing.T) {
+func TestRepeatedFrameLeasesOnceAcrossSplit(t *testing.T) {
 	for _, limited := range []bool{false, true} {
-		atEachStep(t, func(t *testing.T, n testNode, neighbor string) {
+		withSplitAtEachStep(t, func(t *testing.T, n testNode, neighbor string) {
 			if limited {
 				n.limitTo3PerMinute("token_bucket")
 			}
@@ -81,77 +81,77 @@ func TestARepeatedFrameLeasesOnceAcrossASplit(t *testing.T) {
 			var responses [2]pb.LeaseResponse
 			for i := range responses {
 				r := n.frameTo(n.Of(neighbor).ID, 1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: new(uint32(2))}, 1)[0]
-				same(t, "error", r.Message, "")
-				same(t, "error", proto.UnmarshalOptions{Merge: true}.Unmarshal(r.Response, &responses[i]), nil)
+				wantEqual(t, "error", r.Message, "")
+				wantEqual(t, "error", proto.UnmarshalOptions{Merge: true}.Unmarshal(r.Response, &responses[i]), nil)
 			}
 
-			same(t, "tasks", len(responses[0].Tasks), 2)
-			same(t, "second response", responses[1].String(), responses[0].String())
-			same(t, "other tasks", len(n.lease(&pb.LeaseRequest{Queue: "q", Max: new(uint32(5))})), 1)
+			wantEqual(t, "tasks", len(responses[0].Tasks), 2)
+			wantEqual(t, "second response", responses[1].String(), responses[0].String())
+			wantEqual(t, "other tasks", len(n.lease(&pb.LeaseRequest{Queue: "q", Max: new(uint32(5))})), 1)
 		})
 	}
 }
 
-func TestAWorkflowRunsOnceAcrossASplit(t *testing.T) {
-	atEachStep(t, func(t *testing.T, n testNode, neighbor string) {
+func TestWorkflowRunsOnceAcrossSplit(t *testing.T) {
+	withSplitAtEachStep(t, func(t *testing.T, n testNode, neighbor string) {
 		client := pb.NewWorkflowsClient(n.Conn)
 		_, err := client.Submit(t.Context(), &pb.SubmitRequest{WorkflowId: "q", Tasks: []*pb.NewTask{
 			{Name: "a", Queue: "q"}, {Name: "b", Queue: neighbor, DependsOn: []string{"a"}}, {Name: "c", Queue: "q", DependsOn: []string{"b"}},
 		}})
-		same(t, "error", err, nil)
+		wantEqual(t, "error", err, nil)
 
 		for _, queue := range []string{"q", neighbor, "q"} {
 			tasks := n.lease(&pb.LeaseRequest{Queues: []string{"q", neighbor}, Max: new(uint32(5)), WaitSeconds: 1})
-			same(t, "tasks", len(tasks), 1)
-			same(t, "queue", tasks[0].Queue, queue)
+			wantEqual(t, "tasks", len(tasks), 1)
+			wantEqual(t, "queue", tasks[0].Queue, queue)
 			n.report(200, "complete", tasks[0])
 		}
 
 		w, err := client.GetWorkflow(t.Context(), &pb.WorkflowRequest{WorkflowId: "q"})
-		same(t, "error", err, nil)
-		same(t, "state", w.State, "completed")
+		wantEqual(t, "error", err, nil)
+		wantEqual(t, "state", w.State, "completed")
 	})
 }
 
-func TestParentsInBothHalvesAreFound(t *testing.T) {
-	atEachStep(t, func(t *testing.T, n testNode, neighbor string) {
-		same(t, "state", n.send(200, "POST queues/child/tasks", fmt.Sprintf(`{"depends_on":[%q,%q]}`, n.put("q", ""), n.put(neighbor, "")))["state"], "waiting")
+func TestDependenciesResolveAcrossSplit(t *testing.T) {
+	withSplitAtEachStep(t, func(t *testing.T, n testNode, neighbor string) {
+		wantEqual(t, "state", n.send(200, "POST queues/child/tasks", fmt.Sprintf(`{"depends_on":[%q,%q]}`, n.mustEnqueue("q", ""), n.mustEnqueue(neighbor, "")))["state"], "waiting")
 	})
 }
 
-func (n testNode) everyMinute(name string) {
+func (n testNode) scheduleEveryMinute(name string) {
 	_, err := pb.NewSchedulesClient(n.Conn).PutSchedule(n.t.Context(), &pb.PutScheduleRequest{Name: name, Queue: name, Cron: "* * * * *"})
-	same(n.t, "error", err, nil)
+	wantEqual(n.t, "error", err, nil)
 }
 
-func TestSchedulesAndListsAreCompleteAcrossASplit(t *testing.T) {
-	atEachStep(t, func(t *testing.T, n testNode, neighbor string) {
-		n.everyMinute("q")
-		n.everyMinute(neighbor)
+func TestSchedulesAndListsAreCompleteAcrossSplit(t *testing.T) {
+	withSplitAtEachStep(t, func(t *testing.T, n testNode, neighbor string) {
+		n.scheduleEveryMinute("q")
+		n.scheduleEveryMinute(neighbor)
 		time.Sleep(121 * time.Second)
 
 		for _, list := range []string{"queues", "schedules"} {
-			same(t, list, len(n.send(200, "GET "+list, "")[list].([]any)), 2)
+			wantEqual(t, list, len(n.send(200, "GET "+list, "")[list].([]any)), 2)
 		}
 
-		same(t, "tasks", len(n.lease(&pb.LeaseRequest{Queues: []string{"q", neighbor}, Max: new(uint32(10))})), 4)
+		wantEqual(t, "tasks", len(n.lease(&pb.LeaseRequest{Queues: []string{"q", neighbor}, Max: new(uint32(10))})), 4)
 		synctest.Wait()
-		same(t, "series of ready tasks", strings.Count(n.get("/metrics"), `state="ready"}`), 2)
+		wantEqual(t, "series of ready tasks", strings.Count(n.get("/metrics"), `state="ready"}`), 2)
 	})
 }
 
-func TestTheParentsLeaderDropsTheSchedulesOfTheChild(t *testing.T) {
+func TestParentShardStopsFiringMovedSchedulesAfterSplit(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		n.everyMinute("q")
+		n.scheduleEveryMinute("q")
 		synctest.Wait()
-		child := n.Shard(n.separate("q"))
+		child := n.Shard(n.splitOff("q"))
 		child.Depose()
 		time.Sleep(2 * time.Minute)
-		same(t, "commands that fire", child.Done(schedules.OpFire), 0)
+		wantEqual(t, "commands that fire", child.Done(schedules.OpFire), 0)
 	})
 }
 
-func TestWorkersThatWaitAtTheParentGetTasksOfBothHalves(t *testing.T) {
+func TestLongPollsReceiveTasksFromBothShardsAfterSplit(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		names := []string{"q", n.neighbor()}
 		var leased atomic.Int64
@@ -167,20 +167,20 @@ func TestWorkersThatWaitAtTheParentGetTasksOfBothHalves(t *testing.T) {
 		}
 
 		time.Sleep(time.Second)
-		n.separate("q")
+		n.splitOff("q")
 
 		for i, name := range names {
-			n.put(name, "")
+			n.mustEnqueue(name, "")
 			time.Sleep(60 * time.Millisecond)
-			same(t, "leased tasks", leased.Load(), int64(i+1))
+			wantEqual(t, "leased tasks", leased.Load(), int64(i+1))
 			n.SplitAll()
 		}
 
-		same(t, "wait of the worker without a task", <-idle, 20*time.Second)
+		wantEqual(t, "wait of the worker without a task", <-idle, 20*time.Second)
 	})
 }
 
-// laggingNode has replicas that repeat their first local response.
+// laggingNode simulates lagging replicas: every local read returns the result of the first one.
 type laggingNode struct {
 	serve.Node
 	first *[]fsm.Result
@@ -203,18 +203,18 @@ func (r laggingReplica) ReadLocal(calls []fsm.Call) (_ []fsm.Result, _ fsm.Appli
 	return *r.first, r.Applied(), err
 }
 
-func TestLeasedTasksAreNotReadFromAReplicaThatLacksTheLease(t *testing.T) {
+func TestLeasedTasksAreNotReadFromLaggingReplica(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		table, err := serve.Open(serve.Env{Node: laggingNode{n.Cluster, new([]fsm.Result)}, Log: slog.New(slog.DiscardHandler)}, Type)
-		same(t, "error", err, nil)
+		wantEqual(t, "error", err, nil)
 		defer table.Close()
 
-		n.put("q", "")
+		n.mustEnqueue("q", "")
 		for range 2 {
-			r, err := EngineOf(serve.Local{Table: table}).Lease(t.Context(), &pb.LeaseRequest{Queue: "q"})
-			same(t, "error", err, nil)
-			same(t, "tasks", len(r.Tasks), 1)
-			n.report(200, "release", r.Tasks[0])
+			resp, err := EngineOf(serve.Local{Table: table}).Lease(t.Context(), &pb.LeaseRequest{Queue: "q"})
+			wantEqual(t, "error", err, nil)
+			wantEqual(t, "tasks", len(resp.Tasks), 1)
+			n.report(200, "release", resp.Tasks[0])
 		}
 	})
 }

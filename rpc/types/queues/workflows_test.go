@@ -16,8 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/queues"
 )
 
-// flow is a cluster for tests of work that spans shards. Its helpers return when all messages are delivered.
-type flow struct {
+// flowCluster is a test cluster for cross-shard workflows and schedules. Its helpers wait for background outbox deliveries.
+type flowCluster struct {
 	*servetest.Cluster
 	pb.TasksClient
 	pb.WorkflowsClient
@@ -27,7 +27,7 @@ type flow struct {
 	a, b, c string
 }
 
-func withFlow(t *testing.T, test func(f *flow)) {
+func withFlowCluster(t *testing.T, test func(f *flowCluster)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := servetest.New(t, nil, queues.Type)
 		defer c.Close()
@@ -38,11 +38,12 @@ func withFlow(t *testing.T, test func(f *flow)) {
 		}
 
 		time.Sleep(2 * time.Second) // until the node has noticed that it leads
-		test(&flow{c, pb.NewTasksClient(c.Conn), pb.NewWorkflowsClient(c.Conn), pb.NewSchedulesClient(c.Conn), t, names[1], names[2], names[3]})
+		test(&flowCluster{c, pb.NewTasksClient(c.Conn), pb.NewWorkflowsClient(c.Conn), pb.NewSchedulesClient(c.Conn), t, names[1], names[2], names[3]})
 	})
 }
 
-func (f *flow) ok(_ any, err error) {
+// ok fails the test if a call returned an error, then waits until the cluster is idle.
+func (f *flowCluster) ok(_ any, err error) {
 	f.t.Helper()
 	if err != nil {
 		f.t.Fatal(err)
@@ -50,53 +51,56 @@ func (f *flow) ok(_ any, err error) {
 	synctest.Wait()
 }
 
-func (f *flow) equal(what string, got, want any) {
+func (f *flowCluster) equal(what string, got, want any) {
 	f.t.Helper()
 	if fmt.Sprint(got) != fmt.Sprint(want) {
 		f.t.Fatalf("%s: got %.500v, want %.500v", what, fmt.Sprint(got), fmt.Sprint(want))
 	}
 }
 
-func (f *flow) mentions(got any, want string) {
+// wantContains checks that the printed form of got contains want.
+func (f *flowCluster) wantContains(got any, want string) {
 	f.t.Helper()
 	if !strings.Contains(fmt.Sprint(got), want) {
-		f.t.Errorf("got %v, want a text with %q", got, want)
+		f.t.Errorf("got %v, want it to contain %q", got, want)
 	}
 }
 
-func (f *flow) add(t *pb.NewTask) string {
+func (f *flowCluster) add(t *pb.NewTask) string {
 	f.t.Helper()
-	r, err := f.Enqueue(f.t.Context(), t)
-	f.ok(r, err)
-	return r.TaskId
+	resp, err := f.Enqueue(f.t.Context(), t)
+	f.ok(resp, err)
+	return resp.TaskId
 }
 
-func (f *flow) get(id string) *pb.Task {
+func (f *flowCluster) get(id string) *pb.Task {
 	f.t.Helper()
-	r, err := f.GetTask(f.t.Context(), &pb.TaskRequest{TaskId: id})
-	f.ok(r, err)
-	return r
+	resp, err := f.GetTask(f.t.Context(), &pb.TaskRequest{TaskId: id})
+	f.ok(resp, err)
+	return resp
 }
 
-// take leases all ready tasks of a queue, and expects n.
-func (f *flow) take(queue string, n int) []*pb.Task {
+// leaseAll leases all ready tasks in queue and checks that there are exactly n.
+func (f *flowCluster) leaseAll(queue string, n int) []*pb.Task {
 	f.t.Helper()
-	r, err := f.Lease(f.t.Context(), &pb.LeaseRequest{Queue: queue, Max: new(uint32(1000)), LeaseSeconds: new(86400.0)})
-	f.ok(r, err)
-	f.equal("ready tasks in "+queue, len(r.Tasks), n)
-	return r.Tasks
+	resp, err := f.Lease(f.t.Context(), &pb.LeaseRequest{Queue: queue, Max: new(uint32(1000)), LeaseSeconds: new(86400.0)})
+	f.ok(resp, err)
+	f.equal("ready tasks in "+queue, len(resp.Tasks), n)
+	return resp.Tasks
 }
 
-func (f *flow) complete(t *pb.Task, result string, followUps ...*pb.NewTask) {
+func (f *flowCluster) complete(t *pb.Task, result string, followUps ...*pb.NewTask) {
 	f.t.Helper()
 	f.ok(f.Complete(f.t.Context(), &pb.CompleteRequest{TaskId: t.TaskId, LeaseToken: t.LeaseToken, Result: []byte(result), FollowUps: followUps}))
 }
 
-func (f *flow) kill(t *pb.Task) {
+// failPermanently moves a leased task to the dead state.
+func (f *flowCluster) failPermanently(t *pb.Task) {
 	f.t.Helper()
 	f.ok(f.Fail(f.t.Context(), &pb.FailRequest{TaskId: t.TaskId, LeaseToken: t.LeaseToken, Error: "boom", Permanent: true}))
 }
 
+// member returns a workflow task that depends on the named parents.
 func member(name, queue string, parents ...string) *pb.NewTask {
 	return &pb.NewTask{Name: name, Queue: queue, DependsOn: parents}
 }
@@ -107,14 +111,15 @@ func inGroup(t *pb.NewTask) *pb.NewTask {
 }
 
 // submit submits a workflow with the id f.a.
-func (f *flow) submit(tasks ...*pb.NewTask) *pb.Workflow {
+func (f *flowCluster) submit(tasks ...*pb.NewTask) *pb.Workflow {
 	f.t.Helper()
 	w, err := f.Submit(f.t.Context(), &pb.SubmitRequest{WorkflowId: f.a, Tasks: tasks})
 	f.ok(w, err)
 	return w
 }
 
-func (f *flow) states(want string) {
+// wantStates checks the workflow with ID f.a. want has the form "WORKFLOW_STATE: TASK_STATE...".
+func (f *flowCluster) wantStates(want string) {
 	f.t.Helper()
 	w, err := f.GetWorkflow(f.t.Context(), &pb.WorkflowRequest{WorkflowId: f.a})
 	f.ok(w, err)
@@ -127,62 +132,62 @@ func (f *flow) states(want string) {
 	f.equal("workflow", got, want)
 }
 
-func TestATaskDoesNotWaitForOneThatCanNoLongerSucceed(t *testing.T) {
+func TestDeadDependencyAppliesOnFailurePolicy(t *testing.T) {
 	for policy, want := range map[string]string{"fail": "failed", "skip": "skipped", "continue": "ready"} {
-		withFlow(t, func(f *flow) {
+		withFlowCluster(t, func(f *flowCluster) {
 			p := member("P", f.c, "C1", "C2")
 			p.OnFailure = policy
 			id := f.submit(p, member("C1", f.a), member("C2", f.b)).Tasks[0].TaskId
-			f.kill(f.take(f.a, 1)[0])
-			f.complete(f.take(f.b, 1)[0], "two")
+			f.failPermanently(f.leaseAll(f.a, 1)[0])
+			f.complete(f.leaseAll(f.b, 1)[0], "two")
 
 			f.equal(policy, f.get(id).State, want)
 			if policy != "continue" {
-				f.mentions(f.get(id).Error, "C1")
+				f.wantContains(f.get(id).Error, "C1")
 				return
 			}
 
-			d := f.take(f.c, 1)[0].Dependencies
+			d := f.leaseAll(f.c, 1)[0].Dependencies
 			f.equal("dependencies", []string{d[0].Name, d[0].State, d[0].Error, string(d[1].Result)}, "[C1 dead boom two]")
 		})
 	}
 }
 
-func TestARedriveRevivesAllTasksThatFailedBecauseOfIt(t *testing.T) {
-	withFlow(t, func(f *flow) {
+func TestRedriveRevivesFailedDescendants(t *testing.T) {
+	withFlowCluster(t, func(f *flowCluster) {
 		w := f.submit(inGroup(member("1", f.a)), member("2", f.b, "1"), inGroup(member("3", f.a, "2")))
-		f.kill(f.take(f.a, 1)[0])
-		f.states("failed: dead failed failed")
+		f.failPermanently(f.leaseAll(f.a, 1)[0])
+		f.wantStates("failed: dead failed failed")
 
 		_, err := f.Retry(f.t.Context(), &pb.TaskRequest{TaskId: w.Tasks[1].TaskId})
-		f.mentions(err, w.Tasks[0].TaskId)
+		f.wantContains(err, w.Tasks[0].TaskId)
 		f.ok(f.Retry(f.t.Context(), &pb.TaskRequest{TaskId: w.Tasks[0].TaskId}))
-		f.states("running: ready waiting waiting")
+		f.wantStates("running: ready waiting waiting")
 
 		for _, queue := range []string{f.a, f.b, f.a} {
-			f.complete(f.take(queue, 1)[0], "")
+			f.complete(f.leaseAll(queue, 1)[0], "")
 		}
 
-		f.states("completed: completed completed completed")
+		f.wantStates("completed: completed completed completed")
 	})
 }
 
-func TestAWorkflowSentTwiceIsOne(t *testing.T) {
-	withFlow(t, func(f *flow) {
+func TestWorkflowSubmitIsIdempotent(t *testing.T) {
+	withFlowCluster(t, func(f *flowCluster) {
 		x := member("x", f.b)
 		y := member("y", f.c, "x")
 		first := f.submit(x, y)
 		x.TraceContext = map[string]string{"traceparent": "other"}
 		second := f.submit(y, x)
 		f.equal("existed", []bool{first.Existed, second.Existed}, "[false true]")
-		f.equal("id", second.Tasks[0].TaskId, f.take(f.b, 1)[0].TaskId)
+		f.equal("id", second.Tasks[0].TaskId, f.leaseAll(f.b, 1)[0].TaskId)
 		_, err := f.Submit(f.t.Context(), &pb.SubmitRequest{WorkflowId: f.a, Tasks: []*pb.NewTask{x}})
-		f.mentions(err, "exists with other tasks")
+		f.wantContains(err, "exists with other tasks")
 	})
 }
 
 func TestWorkflowsThatCannotFinishAreRejected(t *testing.T) {
-	withFlow(t, func(f *flow) {
+	withFlowCluster(t, func(f *flowCluster) {
 		for want, tasks := range map[string][]*pb.NewTask{
 			"0 tasks":          nil,
 			"x -> x":           {member("x", "q", "x")},
@@ -193,84 +198,84 @@ func TestWorkflowsThatCannotFinishAreRejected(t *testing.T) {
 			"on_failure":       {{Name: "x", Queue: "q", OnFailure: "ignore"}},
 		} {
 			_, err := f.Submit(f.t.Context(), &pb.SubmitRequest{WorkflowId: "w", Tasks: tasks})
-			f.mentions(err, want)
+			f.wantContains(err, want)
 		}
 
-		f.take("q", 0)
+		f.leaseAll("q", 0)
 	})
 }
 
-func TestNoTaskOfAWorkflowRunsBeforeAllExist(t *testing.T) {
-	withFlow(t, func(f *flow) {
+func TestWorkflowTasksStartOnlyAfterAllAreCreated(t *testing.T) {
+	withFlowCluster(t, func(f *flowCluster) {
 		for _, queue := range []string{f.b, f.c} {
 			f.ok(pb.NewQueuesClient(f.Conn).Configure(f.t.Context(), &pb.ConfigureRequest{Queue: queue, Retention: new(0.0)}))
 		}
 
 		f.Of(f.c).Silent.Store(true)
 		_, err := f.Submit(f.t.Context(), &pb.SubmitRequest{WorkflowId: f.a, Tasks: []*pb.NewTask{member("x", f.b), member("y", f.c, "x")}})
-		f.mentions(err, "repeat it")
-		f.take(f.b, 0)
+		f.wantContains(err, "repeat it")
+		f.leaseAll(f.b, 0)
 		f.Of(f.c).Silent.Store(false)
 		time.Sleep(time.Minute)
-		f.complete(f.take(f.b, 1)[0], "kept")
+		f.complete(f.leaseAll(f.b, 1)[0], "kept")
 		time.Sleep(time.Minute)
 
-		y := f.take(f.c, 1)[0]
+		y := f.leaseAll(f.c, 1)[0]
 		f.equal("result of a deleted parent", string(y.Dependencies[0].Result), "kept")
 		f.complete(y, "")
 		time.Sleep(time.Minute)
-		f.states("completed: completed completed")
+		f.wantStates("completed: completed completed")
 	})
 }
 
 func TestTwoWorkflowsDoNotBlockEachOthersGroups(t *testing.T) {
-	withFlow(t, func(f *flow) {
+	withFlowCluster(t, func(f *flowCluster) {
 		f.Of(f.b).Silent.Store(true)
 		_, err := f.Submit(f.t.Context(), &pb.SubmitRequest{WorkflowId: f.c, Tasks: []*pb.NewTask{inGroup(member("x", f.b)), inGroup(member("y", f.c, "x"))}})
-		f.mentions(err, "repeat it")
+		f.wantContains(err, "repeat it")
 		time.Sleep(time.Second) // the next attempt to deliver x hangs, so the second workflow overtakes it
 		f.Of(f.b).Silent.Store(false)
 		f.submit(inGroup(member("x", f.c)), inGroup(member("y", f.b, "x")))
 		time.Sleep(time.Minute)
 
 		for _, queue := range []string{f.c, f.b, f.b, f.c} {
-			f.complete(f.take(queue, 1)[0], "")
+			f.complete(f.leaseAll(queue, 1)[0], "")
 		}
 	})
 }
 
-func TestCancellingAWorkflowStartsNoTask(t *testing.T) {
-	withFlow(t, func(f *flow) {
+func TestCancellingWorkflowStartsNoTask(t *testing.T) {
+	withFlowCluster(t, func(f *flowCluster) {
 		cleanup := member("z", f.c, "y")
 		cleanup.OnFailure = "continue"
 		f.submit(member("x", f.a), member("y", f.b, "x"), cleanup)
-		f.complete(f.take(f.a, 1)[0], "")
-		f.take(f.b, 1)
+		f.complete(f.leaseAll(f.a, 1)[0], "")
+		f.leaseAll(f.b, 1)
 		f.Of(f.c).FailNext(servetest.Rejected) // the notice about y overtakes the cancellation of z
 		f.ok(f.CancelWorkflow(f.t.Context(), &pb.WorkflowRequest{WorkflowId: f.a}))
-		f.states("cancelled: completed cancelled cancelled")
+		f.wantStates("cancelled: completed cancelled cancelled")
 		z := f.get(f.submit(member("x", f.a), member("y", f.b, "x"), cleanup).Tasks[2].TaskId)
 		f.equal("z was ready", slices.ContainsFunc(z.Timeline, func(e *pb.Transition) bool { return e.State == "ready" }), false)
 	})
 }
 
-func TestAWorkflowTaskWhoseUniqueKeyIsTakenIsCancelled(t *testing.T) {
-	withFlow(t, func(f *flow) {
+func TestWorkflowTaskWhoseUniqueKeyIsTakenIsCancelled(t *testing.T) {
+	withFlowCluster(t, func(f *flowCluster) {
 		holder := f.add(&pb.NewTask{Queue: f.b, UniqueKey: "k"})
 		id := f.submit(&pb.NewTask{Name: "x", Queue: f.b, UniqueKey: "k"}, member("y", f.c, "x")).Tasks[0].TaskId
-		f.states("failed: cancelled failed")
-		f.mentions(f.get(id).Error, holder)
+		f.wantStates("failed: cancelled failed")
+		f.wantContains(f.get(id).Error, holder)
 
 		_, err := f.Retry(f.t.Context(), &pb.TaskRequest{TaskId: id})
-		f.mentions(err, holder)
-		f.complete(f.take(f.b, 1)[0], "")
+		f.wantContains(err, holder)
+		f.complete(f.leaseAll(f.b, 1)[0], "")
 		f.ok(f.Retry(f.t.Context(), &pb.TaskRequest{TaskId: id}))
-		f.states("running: ready waiting")
+		f.wantStates("running: ready waiting")
 	})
 }
 
 func TestDeletedAndUnknownDependenciesFollowTheirPolicies(t *testing.T) {
-	withFlow(t, func(f *flow) {
+	withFlowCluster(t, func(f *flowCluster) {
 		for _, queue := range []string{f.a, f.b} {
 			parent := f.add(&pb.NewTask{Queue: f.a})
 			child := f.add(&pb.NewTask{Queue: queue, DependsOn: []string{parent}, OnFailure: "skip"})
@@ -285,8 +290,8 @@ func TestDeletedAndUnknownDependenciesFollowTheirPolicies(t *testing.T) {
 	})
 }
 
-func TestGuessingFutureIDsMakesNoCycle(t *testing.T) {
-	withFlow(t, func(f *flow) {
+func TestDependencyOnFutureTaskIDCannotCreateCycle(t *testing.T) {
+	withFlowCluster(t, func(f *flowCluster) {
 		next := func(queue string) string {
 			id, _ := pb.ParseID(f.add(&pb.NewTask{Queue: queue}))
 			return (id + 1<<16).String()
@@ -304,8 +309,8 @@ func TestGuessingFutureIDsMakesNoCycle(t *testing.T) {
 	})
 }
 
-func TestARepeatedFrameEnqueuesADependentTaskOnce(t *testing.T) {
-	withFlow(t, func(f *flow) {
+func TestRepeatedFrameEnqueuesDependentTaskOnce(t *testing.T) {
+	withFlowCluster(t, func(f *flowCluster) {
 		request, err := member("", f.b, f.add(&pb.NewTask{Queue: f.a})).MarshalVT()
 		f.ok(request, err)
 
@@ -314,16 +319,16 @@ func TestARepeatedFrameEnqueuesADependentTaskOnce(t *testing.T) {
 				Client: []byte("0123456789abcdef"), Shard: f.Of(f.b).ID, Seq: 1, DeadlineMs: int64(servetest.Now()) + 5000,
 				Ops: servetest.Packed(&corepb.Op{Type: pb.TypeID, Method: pb.FrameEnqueue, Request: request}),
 			})
-			f.mentions(responses, "waiting")
+			f.wantContains(responses, "waiting")
 		}
 
-		f.complete(f.take(f.a, 1)[0], "")
-		f.take(f.b, 1)
+		f.complete(f.leaseAll(f.a, 1)[0], "")
+		f.leaseAll(f.b, 1)
 	})
 }
 
 func TestFanOutAndFanInPassLargeResults(t *testing.T) {
-	withFlow(t, func(f *flow) {
+	withFlowCluster(t, func(f *flowCluster) {
 		const n = 70
 		large := strings.Repeat("x", 200_000)
 
@@ -334,14 +339,14 @@ func TestFanOutAndFanInPassLargeResults(t *testing.T) {
 		}
 
 		f.submit(tasks...)
-		f.complete(f.take(f.a, 1)[0], "")
+		f.complete(f.leaseAll(f.a, 1)[0], "")
 
-		for i, part := range f.take(f.b, n) {
-			f.take(f.c, 0)
+		for i, part := range f.leaseAll(f.b, n) {
+			f.leaseAll(f.c, 0)
 			f.complete(part, large[:len(large)>>i])
 		}
 
-		join := f.take(f.c, 1)[0]
+		join := f.leaseAll(f.c, 1)[0]
 		f.equal("omitted", []bool{join.Dependencies[0].ResultOmitted, join.Dependencies[1].ResultOmitted}, "[false true]")
 		d, err := f.GetDependency(f.t.Context(), &pb.DependencyRequest{TaskId: join.TaskId, DependencyId: join.Dependencies[1].TaskId})
 		f.ok(d, err)
@@ -351,29 +356,29 @@ func TestFanOutAndFanInPassLargeResults(t *testing.T) {
 
 func TestFollowUpsAreEnqueuedOnceAndInOrder(t *testing.T) {
 	for _, fault := range []servetest.Fault{servetest.Rejected, servetest.Lost, servetest.ResponseLost} {
-		withFlow(t, func(f *flow) {
+		withFlowCluster(t, func(f *flowCluster) {
 			id := f.add(&pb.NewTask{Queue: f.a, UniqueKey: "k"})
 			followUps := []*pb.NewTask{{UniqueKey: "k", DependsOn: []string{id}}, {UniqueKey: "k"}}
 			for i := range 200 {
 				followUps = append(followUps, &pb.NewTask{Queue: f.b, Payload: fmt.Append(nil, i)})
 			}
 
-			task := f.take(f.a, 1)[0]
+			task := f.leaseAll(f.a, 1)[0]
 			f.Of(f.b).FailNext(fault)
 			f.complete(task, "done", followUps...)
 			f.complete(task, "done", followUps...)
 			time.Sleep(time.Second)
-			f.equal("result", string(f.take(f.a, 1)[0].Dependencies[0].Result), "done")
+			f.equal("result", string(f.leaseAll(f.a, 1)[0].Dependencies[0].Result), "done")
 
-			for i, got := range f.take(f.b, 200) {
+			for i, got := range f.leaseAll(f.b, 200) {
 				f.equal("payload", string(got.Payload), i)
 			}
 		})
 	}
 }
 
-func TestAShardWithoutALeaderDelaysNoMessageToOthers(t *testing.T) {
-	withFlow(t, func(f *flow) {
+func TestLeaderlessShardDoesNotDelayDeliveriesToOtherShards(t *testing.T) {
+	withFlowCluster(t, func(f *flowCluster) {
 		var followUps []*pb.NewTask
 		for i := 0; len(followUps) < 200; i++ {
 			if queue := fmt.Sprint("down", i); f.Of(queue) == f.Of(f.b) {
@@ -383,46 +388,46 @@ func TestAShardWithoutALeaderDelaysNoMessageToOthers(t *testing.T) {
 
 		f.add(&pb.NewTask{Queue: f.a})
 		f.Of(f.b).Silent.Store(true)
-		f.complete(f.take(f.a, 1)[0], "", append(followUps, &pb.NewTask{Queue: f.c})...)
+		f.complete(f.leaseAll(f.a, 1)[0], "", append(followUps, &pb.NewTask{Queue: f.c})...)
 		f.equal("deliveries to the shard without a leader", f.Of(f.b).Done(outbox.OpDeliver), 0)
-		f.take(f.c, 1)
+		f.leaseAll(f.c, 1)
 	})
 }
 
-func TestNoRetryRevivesACancelledWorkflow(t *testing.T) {
-	withFlow(t, func(f *flow) {
+func TestRetryIsRejectedInCancelledWorkflow(t *testing.T) {
+	withFlowCluster(t, func(f *flowCluster) {
 		ctx := f.t.Context()
 		w := f.submit(member("charge", f.b), member("ship", f.c, "charge"))
-		f.kill(f.take(f.b, 1)[0])
+		f.failPermanently(f.leaseAll(f.b, 1)[0])
 		f.ok(f.CancelWorkflow(ctx, &pb.WorkflowRequest{WorkflowId: f.a}))
 
 		for _, task := range w.Tasks {
 			_, err := f.Retry(ctx, &pb.TaskRequest{TaskId: task.TaskId})
-			f.mentions(err, "its workflow was cancelled")
+			f.wantContains(err, "its workflow was cancelled")
 		}
 
 		job, err := pb.NewQueuesClient(f.Conn).Redrive(ctx, &pb.JobRequest{Queue: f.b})
 		f.ok(job, err)
 		f.equal("changed, rejected", []any{job.Changed, job.Refused}, "[0 1]")
-		f.states("cancelled: dead failed")
+		f.wantStates("cancelled: dead failed")
 	})
 }
 
-func TestACleanupWaitsForTheWorkerOfACancelledTask(t *testing.T) {
-	withFlow(t, func(f *flow) {
+func TestDependentTaskWaitsUntilCancelledParentReleasesLease(t *testing.T) {
+	withFlowCluster(t, func(f *flowCluster) {
 		id := f.add(&pb.NewTask{Queue: f.a})
-		running := f.take(f.a, 1)[0]
+		running := f.leaseAll(f.a, 1)[0]
 		f.add(&pb.NewTask{Queue: f.b, DependsOn: []string{id}, OnFailure: "continue"})
 		f.ok(f.Cancel(f.t.Context(), &pb.TaskRequest{TaskId: id}))
 		f.add(&pb.NewTask{Queue: f.b, DependsOn: []string{id}, OnFailure: "continue"})
-		f.take(f.b, 0)
+		f.leaseAll(f.b, 0)
 		f.ok(f.Release(f.t.Context(), &pb.ReleaseRequest{TaskId: id, LeaseToken: running.LeaseToken}))
-		f.take(f.b, 2)
+		f.leaseAll(f.b, 2)
 	})
 }
 
 func TestSkippedTasksStayWhileTheirDependencyCanBeRetried(t *testing.T) {
-	withFlow(t, func(f *flow) {
+	withFlowCluster(t, func(f *flowCluster) {
 		ctx := f.t.Context()
 		skipped := member("y", f.c, "x")
 		skipped.OnFailure = "skip"
@@ -431,14 +436,14 @@ func TestSkippedTasksStayWhileTheirDependencyCanBeRetried(t *testing.T) {
 		w := f.submit(member("x", f.b), skipped)
 		parent := &pb.TaskRequest{TaskId: w.Tasks[0].TaskId}
 		child := &pb.TaskRequest{TaskId: w.Tasks[1].TaskId}
-		f.kill(f.take(f.b, 1)[0])
+		f.failPermanently(f.leaseAll(f.b, 1)[0])
 		time.Sleep(time.Minute)
 		f.ok(f.Retry(ctx, parent))
-		f.states("running: ready waiting")
-		f.kill(f.take(f.b, 1)[0])
+		f.wantStates("running: ready waiting")
+		f.failPermanently(f.leaseAll(f.b, 1)[0])
 		f.ok(f.DeleteTask(ctx, parent))
 		time.Sleep(time.Minute)
 		_, err := f.GetTask(ctx, child)
-		f.mentions(err, "not found")
+		f.wantContains(err, "not found")
 	})
 }

@@ -19,48 +19,49 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/rank"
 )
 
-func (n *node) cutOff(isCut bool) {
+// setUnreadable makes reads fail on every shard, so that the node cannot revalidate its cached copies.
+func (n *node) setUnreadable(isCut bool) {
 	for _, shard := range n.Shards {
 		shard.Unreadable.Store(isCut)
 	}
 }
 
-func TestAnUnconfirmedCopyIsServedOnlyForMaxStale(t *testing.T) {
+func TestStaleCopyIsServedOnlyWithinMaxStale(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.add("lamp")
 		n.report("searched", "lava", "ann")
 		n.expect("la", "lamp")
-		n.cutOff(true)
-		n.pass(9 * time.Second)
-		n.expect("la", "lamp", "&user=ann").has("age_ms", "9000")
-		n.pass(2 * time.Second)
-		n.ask("la").is(http.StatusServiceUnavailable)
-		n.cutOff(false)
-		n.pass(time.Second)
+		n.setUnreadable(true)
+		n.advance(9 * time.Second)
+		n.expect("la", "lamp", "&user=ann").wantJSON("age_ms", "9000")
+		n.advance(2 * time.Second)
+		n.runQuery("la").wantStatus(http.StatusServiceUnavailable)
+		n.setUnreadable(false)
+		n.advance(time.Second)
 		n.expect("la", "lava|lamp", "&user=ann")
 	})
 }
 
-func TestAnIdleCopyIsRefreshedBeforeItIsServed(t *testing.T) {
+func TestIdleCopyIsRefreshedBeforeItIsServed(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.call("PUT", "/settings", `{"max_stale":3600}`).is(http.StatusOK)
+		n.call("PUT", "/settings", `{"max_stale":3600}`).wantStatus(http.StatusOK)
 		n.expect("la", "")
-		n.pass(90 * time.Second)
+		n.advance(90 * time.Second)
 		n.add("lamp")
 		n.expect("la", "lamp")
 	})
 }
 
-// deaf is a node that other nodes tell nothing.
-type deaf struct{ serve.Node }
+// noGatherNode ignores HandleGather, so that a second cache does not replace the first one's peer handlers.
+type noGatherNode struct{ serve.Node }
 
-func (deaf) HandleGather(string, func([]byte) ([]byte, error)) {}
+func (noGatherNode) HandleGather(string, func([]byte) ([]byte, error)) {}
 
-// expectAsLoaded compares the node's results with the ones from a copy that has just been loaded.
-func (n *node) expectAsLoaded(queries ...string) {
+// wantSameAsFreshCopy checks that the node's cached copy returns the same suggestions as a freshly loaded one.
+func (n *node) wantSameAsFreshCopy(queries ...string) {
 	n.t.Helper()
 	env := n.env
-	env.Node = deaf{env.Node}
+	env.Node = noGatherNode{env.Node}
 	indexes, err := index.Open(env)
 	n.must(err)
 	defer indexes.Close()
@@ -73,45 +74,45 @@ func (n *node) expectAsLoaded(queries ...string) {
 	n.must(err)
 
 	for _, text := range queries {
-		q := &pb.SuggestQuery{Index: n.index, Q: text, Limit: rank.MaxLimit, Explain: true}
-		got, err := pb.NewSuggestClient(n.Conn).Complete(n.t.Context(), q)
+		req := &pb.SuggestQuery{Index: n.index, Q: text, Limit: rank.MaxLimit, Explain: true}
+		got, err := pb.NewSuggestClient(n.Conn).Complete(n.t.Context(), req)
 		n.must(err)
 
-		r, _ := queryOf(q)
-		r.View = c.View
-		r.Trends = c.Trends
-		r.Rules = c.Rules
-		r.Trending = 1
+		rankQuery, _ := queryOf(req)
+		rankQuery.View = c.View
+		rankQuery.Trends = c.Trends
+		rankQuery.Rules = c.Rules
+		rankQuery.Trending = 1
 
-		want, _ := rank.Suggest(r)
+		want, _ := rank.Suggest(rankQuery)
 		if !proto.Equal(&pb.Suggestions{Suggestions: got.Suggestions}, &pb.Suggestions{Suggestions: want}) {
 			n.t.Fatalf("%q:\ngot  %v\nwant %v", text, got.Suggestions, want)
 		}
 	}
 }
 
-func TestACopyEqualsOneThatHasJustBeenLoadedWhateverHappens(t *testing.T) {
+func TestIncrementallyUpdatedCopyEqualsFreshLoad(t *testing.T) {
 	withNode(t, func(n *node) {
 		rng := rand.New(rand.NewPCG(1, 0))
 		text := func() string { return fmt.Sprintf("%c%c", 'a'+rng.IntN(2), 'a'+rng.IntN(20)) }
 		for round := range 60 {
-			n.cutOff(round%10 == 5)
+			n.setUnreadable(round%10 == 5)
 			if round%15 == 7 {
 				n.Split(1)
 				n.Publish()
 			}
 
 			n.add(fmt.Sprint(text(), "*", rng.IntN(100)), fmt.Sprint(text(), "*", rng.IntN(100)))
-			n.report("searched", text(), crowd(0, 1+rng.IntN(30))...)
-			n.post("/phrases:delete", object{"texts": []string{text()}}).is(http.StatusOK)
+			n.report("searched", text(), userRange(0, 1+rng.IntN(30))...)
+			n.post("/phrases:delete", object{"texts": []string{text()}}).wantStatus(http.StatusOK)
 
-			for range rng.IntN(4) { // after two of these, the pages are gone
-				n.pass(11 * time.Minute)
+			for range rng.IntN(4) { // after two iterations, the change pages have expired
+				n.advance(11 * time.Minute)
 			}
 
-			n.cutOff(false)
-			n.pass(time.Second)
-			n.expectAsLoaded("", "a", "b")
+			n.setUnreadable(false)
+			n.advance(time.Second)
+			n.wantSameAsFreshCopy("", "a", "b")
 		}
 	})
 }
@@ -125,52 +126,52 @@ func (n *node) fill(count int) response {
 	return n.post("/phrases", object{"phrases": list})
 }
 
-func TestAnOversizedIndexIsRejectedAndALargeOneDoesNotBlockASmallOne(t *testing.T) {
+func TestOversizedIndexIsRejectedAndLargeOneDoesNotBlockSmallOne(t *testing.T) {
 	withMemory(t, 1<<20, func(n *node) {
-		n.fill(6000).is(http.StatusOK)
-		n.fill(6000).is(http.StatusOK)
-		n.fill(10_000).says(http.StatusTooManyRequests, "--suggest-memory allows 1MiB")
-		n.ask("p").has("suggestions.#", "10")
+		n.fill(6000).wantStatus(http.StatusOK)
+		n.fill(6000).wantStatus(http.StatusOK)
+		n.fill(10_000).wantBody(http.StatusTooManyRequests, "--suggest-memory allows 1MiB")
+		n.runQuery("p").wantJSON("suggestions.#", "10")
 
 		n.index = "small"
-		n.call("PUT", "/settings", "{}").is(http.StatusOK)
+		n.call("PUT", "/settings", "{}").wantStatus(http.StatusOK)
 		n.add("lamp")
 		n.expect("la", "lamp")
 		n.index = "shop"
-		n.ask("p").says(http.StatusServiceUnavailable, "too little memory")
-		n.pass(2 * time.Minute)
-		n.ask("p").has("suggestions.#", "10")
+		n.runQuery("p").wantBody(http.StatusServiceUnavailable, "too little memory")
+		n.advance(2 * time.Minute)
+		n.runQuery("p").wantJSON("suggestions.#", "10")
 	})
 }
 
-func TestADeletedIndexLeavesNothingAndWhatUsersTaughtExpires(t *testing.T) {
+func TestLearnedPhrasesExpireAndDeletedIndexLeavesNoRows(t *testing.T) {
 	testenv.Slow(t)
 	withNode(t, func(n *node) {
 		n.add("lamp")
-		n.report("searched", "lava", crowd(0, 20)...)
+		n.report("searched", "lava", userRange(0, 20)...)
 		n.report("searched", "lake", "ann")
 		n.expect("la", "lava|lamp")
 		for range 6 {
-			n.pass(31 * oneDay)
+			n.advance(31 * oneDay)
 		}
 		n.expect("la", "lamp", "&user=ann")
 
-		n.rule("ban", `{"action":"ban","words":["lamp"]}`)
+		n.putRule("ban", `{"action":"ban","words":["lamp"]}`)
 		n.report("searched", "lake", "ann")
-		n.call("DELETE", "/settings", "").is(http.StatusOK)
-		n.ask("la").is(http.StatusNotFound)
-		n.pass(time.Second)
-		n.pass(oneDay)
+		n.call("DELETE", "/settings", "").wantStatus(http.StatusOK)
+		n.runQuery("la").wantStatus(http.StatusNotFound)
+		n.advance(time.Second)
+		n.advance(oneDay)
 		if rows := n.rows(); len(rows) > 0 {
 			t.Errorf("got the rows %q, want none", rows)
 		}
-		n.call("PUT", "/settings", "{}").is(http.StatusOK)
+		n.call("PUT", "/settings", "{}").wantStatus(http.StatusOK)
 		n.add("lamp")
 		n.expect("la", "lamp", "&user=ann")
 	})
 }
 
-func TestManyDeletedOrBannedPhrasesHideNoOthersForLong(t *testing.T) {
+func TestResultsRecoverAfterMassDeletionOrBan(t *testing.T) {
 	testenv.Slow(t)
 	withNode(t, func(n *node) {
 		texts := func(format string, count int) (list []string) {
@@ -187,44 +188,44 @@ func TestManyDeletedOrBannedPhrasesHideNoOthersForLong(t *testing.T) {
 
 		settle := func(want string) {
 			t.Helper()
-			n.ask("sa")
-			n.pass(time.Second)
-			if got := n.ask("sa").has("partial", "false").get("suggestions.0.text"); !strings.HasPrefix(got, want) {
+			n.runQuery("sa")
+			n.advance(time.Second)
+			if got := n.runQuery("sa").wantJSON("partial", "false").get("suggestions.0.text"); !strings.HasPrefix(got, want) {
 				t.Errorf("got %q, want %s", got, want)
 			}
 		}
 
 		settle("sale")
-		n.rule("ban", `{"action":"ban","words":["sale"]}`)
+		n.putRule("ban", `{"action":"ban","words":["sale"]}`)
 		settle("sam")
-		n.call("DELETE", "/rules/ban", "").is(http.StatusOK)
-		n.ask("sa").says(http.StatusOK, "sale")
+		n.call("DELETE", "/rules/ban", "").wantStatus(http.StatusOK)
+		n.runQuery("sa").wantBody(http.StatusOK, "sale")
 
 		for round := range 2 {
-			n.post("/phrases:delete", object{"texts": texts(fmt.Sprint("sale ", round, "%d"), 9000)}).is(http.StatusOK)
+			n.post("/phrases:delete", object{"texts": texts(fmt.Sprint("sale ", round, "%d"), 9000)}).wantStatus(http.StatusOK)
 		}
 
 		settle("sam")
 	})
 }
 
-func TestManySmallIndexesOfOneTenantKeepNoOtherOut(t *testing.T) {
+func TestManySmallIndexesDoNotStarveOtherTenants(t *testing.T) {
 	withMemory(t, 2<<20, func(n *node) {
-		n.fill(5000).is(http.StatusOK)
-		n.as = servetest.Principal(t, "evil", "admin:suggest:evil*")
+		n.fill(5000).wantStatus(http.StatusOK)
+		n.principal = servetest.Principal(t, "evil", "admin:suggest:evil*")
 
 		for i := range 10 {
 			n.index = fmt.Sprint("evil", i)
-			n.call("PUT", "/settings", "{}").is(http.StatusOK)
-			n.ask("a")
+			n.call("PUT", "/settings", "{}").wantStatus(http.StatusOK)
+			n.runQuery("a")
 		}
 
-		n.as = nil
+		n.principal = nil
 		n.index = "shop"
 
 		for range 2 {
-			n.ask("p").has("suggestions.#", "10")
-			n.pass(time.Second)
+			n.runQuery("p").wantJSON("suggestions.#", "10")
+			n.advance(time.Second)
 		}
 	})
 }

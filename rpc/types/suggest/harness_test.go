@@ -24,15 +24,15 @@ import (
 
 const oneDay = 24 * time.Hour
 
-// node is a cluster in memory and in virtual time.
+// node is an in-memory cluster running in synctest's virtual time.
 type node struct {
 	*servetest.Cluster
 	t   *testing.T
 	env serve.Env
-	// index is the name in paths. It is "shop" at first, which exists.
+	// index is the index that requests address. It starts as "shop", which withMemory creates.
 	index string
-	// as is the caller, or nil for one who may do everything.
-	as *access.Principal
+	// principal is the identity that requests use. Nil means unrestricted access.
+	principal *access.Principal
 }
 
 func withNode(t *testing.T, test func(n *node)) { withMemory(t, 0, test) }
@@ -52,7 +52,7 @@ func withMemory(t *testing.T, memory bytesize.Size, test func(n *node)) {
 		n.Cluster = servetest.New(t, nil, typ)
 		defer n.Close()
 
-		n.call("PUT", "/settings", "{}").is(http.StatusOK)
+		n.call("PUT", "/settings", "{}").wantStatus(http.StatusOK)
 		test(n)
 		n.rows()
 	})
@@ -65,8 +65,8 @@ func (n *node) must(err error) {
 	}
 }
 
-// pass lets time pass, sweeps the shards, and waits until the node is idle.
-func (n *node) pass(d time.Duration) {
+// advance moves virtual time forward by d, runs the expiry sweep on every shard and waits until the node is idle.
+func (n *node) advance(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()
 	for _, shard := range n.Shards {
@@ -105,21 +105,21 @@ type response struct {
 }
 
 func (n *node) context() context.Context {
-	if n.as == nil {
+	if n.principal == nil {
 		return n.t.Context()
 	}
-	return access.With(n.t.Context(), n.as)
+	return access.With(n.t.Context(), n.principal)
 }
 
-// call sends a request for a path below the index. header has names and values in turn.
+// call sends an HTTP request to a path under the current index. header holds alternating names and values.
 func (n *node) call(method, path, body string, header ...string) response {
-	q := httptest.NewRequestWithContext(n.context(), method, "/api/v1/suggest/"+url.PathEscape(n.index)+path, strings.NewReader(body))
+	req := httptest.NewRequestWithContext(n.context(), method, "/api/v1/suggest/"+url.PathEscape(n.index)+path, strings.NewReader(body))
 	for pair := range slices.Chunk(header, 2) {
-		q.Header.Set(pair[0], pair[1])
+		req.Header.Set(pair[0], pair[1])
 	}
 
 	w := httptest.NewRecorder()
-	n.Server.HTTP.ServeHTTP(w, q)
+	n.Server.HTTP.ServeHTTP(w, req)
 	return response{w, n.t, fmt.Sprintf("%s %.200s %.200s", method, path, body)}
 }
 
@@ -140,11 +140,11 @@ func (n *node) add(phrases ...string) {
 		list = append(list, object{"text": text, "weight": json.Number(weight)})
 	}
 
-	n.post("/phrases", object{"phrases": list}).has("stored", fmt.Sprint(len(phrases)))
-	n.pass(time.Second)
+	n.post("/phrases", object{"phrases": list}).wantJSON("stored", fmt.Sprint(len(phrases)))
+	n.advance(time.Second)
 }
 
-// report sends an event for each of some users, and waits until the node has the change.
+// report sends one event of the given kind per user and waits for the node's cached copy to refresh.
 func (n *node) report(kind, text string, users ...string) {
 	n.t.Helper()
 	var list []object
@@ -152,77 +152,77 @@ func (n *node) report(kind, text string, users ...string) {
 		list = append(list, object{"type": kind, "text": text, "user": user, "position": 2})
 	}
 
-	n.post("/events", object{"events": list}).is(http.StatusOK)
-	n.pass(time.Second)
+	n.post("/events", object{"events": list}).wantStatus(http.StatusOK)
+	n.advance(time.Second)
 }
 
-// crowd returns different users.
-func crowd(from, to int) (users []string) {
+// userRange returns the user IDs numbered from (inclusive) to to (exclusive).
+func userRange(from, to int) (users []string) {
 	for i := from; i < to; i++ {
 		users = append(users, fmt.Sprint("user", i))
 	}
 	return users
 }
 
-func (n *node) rule(name, body string) response {
+func (n *node) putRule(name, body string) response {
 	n.t.Helper()
-	return n.call("PUT", "/rules/"+name, body).is(http.StatusOK)
+	return n.call("PUT", "/rules/"+name, body).wantStatus(http.StatusOK)
 }
 
-// ask sends a query. more has further parameters, each with & before it.
-func (n *node) ask(text string, more ...string) response {
-	return n.call("GET", "?q="+url.QueryEscape(text)+strings.Join(more, ""), "")
+// runQuery requests suggestions for text. Each element of params is an extra query parameter with a leading &.
+func (n *node) runQuery(text string, params ...string) response {
+	return n.call("GET", "?q="+url.QueryEscape(text)+strings.Join(params, ""), "")
 }
 
-// expect checks the texts of the suggestions, which are joined by |.
-func (n *node) expect(text, want string, more ...string) response {
+// expect runs a query and checks the suggested texts. want lists them separated by "|".
+func (n *node) expect(text, want string, params ...string) response {
 	n.t.Helper()
-	a := n.ask(text, more...)
+	resp := n.runQuery(text, params...)
 	var texts []string
-	for _, one := range gjson.Parse(a.get("suggestions.#.text")).Array() {
+	for _, one := range gjson.Parse(resp.get("suggestions.#.text")).Array() {
 		texts = append(texts, one.Str)
 	}
 
 	if got := strings.Join(texts, "|"); got != want {
-		n.t.Errorf("%q %s: got %q, want %q", text, more, got, want)
+		n.t.Errorf("%q %s: got %q, want %q", text, params, got, want)
 	}
-	return a
+	return resp
 }
 
-func (a response) is(status int) response {
-	a.t.Helper()
-	if a.Code != status {
-		a.t.Fatalf("%s: got status %d, want %d: %.300s", a.what, a.Code, status, a.Body)
+func (resp response) wantStatus(status int) response {
+	resp.t.Helper()
+	if resp.Code != status {
+		resp.t.Fatalf("%s: got status %d, want %d: %.300s", resp.what, resp.Code, status, resp.Body)
 	}
-	return a
+	return resp
 }
 
-// get returns a value of a successful response, by a path of package gjson. Lists and objects have no spaces.
-func (a response) get(path string) string {
-	a.t.Helper()
-	value := gjson.GetBytes(a.is(http.StatusOK).Body.Bytes(), path)
+// get checks for status 200 and returns the value at a gjson path. Arrays and objects are returned as compact JSON.
+func (resp response) get(path string) string {
+	resp.t.Helper()
+	value := gjson.GetBytes(resp.wantStatus(http.StatusOK).Body.Bytes(), path)
 	if value.Type == gjson.JSON {
 		return value.Get("@ugly").Raw
 	}
 	return value.String()
 }
 
-// has checks pairs of a path and its value.
-func (a response) has(pairs ...string) response {
-	a.t.Helper()
+// wantJSON checks for status 200 and compares JSON fields. pairs holds alternating gjson paths and expected values.
+func (resp response) wantJSON(pairs ...string) response {
+	resp.t.Helper()
 	for pair := range slices.Chunk(pairs, 2) {
-		if got := a.get(pair[0]); got != pair[1] {
-			a.t.Errorf("%s: got %s %s, want %s", a.what, pair[0], got, pair[1])
+		if got := resp.get(pair[0]); got != pair[1] {
+			resp.t.Errorf("%s: got %s %s, want %s", resp.what, pair[0], got, pair[1])
 		}
 	}
-	return a
+	return resp
 }
 
-// says checks the status, and a part of the body.
-func (a response) says(status int, part string) response {
-	a.t.Helper()
-	if !strings.Contains(a.is(status).Body.String(), part) {
-		a.t.Errorf("%s: got %.400s, want %q in it", a.what, a.Body, part)
+// wantBody checks the status code and that the body contains part.
+func (resp response) wantBody(status int, part string) response {
+	resp.t.Helper()
+	if !strings.Contains(resp.wantStatus(status).Body.String(), part) {
+		resp.t.Errorf("%s: got %.400s, want %q in it", resp.what, resp.Body, part)
 	}
-	return a
+	return resp
 }

@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-func TestWhatAQueryFinds(t *testing.T) {
+func TestQueryMatchingRules(t *testing.T) {
 	for _, c := range []struct{ rule, phrases, queries, want, edits string }{
 		{"one letter less", "brinjal|bran", "brain", "bran|brinjal", "[1,1]"},
 		{"a word and what it begins", "shortr|shortround|shortround92", "shortr", "shortr|shortround|shortround92", "[0,0,0]"},
@@ -40,9 +40,9 @@ func TestWhatAQueryFinds(t *testing.T) {
 			withNode(t, func(n *node) {
 				n.add(strings.Split(c.phrases, "|")...)
 				for _, language := range []string{"en", "tr"} {
-					n.call("PUT", "/settings", fmt.Sprintf(`{"language":%q}`, language)).is(http.StatusOK)
+					n.call("PUT", "/settings", fmt.Sprintf(`{"language":%q}`, language)).wantStatus(http.StatusOK)
 					for query := range strings.SplitSeq(c.queries, "|") {
-						n.expect(query, c.want).has("suggestions.#.edits", c.edits, "partial", "false")
+						n.expect(query, c.want).wantJSON("suggestions.#.edits", c.edits, "partial", "false")
 					}
 				}
 			})
@@ -50,22 +50,22 @@ func TestWhatAQueryFinds(t *testing.T) {
 	}
 }
 
-func TestAnEditCostsAFactorOf64ButHidesNotAllExactMatches(t *testing.T) {
+func TestTypoDividesScoreBy64AndExactMatchesKeepSlots(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.add("card*1000", "care*65000", "carp*63000")
-		n.expect("card", "care|card|carp").has("suggestions.0.why", "")
-		n.ask("card", "&explain=true").says(http.StatusOK, "65000 searches, by their age; typos ÷64")
+		n.expect("card", "care|card|carp").wantJSON("suggestions.0.why", "")
+		n.runQuery("card", "&explain=true").wantBody(http.StatusOK, "65000 searches, by their age; typos ÷64")
 
 		for letter := 'a'; letter < 'm'; letter++ {
 			n.add(fmt.Sprintf("short%c*1e9", letter))
 		}
 
 		n.add("shortr", "shortround", "shortround92", "shortrounds92")
-		n.ask("shortr").has("suggestions.#.edits", "[1,1,1,1,1,1,1,0,0,0]")
+		n.runQuery("shortr").wantJSON("suggestions.#.edits", "[1,1,1,1,1,1,1,0,0,0]")
 	})
 }
 
-func TestAnyQueryGetsAResultOrA400(t *testing.T) {
+func TestUnusualQueriesReturnResultOr400(t *testing.T) {
 	withNode(t, func(n *node) {
 		thai := strings.Repeat("ภาษา", 50)
 		n.add(thai)
@@ -74,56 +74,56 @@ func TestAnyQueryGetsAResultOrA400(t *testing.T) {
 		n.expect("\x00 \u0301\ufe0f", "")
 
 		for _, text := range []string{strings.Repeat("a", 10_000), "\xff", strings.Repeat("\ufdfa", 200)} {
-			n.ask(text).is(http.StatusBadRequest)
+			n.runQuery(text).wantStatus(http.StatusBadRequest)
 		}
 
 		for _, more := range []string{"&limit=51", "&limit=-1", "&input=smoke", "&q=again", "&colour=red", "&user=%00", "&alt=%ff", "&%zz"} {
-			n.ask("a", more).is(http.StatusBadRequest)
+			n.runQuery("a", more).wantStatus(http.StatusBadRequest)
 		}
 	})
 }
 
-func TestVoiceFindsEnglishByItsSoundAndAnyLanguageByAlternatives(t *testing.T) {
+func TestVoiceInputMatchesEnglishPhoneticsAndAlternatives(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.add("knight", "nation", "Ritter")
 		n.expect("nite", "knight", "&input=voice")
 		n.expect("nite", "")
-		n.call("PUT", "/settings", `{"language":"de"}`).is(http.StatusOK)
+		n.call("PUT", "/settings", `{"language":"de"}`).wantStatus(http.StatusOK)
 		n.expect("nite", "", "&input=voice")
 		n.expect("nite", "Ritter", "&input=voice&alt=zzz&alt=ritt")
 	})
 }
 
-func TestAnImportReplacesPhrasesKeepsTheirSearchesAndNamesBadOnes(t *testing.T) {
+func TestImportReplacesPhrasesKeepsCountsAndReportsInvalidOnes(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.add("television", "telephone*3")
-		n.report("searched", "television", crowd(0, 5)...)
+		n.report("searched", "television", userRange(0, 5)...)
 		phrases := []object{{"text": " "}, {"text": "Television", "category": "screens", "aliases": []string{"TV set"}}, {"text": "b", "weight": -1}, {"text": "TELEVISION", "weight": 0.5}}
-		n.post("/phrases", object{"phrases": phrases}).has("stored", "2", "rejected.#.number", "[1,3]", "warnings.#", "1")
-		n.pass(time.Second)
-		n.expect("tele", "Television|telephone").has("suggestions.0.category", "screens")
+		n.post("/phrases", object{"phrases": phrases}).wantJSON("stored", "2", "rejected.#.number", "[1,3]", "warnings.#", "1")
+		n.advance(time.Second)
+		n.expect("tele", "Television|telephone").wantJSON("suggestions.0.category", "screens")
 		n.expect("tv", "Television")
-		n.post("/phrases:delete", object{"texts": []string{"television", "unknown"}}).is(http.StatusOK)
+		n.post("/phrases:delete", object{"texts": []string{"television", "unknown"}}).wantStatus(http.StatusOK)
 		n.expect("t", "telephone")
 	})
 }
 
-func TestOpenSearchHasTheFormThatBrowsersRead(t *testing.T) {
+func TestOpenSearchResponseFormat(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.index = "shop/en"
-		n.call("PUT", "/settings", `{"search_url":"https://shop.example/?a&q={searchTerms}"}`).is(http.StatusOK)
+		n.call("PUT", "/settings", `{"search_url":"https://shop.example/?a&q={searchTerms}"}`).wantStatus(http.StatusOK)
 		n.add("MacBook")
-		if a := n.call("GET", "/opensearch?q=Mac", "").has("@this", `["Mac",["MacBook"]]`); a.Header().Get("Content-Type") != typeOpenSearch {
-			t.Errorf("got the headers %v", a.Header())
+		if resp := n.call("GET", "/opensearch?q=Mac", "").wantJSON("@this", `["Mac",["MacBook"]]`); resp.Header().Get("Content-Type") != typeOpenSearch {
+			t.Errorf("got headers %v, want the OpenSearch content type", resp.Header())
 		}
 
 		n.call("GET", "/opensearch.xml", "").
-			says(http.StatusOK, `<Url type="application/x-suggestions+json" template="https://public.example/api/v1/suggest/shop%2Fen/opensearch?q={searchTerms}">`).
-			says(http.StatusOK, `<Url type="text/html" template="https://shop.example/?a&amp;q={searchTerms}">`)
+			wantBody(http.StatusOK, `<Url type="application/x-suggestions+json" template="https://public.example/api/v1/suggest/shop%2Fen/opensearch?q={searchTerms}">`).
+			wantBody(http.StatusOK, `<Url type="text/html" template="https://shop.example/?a&amp;q={searchTerms}">`)
 	})
 }
 
-func TestManyCallersCanPutTheSameSettingsAtOnce(t *testing.T) {
+func TestConcurrentIdenticalSettingsUpdatesSucceed(t *testing.T) {
 	withNode(t, func(n *node) {
 		var callers sync.WaitGroup
 		responses := make([]response, 16)
@@ -132,15 +132,15 @@ func TestManyCallersCanPutTheSameSettingsAtOnce(t *testing.T) {
 		}
 		callers.Wait()
 
-		for _, a := range responses {
-			a.is(http.StatusOK)
+		for _, resp := range responses {
+			resp.wantStatus(http.StatusOK)
 		}
 	})
 }
 
-func TestSettingsThatLowerMinUsersByOmissionWarn(t *testing.T) {
+func TestOmittingMinUsersWarnsAboutReset(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.call("PUT", "/settings", `{"min_users":50}`).is(http.StatusOK)
-		n.call("PUT", "/settings", `{"max_stale":20}`).says(http.StatusOK, "min_users is back at its default")
+		n.call("PUT", "/settings", `{"min_users":50}`).wantStatus(http.StatusOK)
+		n.call("PUT", "/settings", `{"max_stale":20}`).wantBody(http.StatusOK, "min_users is back at its default")
 	})
 }

@@ -11,28 +11,28 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func TestTheUsersOfAnIndexCountAgainstItsQuota(t *testing.T) {
+func TestUsersOfIndexCountAgainstItsQuota(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.call("GET", "/settings", "").has("quota_bytes", fmt.Sprint(quota.DefaultInCluster))
+		n.call("GET", "/settings", "").wantJSON("quota_bytes", fmt.Sprint(quota.DefaultInCluster))
 		n.add("paris*1")
 		empty := n.call("GET", "/stats", "").get("used_bytes")
-		users := crowd(0, 20)
+		users := userRange(0, 20)
 		n.report("searched", "paris", users...)
 
 		full := n.call("GET", "/stats", "").get("used_bytes")
-		n.call("PUT", "/settings", `{"quota_bytes": `+full+`}`).is(http.StatusOK)
-		n.call("PUT", "/settings", `{}`).has("quota_bytes", full)
-		n.pass(time.Minute)
+		n.call("PUT", "/settings", `{"quota_bytes": `+full+`}`).wantStatus(http.StatusOK)
+		n.call("PUT", "/settings", `{}`).wantJSON("quota_bytes", full)
+		n.advance(time.Minute)
 		event := object{"events": []object{{"type": "searched", "text": "paris", "user": "eve"}}}
-		n.post("/events", event).says(http.StatusTooManyRequests, "quota_bytes")
-		n.post("/phrases", object{"phrases": []object{{"text": "rome"}}}).says(http.StatusTooManyRequests, "quota_bytes")
+		n.post("/events", event).wantBody(http.StatusTooManyRequests, "quota_bytes")
+		n.post("/phrases", object{"phrases": []object{{"text": "rome"}}}).wantBody(http.StatusTooManyRequests, "quota_bytes")
 
 		for _, user := range users {
-			n.call("DELETE", "/users/"+user, "").is(http.StatusOK)
+			n.call("DELETE", "/users/"+user, "").wantStatus(http.StatusOK)
 		}
-		n.pass(time.Second)
-		n.call("GET", "/stats", "").has("used_bytes", empty)
-		n.post("/events", event).is(http.StatusOK)
+		n.advance(time.Second)
+		n.call("GET", "/stats", "").wantJSON("used_bytes", empty)
+		n.post("/events", event).wantStatus(http.StatusOK)
 	})
 }
 
@@ -45,22 +45,22 @@ func (n *node) fillQuota(list string, item func(text string) object) int {
 			items = append(items, item(fmt.Sprintf("w%dx%d", i, j)))
 		}
 
-		if a := n.post("/"+list, object{list: items}); a.Code != http.StatusOK {
-			a.says(http.StatusTooManyRequests, "quota_bytes")
+		if resp := n.post("/"+list, object{list: items}); resp.Code != http.StatusOK {
+			resp.wantBody(http.StatusTooManyRequests, "quota_bytes")
 			break
 		}
 	}
 
-	n.as = nil
-	n.pass(time.Second)
+	n.principal = nil
+	n.advance(time.Second)
 	used, err := strconv.Atoi(n.call("GET", "/stats", "").get("used_bytes"))
 	n.must(err)
 	return used
 }
 
-func TestImportsStopAtTheQuota(t *testing.T) {
+func TestImportsStopAtQuota(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.call("PUT", "/settings", `{"quota_bytes": 100000}`).is(http.StatusOK)
+		n.call("PUT", "/settings", `{"quota_bytes": 100000}`).wantStatus(http.StatusOK)
 		used := n.fillQuota("phrases", func(text string) object { return object{"text": text} })
 		if used < 80_000 || used > 100_000 {
 			n.t.Errorf("imports stopped at %d bytes, want just below the quota of 100,000", used)
@@ -68,11 +68,11 @@ func TestImportsStopAtTheQuota(t *testing.T) {
 	})
 }
 
-func TestPublicEventsLeaveHalfOfTheQuota(t *testing.T) {
+func TestPublicEventsUseAtMostHalfOfQuota(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.call("PUT", "/settings", `{"quota_bytes": 100000}`).is(http.StatusOK)
-		n.as = servetest.Principal(n.t, "visitor", "write:suggest:shop")
-		n.as.Public = true
+		n.call("PUT", "/settings", `{"quota_bytes": 100000}`).wantStatus(http.StatusOK)
+		n.principal = servetest.Principal(n.t, "visitor", "write:suggest:shop")
+		n.principal.Public = true
 		used := n.fillQuota("events", func(text string) object { return object{"type": "searched", "text": text, "user": "eve"} })
 		if used < 30_000 || used > 50_000 {
 			n.t.Errorf("public events stopped at %d bytes, want just below half of the quota of 100,000", used)

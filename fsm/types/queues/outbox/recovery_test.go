@@ -10,7 +10,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-func TestChannelsContinueAfterARecovery(t *testing.T) {
+func TestChannelsContinueAfterRecovery(t *testing.T) {
 	for name, c := range map[string]struct {
 		sent, acknowledged, received uint64
 		want                         []uint64

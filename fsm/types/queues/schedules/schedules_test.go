@@ -12,19 +12,20 @@ import (
 	pb "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
+// minute is one minute in milliseconds, the unit of shard time.
 const minute = 60_000
 
-// leader fires a schedule for every minute, which does not catch up.
-type leader struct {
+// fakeLeader simulates the leader job for one schedule that fires every minute and does not catch up on missed runs.
+type fakeLeader struct {
 	*messagetest.Shard
 	t     *testing.T
 	ref   *pb.ScheduleRef
 	fired []int64
 }
 
-func newLeader(t *testing.T) *leader {
+func newFakeLeader(t *testing.T) *fakeLeader {
 	typ := fsm.Type{ID: 4, Name: "schedules", Ops: append(Ops(), outbox.Ops(outbox.Receiver{})...), Rewind: Rewind}
-	l := &leader{Shard: messagetest.New(t, typ), t: t, ref: &pb.ScheduleRef{Name: "s"}}
+	l := &fakeLeader{Shard: messagetest.New(t, typ), t: t, ref: &pb.ScheduleRef{Name: "s"}}
 
 	l.Now -= l.Now % minute
 	if _, err := messagetest.Do[pb.Schedule](l.Shard, OpPut, &pb.Schedule{Name: "s", Task: &pb.NewTask{}, Next: int64(l.Now) + minute}); err != nil {
@@ -33,8 +34,8 @@ func newLeader(t *testing.T) *leader {
 	return l
 }
 
-// pass lets some minutes pass at once, and returns how many tasks the schedule then enqueues.
-func (l *leader) pass(minutes int) int {
+// advance moves shard time forward in one jump, fires the schedule if it is due, and returns the number of tasks enqueued.
+func (l *fakeLeader) advance(minutes int) int {
 	l.Now += fsm.Time(minutes * minute)
 	s, err := messagetest.Do[pb.Schedule](l.Shard, OpGet, l.ref)
 	if now := int64(l.Now); err == nil && s.Next <= now {
@@ -57,40 +58,40 @@ func (l *leader) pass(minutes int) int {
 	return len(fresh)
 }
 
-func TestAfterARewindAScheduleSkipsOnlyTheTimesThatHadATask(t *testing.T) {
-	l := newLeader(t)
-	l.pass(1)
-	l.pass(5) // the clocks jump
-	l.pass(1)
+func TestScheduleSkipsOnlyFiredOccurrencesAfterClockRewind(t *testing.T) {
+	l := newFakeLeader(t)
+	l.advance(1)
+	l.advance(5) // the clocks jump
+	l.advance(1)
 	l.Rewind(5 * minute)
-	l.pass(0)
+	l.advance(0)
 
 	for i, want := range []int{1, 1, 1, 0, 0, 1} {
-		if got := l.pass(1); got != want {
+		if got := l.advance(1); got != want {
 			t.Errorf("minute %d after the rewind: %d tasks, want %d", i+1, got, want)
 		}
 	}
 }
 
-func TestAScheduleThatWasCreatedWhileTheTimeWasWrongGoesOn(t *testing.T) {
-	l := newLeader(t)
-	l.pass(1)
+func TestScheduleCreatedDuringClockJumpFiresAfterRewind(t *testing.T) {
+	l := newFakeLeader(t)
+	l.advance(1)
 	l.Rewind(60 * minute)
 
-	l.pass(0)
-	if got := l.pass(1); got != 1 {
+	l.advance(0)
+	if got := l.advance(1); got != 1 {
 		t.Errorf("got %d tasks, want 1", got)
 	}
 }
 
-func TestNoTimeFiresTwiceWhateverTheClocksDo(t *testing.T) {
+func TestScheduleNeverFiresOccurrenceTwiceUnderClockJumps(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
-		l := newLeader(t)
+		l := newFakeLeader(t)
 		for _, minutes := range rapid.SliceOfN(rapid.SampledFrom([]int{0, 1, 1, 1, 1, 2, 7, -1, -3, -8}), 0, 60).Draw(r, "steps") {
 			if minutes < 0 {
 				l.Rewind(fsm.Time(-minutes * minute))
 			} else {
-				l.pass(minutes)
+				l.advance(minutes)
 			}
 		}
 

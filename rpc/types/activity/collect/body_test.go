@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-func TestALegalBodyIsNeverTooLargeForANodeWithLittleMemory(t *testing.T) {
+func TestMaxSizeBodyFitsSmallestMemoryBudget(t *testing.T) {
 	// Random bytes are the worst case, because they are as large packed as unpacked.
 	data := make([]byte, maxBody-64<<10)
 	_, _ = rand.NewChaCha8([32]byte{}).Read(data)
@@ -36,8 +36,8 @@ func TestALegalBodyIsNeverTooLargeForANodeWithLittleMemory(t *testing.T) {
 		t.Errorf("with the smallest budget of a node: got %d bytes and %v, want the whole body", len(body), err)
 	}
 
-	// A still smaller budget stands for events that are much larger than their body.
+	// A smaller budget simulates events that need much more memory than the request body.
 	if _, err := read(96 << 20); err == nil || errors.Is(err, errTooLarge) {
-		t.Errorf("without enough memory: got %v, want an error after which the client keeps its events", err)
+		t.Errorf("without enough memory: got %v, want a retryable error", err)
 	}
 }

@@ -49,20 +49,21 @@ func TestAFileGivesBackItsEventsAndKnowsItsIDs(t *testing.T) {
 		}
 
 		has, _ := f.MayHave([]string{"other", part[len(part)-1].DeviceID()})
-		mistaken := 0
+		falsePositives := 0
 		for i := range 1000 {
 			if mayHave, _ := f.MayHave([]string{fmt.Sprint("other", i)}); mayHave {
-				mistaken++
+				falsePositives++
 			}
 		}
 
-		if rows != len(part) || !has || mistaken > 100 {
-			t.Errorf("got %d of %d rows; it may have an own id: %v, and %d of 1,000 others", rows, len(part), has, mistaken)
+		if rows != len(part) || !has || falsePositives > 100 {
+			t.Errorf("got %d of %d rows; MayHave(stored ID) = %v, want true; %d false positives in 1,000, want at most 100", rows, len(part), has, falsePositives)
 		}
 	}
 }
 
-// expectNulls checks what only other engines can tell apart: a missing id must be null, and not an empty text.
+// expectNulls checks that missing IDs are stored as null rather than as empty strings. Only external Parquet readers see the
+// difference.
 func expectNulls(t *testing.T, f *File, events []*event.Event) {
 	for i, name := range event.ColumnNames() {
 		missing := int64(0)

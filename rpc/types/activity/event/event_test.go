@@ -12,7 +12,7 @@ func sample() Event {
 }
 
 // Old logs and databases must stay readable, so the encoding must not change.
-func TestTheEncodingOfAPageStaysTheSame(t *testing.T) {
+func TestEncodingOfPageIsStable(t *testing.T) {
 	const want = "9811c801c80102026d0a747261636b024102750264022f0444450c6d6f62696c650c536166617269047b7d"
 	e := sample()
 
@@ -32,13 +32,13 @@ func TestTheEncodingOfAPageStaysTheSame(t *testing.T) {
 	}
 }
 
-func TestEachColumnHasItsField(t *testing.T) {
+func TestColumnsMapToEventFields(t *testing.T) {
 	e := sample()
 	fields := reflect.ValueOf(&e).Elem()
 	for i, name := range ColumnNames() {
 		field := fields.Field(i).Addr().Interface()
 		if isOwn := field == any(e.Text(1<<i)) || field == any(e.Instant(1<<i)) || 1<<i == Bot; !isOwn {
-			t.Errorf("column %d, %s, does not lead to field %d", i, name, i)
+			t.Errorf("column %d, %s, does not map to Event field %d", i, name, i)
 		}
 	}
 }

@@ -5,10 +5,11 @@ import (
 	"testing"
 )
 
-// tryAll is the definition of a funnel: it tries every unused event for every step.
-func tryAll(own []eventRecord, used []bool, step, steps int, start, previous, window int64) (reached int) {
+// bruteForceFunnel is the reference implementation of a funnel. It tries every unused event for every step and returns the largest
+// number of steps reached.
+func bruteForceFunnel(events []eventRecord, used []bool, step, steps int, start, previous, window int64) (reached int) {
 	reached = step
-	for i, m := range own {
+	for i, m := range events {
 		if step == 0 {
 			start = m.time
 			previous = m.time
@@ -19,40 +20,40 @@ func tryAll(own []eventRecord, used []bool, step, steps int, start, previous, wi
 		}
 
 		used[i] = true
-		reached = max(reached, tryAll(own, used, step+1, steps, start, m.time, window))
+		reached = max(reached, bruteForceFunnel(events, used, step+1, steps, start, m.time, window))
 		used[i] = false
 	}
 
 	return reached
 }
 
-func TestAFunnelFindsTheBestWayThroughRandomEvents(t *testing.T) {
+func TestFunnelMatchesBruteForceOnRandomEvents(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
 	for range 30_000 {
 		f := &funnel{steps: make([]condition, 1+rng.IntN(5)), window: int64(rng.IntN(6))}
 		groups := []int32{f.groups.of("b"), f.groups.of("a")}
 
-		own := make([]eventRecord, 1+rng.IntN(8))
+		events := make([]eventRecord, 1+rng.IntN(8))
 		now := int64(0)
-		for i := range own {
+		for i := range events {
 			now += int64(rng.IntN(5) / 2)
-			own[i] = eventRecord{time: now, first: rng.Int32N(1<<len(f.steps)) & rng.Int32N(1<<len(f.steps)), second: none}
-			if own[i].first&1 == 1 {
-				own[i].second = groups[rng.IntN(2)]
+			events[i] = eventRecord{time: now, first: rng.Int32N(1<<len(f.steps)) & rng.Int32N(1<<len(f.steps)), second: none}
+			if events[i].first&1 == 1 {
+				events[i].second = groups[rng.IntN(2)]
 			}
 		}
 
-		got, group := f.furthest(own)
-		want := tryAll(own, make([]bool, len(own)), 0, len(f.steps), 0, 0, f.window)
+		got, group := f.furthest(events)
+		want := bruteForceFunnel(events, make([]bool, len(events)), 0, len(f.steps), 0, 0, f.window)
 
-		for i := range own {
-			if own[i].second != group {
-				own[i].first &^= 1
+		for i := range events {
+			if events[i].second != group {
+				events[i].first &^= 1
 			}
 		}
 
-		if inGroup := tryAll(own, make([]bool, len(own)), 0, len(f.steps), 0, 0, f.window); got != want || inGroup != want {
-			t.Fatalf("%d steps within %d for %v: got %d, and %d from its group; want %d", len(f.steps), f.window, own, got, inGroup, want)
+		if inGroup := bruteForceFunnel(events, make([]bool, len(events)), 0, len(f.steps), 0, 0, f.window); got != want || inGroup != want {
+			t.Fatalf("%d steps within %d for %v: got %d, and %d from its group; want %d", len(f.steps), f.window, events, got, inGroup, want)
 		}
 	}
 }

@@ -53,7 +53,7 @@ func FuzzParse(f *testing.F) {
 			isStrict := jsontext.Value(e.Properties).IsValid(jsontext.AllowDuplicateNames(true)) && e.Properties[0] == '{'
 			isText := utf8.ValidString(e.MessageID + " " + e.Name + " " + e.UserID + " " + e.AnonymousID + " " + e.Path)
 			if !isStrict || !isText || hasName(properties, "email") || e.DeviceID() == "" || e.Time < 0 || e.Time > a.Received || e.Size() > 2*maxEvent {
-				t.Errorf("got %+v", e)
+				t.Errorf("Parse accepted an event that violates the storage invariants: %+v", e)
 			}
 		}
 	})

@@ -6,7 +6,7 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 )
 
-func TestEveryVectorThatWaitsCountsAsAnOperand(t *testing.T) {
+func TestLiveOperandsCountsPendingVectors(t *testing.T) {
 	for text, want := range map[string]int{
 		`1 + time()`:                          0,
 		`histogram_quantile(0.9, a) * 100`:    1,

@@ -23,7 +23,7 @@ func (c *countdown) Err() error {
 	return nil
 }
 
-func TestARangeFunctionEndsAtTheStepInWhichItsQueryIsCancelled(t *testing.T) {
+func TestRangeFunctionStopsAtStepOfCancellation(t *testing.T) {
 	// Each has a constant subquery, for which vector is called once, and 1,001 steps of a range function.
 	for _, expr := range []string{
 		"quantile_over_time(0.5, vector(1)[1h:1s])",
@@ -34,14 +34,14 @@ func TestARangeFunctionEndsAtTheStepInWhichItsQueryIsCancelled(t *testing.T) {
 		engine := &Engine{engine: newEngine(1 << 20), memory: 64 << 20}
 		source := &Source{engine: engine, ctx: ctx}
 
-		q := Request{Expr: expr, Start: time.Unix(10_000, 0), End: time.Unix(11_000, 0), Step: time.Second}
-		query, err := engine.prepare(t.Context(), source, q)
+		req := Request{Expr: expr, Start: time.Unix(10_000, 0), End: time.Unix(11_000, 0), Step: time.Second}
+		query, err := engine.prepare(t.Context(), source, req)
 		if err != nil {
 			t.Fatal(err)
 		}
 		source.instrument(query.Statement().(*parser.EvalStmt).Expr)
 
-		// The context of the engine never ends, so only a hook can stop it.
+		// The context passed to Exec is not cancelled, so only the instrumentation hook can stop the query.
 		if err := query.Exec(t.Context()).Err; !errors.Is(err, context.Canceled) || ctx.left != -1 {
 			t.Errorf("%s: got %v after %d further steps, want it cancelled at once", expr, err, -1-ctx.left)
 		}

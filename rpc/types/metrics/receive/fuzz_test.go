@@ -29,7 +29,7 @@ func must[T any](value T, err error) T {
 	return value
 }
 
-// Senders repeat a request for ever after a status of 500 or more.
+// Senders retry forever after a 5xx status, so no request body may cause one.
 func FuzzNoBodyIsAnErrorOfTheServer(f *testing.F) {
 	spans := []prompb.BucketSpan{{Offset: 1, Length: 2}}
 	f.Add(must((&prompb.WriteRequest{
@@ -57,8 +57,8 @@ func FuzzNoBodyIsAnErrorOfTheServer(f *testing.F) {
 		} {
 			b := ingest.NewBatch(store.Unmetered)
 			b.Now = seedTime
-			status, isRefused := withStatus(decode(body, b)).(*runtime.HTTPStatusError) //nolint:errorlint // it is not wrapped
-			if isRefused && status.HTTPStatus >= http.StatusInternalServerError {
+			status, isRejected := withStatus(decode(body, b)).(*runtime.HTTPStatusError) //nolint:errorlint // it is not wrapped
+			if isRejected && status.HTTPStatus >= http.StatusInternalServerError {
 				t.Errorf("%s: got status %d: %v", name, status.HTTPStatus, status.Err)
 			}
 		}

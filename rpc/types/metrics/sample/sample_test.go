@@ -22,12 +22,13 @@ func histogramOf(offset int32, counts ...float64) *histogram.FloatHistogram {
 	return h
 }
 
-func example() []Sample {
+func exampleSamples() []Sample {
 	return []Sample{{T: 1000, F: 1}, {T: 2000, F: math.NaN()}, Stale(3000), {T: 4000, H: histogramOf(0, 1, 2)}, {T: 5001, F: math.Inf(-1)}}
 }
 
-// texts tells the bits of values apart, but not the layouts of equal histograms.
-func texts(samples []Sample) (list []string) {
+// formatSamples formats samples for comparison. Floats are compared bit for bit; histograms are compacted so that span layout is
+// ignored.
+func formatSamples(samples []Sample) (list []string) {
 	for _, s := range samples {
 		if s.H == nil {
 			list = append(list, fmt.Sprintf("%d %x", s.T, math.Float64bits(s.F)))
@@ -74,9 +75,9 @@ func appendSegment(samples []Sample, segment []byte) ([]Sample, error) {
 
 func checkRoundTrips(t *testing.T, samples []Sample) {
 	t.Helper()
-	want := texts(samples)
-	if got, err := readPage(pageOf(samples)); err != nil || !slices.Equal(texts(got), want) {
-		t.Fatalf("a page: got %v and the error %v, want %v", texts(got), err, want)
+	want := formatSamples(samples)
+	if got, err := readPage(pageOf(samples)); err != nil || !slices.Equal(formatSamples(got), want) {
+		t.Fatalf("a page: got %v and the error %v, want %v", formatSamples(got), err, want)
 	}
 
 	var got []Sample
@@ -87,12 +88,12 @@ func checkRoundTrips(t *testing.T, samples []Sample) {
 		}
 	}
 
-	if !slices.Equal(texts(got), want) {
-		t.Fatalf("segments: got %v, want %v", texts(got), want)
+	if !slices.Equal(formatSamples(got), want) {
+		t.Fatalf("segments: got %v, want %v", formatSamples(got), want)
 	}
 }
 
-func TestPagesAndSegmentsKeepEachBit(t *testing.T) {
+func TestPagesAndSegmentsRoundTripExactly(t *testing.T) {
 	for seed := range uint64(50) {
 		rng := rand.New(rand.NewPCG(seed, 0))
 		at := int64(1.8e12)
@@ -111,8 +112,8 @@ func TestPagesAndSegmentsKeepEachBit(t *testing.T) {
 	}
 }
 
-// Stored samples must stay readable, also with a later version of Prometheus' chunks.
-func TestAStoredHistogramWithTheZeroThresholdNaNCanBeAdded(t *testing.T) {
+// A stored histogram with a NaN zero threshold must be read with threshold 0, so that it can be added to others.
+func TestStoredNaNZeroThresholdIsReadAsZero(t *testing.T) {
 	bad := histogramOf(0, 1)
 	bad.ZeroThreshold = math.NaN()
 	stored := []Sample{{T: 1000, H: bad}}
@@ -135,15 +136,15 @@ func TestAStoredHistogramWithTheZeroThresholdNaNCanBeAdded(t *testing.T) {
 	}
 }
 
-func TestStoredFormatsStayTheSame(t *testing.T) {
-	checkRoundTrips(t, example())
-	fsmtest.GoldenFile(t, "page.hex", hex.EncodeToString(pageOf(example()))+"\n")
-	fsmtest.GoldenFile(t, "segment.hex", hex.EncodeToString(segmentsOf(t, example())[0].Data)+"\n")
+func TestStoredFormatsAreStable(t *testing.T) {
+	checkRoundTrips(t, exampleSamples())
+	fsmtest.GoldenFile(t, "page.hex", hex.EncodeToString(pageOf(exampleSamples()))+"\n")
+	fsmtest.GoldenFile(t, "segment.hex", hex.EncodeToString(segmentsOf(t, exampleSamples())[0].Data)+"\n")
 	fsmtest.GoldenFile(t, "labels.hex", hex.EncodeToString(AppendLabel(nil, []byte("job"), []byte("node")))+"\n")
 }
 
 func FuzzPagesAndLabels(f *testing.F) {
-	f.Add(pageOf(example()))
+	f.Add(pageOf(exampleSamples()))
 	f.Add(AppendLabel(nil, []byte("job"), []byte("node")))
 
 	f.Fuzz(func(t *testing.T, stored []byte) {
@@ -156,9 +157,9 @@ func FuzzPagesAndLabels(f *testing.F) {
 	})
 }
 
-// Blobs have checksums, so the bytes within a chunk are the ones that were written.
+// Only the chunk framing is fuzzed: blob checksums guarantee that chunk contents are intact.
 func FuzzChunksOfASegment(f *testing.F) {
-	f.Add(segmentsOf(f, example())[0].Data)
+	f.Add(segmentsOf(f, exampleSamples())[0].Data)
 	f.Fuzz(func(t *testing.T, segment []byte) {
 		size := 0
 		for chunk, err := range Chunks(segment) {

@@ -25,8 +25,9 @@ import (
 
 const testConnections = 8
 
-// world is a server in virtual time, and its listener. synctest fails a test that leaves a goroutine behind.
-type world struct {
+// fixture runs a beanstalk server in virtual time and acts as its in-memory listener. synctest fails any test that leaks a
+// goroutine.
+type fixture struct {
 	net.Listener
 	t        *testing.T
 	cluster  *servetest.Cluster
@@ -37,34 +38,35 @@ type world struct {
 	caller   atomic.Pointer[access.Principal]
 }
 
-func run(t *testing.T, f func(*testing.T, *world)) {
+// withServer runs f against a new server, then checks that closing the server releases all memory and tubes.
+func withServer(t *testing.T, f func(*testing.T, *fixture)) {
 	synctest.Test(t, func(t *testing.T) {
-		w := &world{t: t, cluster: servetest.New(t, nil, queues.Type), incoming: make(chan net.Conn)}
-		defer w.cluster.Close()
+		fx := &fixture{t: t, cluster: servetest.New(t, nil, queues.Type), incoming: make(chan net.Conn)}
+		defer fx.cluster.Close()
 
-		w.tasks = pb.NewTasksClient(w.cluster.Conn)
-		w.caller.Store(access.Unrestricted(access.LocalName))
-		principal := func(context.Context) (*access.Principal, error) { return w.caller.Load(), nil }
-		w.server = Start(w, w.cluster, w.cluster.Conn, slog.New(slog.NewTextHandler(t.Output(), nil)), Options{Connections: testConnections, Principal: principal})
+		fx.tasks = pb.NewTasksClient(fx.cluster.Conn)
+		fx.caller.Store(access.Unrestricted(access.LocalName))
+		principal := func(context.Context) (*access.Principal, error) { return fx.caller.Load(), nil }
+		fx.server = Start(fx, fx.cluster, fx.cluster.Conn, slog.New(slog.NewTextHandler(t.Output(), nil)), Options{Connections: testConnections, Principal: principal})
 		defer func() {
-			w.server.Close(context.Background())
-			if free := w.server.memory.TryAcquire(transferMemory); !free || len(w.server.usage.tubes) > 0 {
-				t.Errorf("after Close: all memory is free: %v; tubes in use: %v", free, w.server.usage.tubes)
+			fx.server.Close(context.Background())
+			if free := fx.server.memory.TryAcquire(transferMemory); !free || len(fx.server.usage.tubes) > 0 {
+				t.Errorf("after Close: all memory is free: %v; tubes in use: %v", free, fx.server.usage.tubes)
 			}
 		}()
-		f(t, w)
+		f(t, fx)
 	})
 }
 
-func (w *world) Accept() (net.Conn, error) {
-	if c, ok := <-w.incoming; ok {
+func (fx *fixture) Accept() (net.Conn, error) {
+	if c, ok := <-fx.incoming; ok {
 		return c, nil
 	}
 	return nil, net.ErrClosed
 }
 
-func (w *world) Close() error {
-	w.closed.Do(func() { close(w.incoming) })
+func (fx *fixture) Close() error {
+	fx.closed.Do(func() { close(fx.incoming) })
 	return nil
 }
 
@@ -87,11 +89,11 @@ type client struct {
 	in *bufio.Reader
 }
 
-func (w *world) dial() *client {
+func (fx *fixture) dial() *client {
 	clientIn, serverOut := net.Pipe()
 	serverIn, clientOut := net.Pipe()
-	w.incoming <- duplex{serverIn, serverOut}
-	return &client{duplex{clientIn, clientOut}, w.t, bufio.NewReader(clientIn)}
+	fx.incoming <- duplex{serverIn, serverOut}
+	return &client{duplex{clientIn, clientOut}, fx.t, bufio.NewReader(clientIn)}
 }
 
 func (c *client) send(text string) {
@@ -127,14 +129,15 @@ func (c *client) expect(want string) {
 	}
 }
 
+// do sends a command and checks the reply.
 func (c *client) do(text, want string) {
 	c.t.Helper()
 	c.send(text)
 	c.expect(want)
 }
 
-// has checks lines of a YAML reply.
-func (c *client) has(command string, lines ...string) {
+// wantLines sends a command and checks that its YAML reply contains the given lines.
+func (c *client) wantLines(command string, lines ...string) {
 	c.t.Helper()
 	c.send(command)
 
@@ -146,7 +149,8 @@ func (c *client) has(command string, lines ...string) {
 	}
 }
 
-func (c *client) silent(d time.Duration) {
+// wantNoReply checks that the server sends nothing for the duration d.
+func (c *client) wantNoReply(d time.Duration) {
 	c.t.Helper()
 	_ = c.SetReadDeadline(time.Now().Add(d))
 	if line, err := c.in.ReadString('\n'); !errors.Is(err, os.ErrDeadlineExceeded) {
@@ -166,23 +170,24 @@ func (c *client) put(priority, delay, ttr int) (id string) {
 	return id
 }
 
-func reserved(id string) string { return "RESERVED " + id + " 1\r\nx" }
+// reservedReply returns the expected reply to reserving a job with the body "x".
+func reservedReply(id string) string { return "RESERVED " + id + " 1\r\nx" }
 
 // enqueue adds a task through the API, by default with one attempt.
-func (w *world) enqueue(q *pb.NewTask) (id string) {
-	w.t.Helper()
-	q.Queue, q.Type, q.Payload, q.MaxAttempts = defaultTube, "mail", []byte("x"), new(max(q.GetMaxAttempts(), 1))
-	r, err := w.tasks.Enqueue(w.t.Context(), q)
+func (fx *fixture) enqueue(task *pb.NewTask) (id string) {
+	fx.t.Helper()
+	task.Queue, task.Type, task.Payload, task.MaxAttempts = defaultTube, "mail", []byte("x"), new(max(task.GetMaxAttempts(), 1))
+	resp, err := fx.tasks.Enqueue(fx.t.Context(), task)
 	if err != nil {
-		w.t.Fatal(err)
+		fx.t.Fatal(err)
 	}
-	return r.TaskId
+	return resp.TaskId
 }
 
-func (w *world) wantState(id, want string) {
-	w.t.Helper()
+func (fx *fixture) wantState(id, want string) {
+	fx.t.Helper()
 	synctest.Wait()
-	if task, err := w.tasks.GetTask(w.t.Context(), &pb.TaskRequest{TaskId: id}); task.GetState() != want {
-		w.t.Fatalf("got %v, %v; want the state %s", task, err, want)
+	if task, err := fx.tasks.GetTask(fx.t.Context(), &pb.TaskRequest{TaskId: id}); task.GetState() != want {
+		fx.t.Fatalf("got %v, %v; want the state %s", task, err, want)
 	}
 }

@@ -9,26 +9,26 @@ import (
 	"testing"
 )
 
-// format writes a request in its usual form.
-func format(q request) string {
-	switch q.command {
+// format returns the canonical command line for req. It is the inverse of parse.
+func format(req request) string {
+	switch req.command {
 	case "put":
-		return fmt.Sprint("put ", q.priority, q.delay, q.ttr, q.size)
+		return fmt.Sprint("put ", req.priority, req.delay, req.ttr, req.size)
 	case "release":
-		return fmt.Sprint("release ", q.id, q.priority, q.delay)
+		return fmt.Sprint("release ", req.id, req.priority, req.delay)
 	case "bury":
-		return fmt.Sprint("bury ", q.id, q.priority)
+		return fmt.Sprint("bury ", req.id, req.priority)
 	case "kick":
-		return fmt.Sprint("kick ", q.bound)
+		return fmt.Sprint("kick ", req.bound)
 	case "reserve-with-timeout":
-		return fmt.Sprint("reserve-with-timeout ", q.timeout)
+		return fmt.Sprint("reserve-with-timeout ", req.timeout)
 	case "pause-tube":
-		return fmt.Sprint("pause-tube ", q.tube, " ", q.delay)
+		return fmt.Sprint("pause-tube ", req.tube, " ", req.delay)
 	case "delete", "reserve-job", "touch", "kick-job", "peek", "stats-job":
-		return fmt.Sprint(q.command, " ", q.id)
+		return fmt.Sprint(req.command, " ", req.id)
 	}
 
-	return strings.TrimSpace(q.command + " " + q.tube)
+	return strings.TrimSpace(req.command + " " + req.tube)
 }
 
 func FuzzParse(f *testing.F) {
@@ -51,13 +51,13 @@ func FuzzParse(f *testing.F) {
 				t.Fatalf("got line %q, %v; want %q, %v", got, err, want, wantErr)
 			}
 
-			q, err := parse(want, DefaultJobSize)
+			req, err := parse(want, DefaultJobSize)
 			if errors.Is(err, errBadFormat) || errors.Is(err, errUnknown) {
 				continue
 			}
 
-			if again, err := parse(format(q), DefaultJobSize); err != nil || again != q {
-				t.Fatalf("%q is %+v, but %q is %+v, %v", want, q, format(q), again, err)
+			if again, err := parse(format(req), DefaultJobSize); err != nil || again != req {
+				t.Fatalf("%q is %+v, but %q is %+v, %v", want, req, format(req), again, err)
 			}
 		}
 

@@ -11,10 +11,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func TestTheEndOfAConnectionReleasesJobsAndUsesAnAttemptUnlessTheNodeStops(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
-		id := w.enqueue(&pb.NewTask{MaxAttempts: new(uint32(6))})
-		for _, end := range []func(*client){
+func TestDisconnectReleasesJobsAndUsesAttemptExceptOnShutdown(t *testing.T) {
+	withServer(t, func(t *testing.T, fx *fixture) {
+		id := fx.enqueue(&pb.NewTask{MaxAttempts: new(uint32(6))})
+		for _, endLease := range []func(*client){
 			func(c *client) { _ = c.Close() },
 			func(c *client) { c.do("quit", "EOF") },
 			func(c *client) { c.send("put 1 0 1 100"); _ = c.Close() },
@@ -26,103 +26,103 @@ func TestTheEndOfAConnectionReleasesJobsAndUsesAnAttemptUnlessTheNodeStops(t *te
 				c.expect("USING default")
 				c.expect("EOF")
 			},
-			func(c *client) { c.send("reserve"); w.server.Close(t.Context()); c.expect("EOF") },
+			func(c *client) { c.send("reserve"); fx.server.Close(t.Context()); c.expect("EOF") },
 		} {
-			c := w.dial()
-			c.do("reserve", reserved(id))
-			end(c)
-			w.wantState(id, "ready")
+			c := fx.dial()
+			c.do("reserve", reservedReply(id))
+			endLease(c)
+			fx.wantState(id, "ready")
 		}
 
-		if task, err := w.tasks.GetTask(t.Context(), &pb.TaskRequest{TaskId: id}); err != nil || task.Attempt != 5 {
+		if task, err := fx.tasks.GetTask(t.Context(), &pb.TaskRequest{TaskId: id}); err != nil || task.Attempt != 5 {
 			t.Errorf("got %v, %v; want 5 used attempts", task, err)
 		}
 	})
 }
 
-func TestAJobWhoseWorkersDisconnectAgainAndAgainIsBuried(t *testing.T) {
-	run(t, func(_ *testing.T, w *world) {
-		id := w.dial().put(0, 0, 60)
+func TestJobIsBuriedAfterRepeatedWorkerDisconnects(t *testing.T) {
+	withServer(t, func(_ *testing.T, fx *fixture) {
+		id := fx.dial().put(0, 0, 60)
 		for range 25 {
-			w.wantState(id, "ready")
-			c := w.dial()
-			c.do("reserve", reserved(id))
+			fx.wantState(id, "ready")
+			c := fx.dial()
+			c.do("reserve", reservedReply(id))
 			_ = c.Close()
 		}
 
-		w.wantState(id, "dead")
+		fx.wantState(id, "dead")
 	})
 }
 
-func TestAClosedConnectionDoesNotReleaseTheLeaseOfAnother(t *testing.T) {
-	run(t, func(_ *testing.T, w *world) {
-		first := w.dial()
-		second := w.dial()
+func TestDisconnectDoesNotReleaseOtherConnectionsLease(t *testing.T) {
+	withServer(t, func(_ *testing.T, fx *fixture) {
+		first := fx.dial()
+		second := fx.dial()
 		id := first.put(1, 0, 5)
-		first.do("reserve", reserved(id))
+		first.do("reserve", reservedReply(id))
 		time.Sleep(5 * time.Second)
-		second.do("reserve", reserved(id))
+		second.do("reserve", reservedReply(id))
 		first.do("quit", "EOF")
 		second.do("touch "+id, "TOUCHED")
 	})
 }
 
-func TestAFailedReleaseIsRepeated(t *testing.T) {
-	run(t, func(_ *testing.T, w *world) {
-		c := w.dial()
+func TestFailedReleaseIsRetried(t *testing.T) {
+	withServer(t, func(_ *testing.T, fx *fixture) {
+		c := fx.dial()
 		id := c.put(1, 0, 60)
-		c.do("reserve", reserved(id))
-		w.cluster.Of(defaultTube).FailNext(servetest.Lost)
+		c.do("reserve", reservedReply(id))
+		fx.cluster.Of(defaultTube).FailNext(servetest.Lost)
 		c.do("quit", "EOF")
-		w.wantState(id, "ready")
+		fx.wantState(id, "ready")
 	})
 }
 
 func TestCloseDoesNotWaitForClientsOrShardsThatHang(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
-		c := w.dial()
+	withServer(t, func(t *testing.T, fx *fixture) {
+		c := fx.dial()
 		c.put(1, 0, 60)
 		c.send("reserve") // the reply is never read
-		w.cluster.Of(defaultTube).Silent.Store(true)
+		fx.cluster.Of(defaultTube).Silent.Store(true)
 
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 
 		start := time.Now()
-		w.server.Close(ctx)
+		fx.server.Close(ctx)
 		if took := time.Since(start); took > time.Second {
 			t.Errorf("Close took %v, want at most 1s", took)
 		}
 	})
 }
 
-func TestRepliesSayWhetherAFailedCommandMayHaveHadAnEffect(t *testing.T) {
-	run(t, func(_ *testing.T, w *world) {
-		c := w.dial()
-		w.cluster.Of(defaultTube).FailNext(servetest.Rejected)
+func TestRepliesDistinguishRejectionFromUnknownOutcome(t *testing.T) {
+	withServer(t, func(_ *testing.T, fx *fixture) {
+		c := fx.dial()
+		fx.cluster.Of(defaultTube).FailNext(servetest.Rejected)
 		c.do("put 1 0 1 1\r\nx", "OUT_OF_MEMORY")
-		w.cluster.Of(defaultTube).FailNext(servetest.ResponseLost)
+		fx.cluster.Of(defaultTube).FailNext(servetest.ResponseLost)
 		c.do("put 1 0 1 1\r\nx", "INTERNAL_ERROR")
-		c.has("stats-tube default", "total-jobs: 1")
+		c.wantLines("stats-tube default", "total-jobs: 1")
 	})
 }
 
-func TestReserveWaitsThroughAnOutage(t *testing.T) {
-	run(t, func(_ *testing.T, w *world) {
-		c := w.dial()
+func TestReserveWaitsThroughOutage(t *testing.T) {
+	withServer(t, func(_ *testing.T, fx *fixture) {
+		c := fx.dial()
 		id := c.put(1, 0, 600)
-		w.cluster.Of(defaultTube).Silent.Store(true)
+		fx.cluster.Of(defaultTube).Silent.Store(true)
 		c.send("reserve")
-		c.silent(time.Minute)
-		w.cluster.Of(defaultTube).Silent.Store(false)
+		c.wantNoReply(time.Minute)
+		fx.cluster.Of(defaultTube).Silent.Store(false)
 		time.Sleep(25 * time.Second)
-		c.expect(reserved(id))
+		c.expect(reservedReply(id))
 	})
 }
 
-func TestMalformedInputLeavesTheConnectionUsable(t *testing.T) {
-	run(t, func(_ *testing.T, w *world) {
-		c := w.dial()
+func TestMalformedInputLeavesConnectionUsable(t *testing.T) {
+	withServer(t, func(_ *testing.T, fx *fixture) {
+		c := fx.dial()
 		c.do(strings.Repeat("x", 100_000), "BAD_FORMAT")
 		c.do("put 1 0 1 65536\r\n"+strings.Repeat("x", 65536), "JOB_TOO_BIG")
 		c.do("put 1 0 1 1\r\nxyz", "EXPECTED_CRLF")
@@ -135,15 +135,15 @@ func TestMalformedInputLeavesTheConnectionUsable(t *testing.T) {
 }
 
 func TestConnectionsWatchesAndReservationsAreLimited(t *testing.T) {
-	run(t, func(_ *testing.T, w *world) {
-		c := w.dial()
+	withServer(t, func(_ *testing.T, fx *fixture) {
+		c := fx.dial()
 		for range testConnections - 1 {
-			w.dial()
+			fx.dial()
 		}
 
-		w.dial().expect("EOF")
+		fx.dial().expect("EOF")
 		for range maxReserved {
-			c.do("reserve", reserved(c.put(1, 0, 60)))
+			c.do("reserve", reservedReply(c.put(1, 0, 60)))
 		}
 
 		c.do("reserve", "OUT_OF_MEMORY")
@@ -153,17 +153,17 @@ func TestConnectionsWatchesAndReservationsAreLimited(t *testing.T) {
 
 		c.do("watch more", "OUT_OF_MEMORY")
 		c.do("quit", "EOF")
-		w.dial().has("stats", "current-jobs-ready: 1000", "current-workers: 0")
+		fx.dial().wantLines("stats", "current-jobs-ready: 1000", "current-workers: 0")
 	})
 }
 
-func TestLargeBodiesShareMemoryForALimitedTime(t *testing.T) {
-	run(t, func(_ *testing.T, w *world) {
-		free, _ := w.server.reserveMemory(transferMemory - 6000)
+func TestLargeBodiesShareMemoryBudgetAndTimeOut(t *testing.T) {
+	withServer(t, func(_ *testing.T, fx *fixture) {
+		free, _ := fx.server.reserveMemory(transferMemory - 6000)
 		defer free()
 
-		c := w.dial()
-		slow := w.dial()
+		c := fx.dial()
+		slow := fx.dial()
 		body := strings.Repeat("x", 5000)
 		c.send("put 1 0 600 5000\r\n" + body)
 

@@ -10,13 +10,13 @@ import (
 
 const denied = string(errDenied)
 
-func TestAReadKeyChangesNoJob(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
-		c := w.dial()
+func TestReadOnlyKeyCannotModifyJobs(t *testing.T) {
+	withServer(t, func(t *testing.T, fx *fixture) {
+		c := fx.dial()
 		held := c.put(0, 0, 60)
 		id := c.put(1, 0, 60)
-		c.do("reserve", reserved(held))
-		w.caller.Store(servetest.Principal(t, "reader", "read"))
+		c.do("reserve", reservedReply(held))
+		fx.caller.Store(servetest.Principal(t, "reader", "read"))
 
 		for _, command := range []string{
 			"put 0 0 1 1\r\nx", "reserve", "reserve-with-timeout 0", "reserve-job " + id, "delete " + id, "kick-job " + id, "kick 1",
@@ -25,8 +25,8 @@ func TestAReadKeyChangesNoJob(t *testing.T) {
 			c.do(command, denied)
 		}
 
-		c.has("stats", "current-jobs-ready: 1", "current-jobs-reserved: 1")
-		w.caller.Store(nil)
+		c.wantLines("stats", "current-jobs-ready: 1", "current-jobs-reserved: 1")
+		fx.caller.Store(nil)
 
 		for _, command := range []string{"peek " + id, "peek-ready", "stats", "stats-job " + id, "stats-tube default", "list-tubes"} {
 			c.do(command, denied)
@@ -34,14 +34,14 @@ func TestAReadKeyChangesNoJob(t *testing.T) {
 	})
 }
 
-func TestATenantSeesOnlyItsTubes(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
-		c := w.dial()
+func TestTenantSeesOnlyItsTubes(t *testing.T) {
+	withServer(t, func(t *testing.T, fx *fixture) {
+		c := fx.dial()
 		c.put(0, 0, 60)
 		c.do("use bank", "USING bank")
 
 		foreign := c.put(0, 0, 60)
-		w.caller.Store(servetest.Principal(t, "shop", "write:queues:shop/*"))
+		fx.caller.Store(servetest.Principal(t, "shop", "write:queues:shop/*"))
 
 		for _, command := range []string{"peek ", "stats-job ", "delete ", "reserve-job ", "kick-job "} {
 			c.do(command+foreign, "NOT_FOUND")
@@ -53,7 +53,7 @@ func TestATenantSeesOnlyItsTubes(t *testing.T) {
 
 		c.do("use shop/mail", "USING shop/mail")
 		own := c.put(9, 0, 60)
-		c.has("stats", "current-jobs-ready: 1")
+		c.wantLines("stats", "current-jobs-ready: 1")
 
 		c.send("list-tubes")
 		if got := c.read(); strings.Contains(got, "bank") || !strings.Contains(got, "shop/mail") {
@@ -63,22 +63,22 @@ func TestATenantSeesOnlyItsTubes(t *testing.T) {
 		c.do("kick 1", denied)
 		c.do("pause-tube shop/mail 1", denied)
 		c.do("watch shop/mail", "WATCHING 2")
-		c.do("reserve", reserved(own))
+		c.do("reserve", reservedReply(own))
 		c.send("reserve")
-		c.silent(time.Second)
+		c.wantNoReply(time.Second)
 	})
 }
 
-func TestReserveEndsWhenTheKeyIsRevoked(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
+func TestReserveEndsWhenKeyIsRevoked(t *testing.T) {
+	withServer(t, func(t *testing.T, fx *fixture) {
 		p := servetest.Principal(t, "worker", "write")
-		p.Valid = func() bool { return w.caller.Load() != nil }
-		w.caller.Store(p)
+		p.Valid = func() bool { return fx.caller.Load() != nil }
+		fx.caller.Store(p)
 
-		c := w.dial()
+		c := fx.dial()
 		c.send("reserve")
-		c.silent(5 * time.Second)
-		w.caller.Store(nil)
+		c.wantNoReply(5 * time.Second)
+		fx.caller.Store(nil)
 		time.Sleep(time.Second)
 		c.expect(denied)
 	})

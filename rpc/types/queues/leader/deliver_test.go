@@ -13,7 +13,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
-func TestLargeDeliveriesToAShardTakeTurns(t *testing.T) {
+func TestLargeDeliveriesToOneShardAreConcurrencyLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
@@ -31,9 +31,9 @@ func TestLargeDeliveriesToAShardTakeTurns(t *testing.T) {
 			return nil
 		}
 
-		q := (&term{Config: Config{Do: do}, ctx: ctx}).newDeliveries()
+		deliveries := (&term{Config: Config{Do: do}, ctx: ctx}).newDeliveries()
 		for slot := range byte(5) {
-			q.Add(string([]byte{0, 0, 0, slot}))
+			deliveries.Add(string([]byte{0, 0, 0, slot}))
 		}
 
 		for _, want := range []int32{2, 4, 5} {

@@ -6,7 +6,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 )
 
-func TestAnEmptySelectionDoesNotMeanAllTasks(t *testing.T) {
+func TestEmptySelectionDoesNotMeanAllTasks(t *testing.T) {
 	for body, valid := range map[string]bool{
 		``: true, `{}`: true, `{"task_ids":["1"]}`: true,
 		`{"task_ids":[]}`: false, `{"taskIds":[]}`: false, `{"task_ids":null}`: false, `{"type":""}`: false, `{"ids":["1"]}`: false,

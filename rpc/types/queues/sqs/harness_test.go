@@ -17,23 +17,23 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/queues"
 )
 
-// node is a cluster in memory and in virtual time.
+// node is an in-memory cluster with an SQS handler, running in synctest's virtual time.
 type node struct {
 	*servetest.Cluster
 	t       *testing.T
 	handler http.Handler
-	// Requests are signed if there is an id. tamper changes them afterwards.
+	// Requests are signed if keyID is set. tamper, if set, modifies each request after signing.
 	keyID, secret string
 	tamper        func(*http.Request)
 }
 
-// withNode runs a test with the queue q, on a port that needs no credential.
+// withNode runs test on a node that has the queue "q" and accepts unsigned requests.
 func withNode(t *testing.T, test func(n *node)) {
 	synctest.Test(t, func(t *testing.T) {
 		n := &node{Cluster: servetest.New(t, nil, limits.Type, queues.Type, keys.Type(keys.Options{})), t: t}
 		defer n.Close()
 		n.listen(false)
-		n.ok("CreateQueue", `"QueueName": "q"`)
+		n.mustDo("CreateQueue", `"QueueName": "q"`)
 		test(n)
 	})
 }
@@ -44,7 +44,8 @@ func (n *node) listen(needsCredential bool) {
 
 type object = map[string]any
 
-// do sends an action with some members of JSON. It returns the response, and the code of an error.
+// do sends an SQS action. members is a format string for the JSON body without its outer braces. It returns the decoded response
+// and the error code, which is empty on success.
 func (n *node) do(action, members string, args ...any) (resp object, code string) {
 	n.t.Helper()
 	body := "{" + fmt.Sprintf(members, args...) + "}"
@@ -75,7 +76,8 @@ func (n *node) do(action, members string, args ...any) (resp object, code string
 	return resp, code
 }
 
-func (n *node) ok(action, members string, args ...any) object {
+// mustDo sends an SQS action and fails the test if it returns an error.
+func (n *node) mustDo(action, members string, args ...any) object {
 	n.t.Helper()
 	resp, code := n.do(action, members, args...)
 	if code != "" {
@@ -84,10 +86,10 @@ func (n *node) ok(action, members string, args ...any) object {
 	return resp
 }
 
-// rejected checks the code of an error, and that its message has a text.
-func (n *node) rejected(code, text, action, members string, args ...any) {
+// wantError sends an SQS action and checks that it fails with code and a message containing text.
+func (n *node) wantError(code, text, action, members string, args ...any) {
 	n.t.Helper()
-	if resp, got := n.do(action, members, args...); got != code || !strings.Contains(at(resp, "message"), text) {
+	if resp, got := n.do(action, members, args...); got != code || !strings.Contains(jsonPath(resp, "message"), text) {
 		n.t.Errorf("%s %.200s: got %q and %.300v, want %s with %q", action, members, got, resp, code, text)
 	}
 }
@@ -102,8 +104,8 @@ func (n *node) rest(method, path, body string) object {
 	return resp
 }
 
-// at returns the text of the value at a path such as Messages.0.Body.
-func at(value any, path string) string {
+// jsonPath returns the printed form of the value at a dotted path such as Messages.0.Body.
+func jsonPath(value any, path string) string {
 	for step := range strings.SplitSeq(path, ".") {
 		list, _ := value.([]any)
 		members, _ := value.(object)
@@ -123,18 +125,20 @@ func (n *node) want(what string, got, want any) {
 	}
 }
 
-func (n *node) send(queue, body, more string) object {
+// send calls SendMessage. extraFields is appended to the JSON body and must be empty or start with a comma.
+func (n *node) send(queue, body, extraFields string) object {
 	n.t.Helper()
-	return n.ok("SendMessage", `"QueueUrl": %q, "MessageBody": %q%s`, queue, body, more)
+	return n.mustDo("SendMessage", `"QueueUrl": %q, "MessageBody": %q%s`, queue, body, extraFields)
 }
 
-// receive checks the bodies of the messages that are visible, and returns the messages.
-func (n *node) receive(queue, more string, want ...string) []any {
+// receive calls ReceiveMessage, checks that the message bodies equal want, and returns the messages. extraFields is appended to
+// the JSON body.
+func (n *node) receive(queue, extraFields string, want ...string) []any {
 	n.t.Helper()
-	messages, _ := n.ok("ReceiveMessage", `"QueueUrl": %q, "MaxNumberOfMessages": 10, "AttributeNames": ["All"]%s`, queue, more)["Messages"].([]any)
+	messages, _ := n.mustDo("ReceiveMessage", `"QueueUrl": %q, "MaxNumberOfMessages": 10, "AttributeNames": ["All"]%s`, queue, extraFields)["Messages"].([]any)
 	var got []string
 	for _, m := range messages {
-		got = append(got, at(m, "Body"))
+		got = append(got, jsonPath(m, "Body"))
 	}
 
 	if fmt.Sprint(got) != fmt.Sprint(want) {
@@ -143,12 +147,13 @@ func (n *node) receive(queue, more string, want ...string) []any {
 	return messages
 }
 
-// handle returns the members with which actions name a received message.
-func handle(queue string, message any) string {
-	return fmt.Sprintf(`"QueueUrl": %q, "ReceiptHandle": %q`, queue, at(message, "ReceiptHandle"))
+// receiptFields returns the QueueUrl and ReceiptHandle JSON fields for a received message.
+func receiptFields(queue string, message any) string {
+	return fmt.Sprintf(`"QueueUrl": %q, "ReceiptHandle": %q`, queue, jsonPath(message, "ReceiptHandle"))
 }
 
-func pass(d time.Duration) {
+// advance moves virtual time forward by d and waits until the node is idle.
+func advance(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()
 }

@@ -8,7 +8,8 @@ import (
 	"time"
 )
 
-// signAs makes the port need a credential, and signs with the access key of a new API key.
+// signAs creates an API key with the given grant, signs later requests with its access key, and makes the listener require
+// credentials.
 func (n *node) signAs(name, grant string) {
 	n.rest("POST", "keys", `{"name": "`+name+`", "grants": ["`+grant+`"]}`)
 	n.newAccessKey(name)
@@ -17,38 +18,38 @@ func (n *node) signAs(name, grant string) {
 
 func (n *node) newAccessKey(name string) {
 	key := n.rest("POST", "keys/"+name+"/access-key", "{}")
-	n.keyID, n.secret = at(key, "access_key_id"), at(key, "secret_access_key")
+	n.keyID, n.secret = jsonPath(key, "access_key_id"), jsonPath(key, "secret_access_key")
 }
 
-func TestTheIdAloneIsWorthNothing(t *testing.T) {
+func TestAccessKeyIDWithoutSecretIsRejected(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.signAs("shop", "write:queues")
-		n.ok("ListQueues", "")
-		if list := at(n.rest("GET", "keys", ""), "keys"); strings.Contains(list, n.secret) || !strings.Contains(list, n.keyID) {
+		n.mustDo("ListQueues", "")
+		if list := jsonPath(n.rest("GET", "keys", ""), "keys"); strings.Contains(list, n.secret) || !strings.Contains(list, n.keyID) {
 			t.Errorf("got the keys %s, want the id without the secret", list)
 		}
 
 		n.secret = "guessed"
-		n.rejected("SignatureDoesNotMatch", "", "ListQueues", "")
+		n.wantError("SignatureDoesNotMatch", "", "ListQueues", "")
 		n.listen(false)
-		n.rejected("SignatureDoesNotMatch", "", "ListQueues", "")
+		n.wantError("SignatureDoesNotMatch", "", "ListQueues", "")
 		n.keyID = "any"
-		n.ok("ListQueues", "")
+		n.mustDo("ListQueues", "")
 		n.listen(true)
-		n.rejected("InvalidClientTokenId", "", "ListQueues", "")
+		n.wantError("InvalidClientTokenId", "", "ListQueues", "")
 		n.keyID = ""
-		n.rejected("MissingAuthenticationToken", "access-key", "ListQueues", "")
+		n.wantError("MissingAuthenticationToken", "access-key", "ListQueues", "")
 	})
 }
 
-func TestASignatureCoversAllThatDecidesWhatARequestDoes(t *testing.T) {
+func TestSignatureRejectsTamperedOrStaleRequest(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.signAs("shop", "admin:queues")
 		for _, tamper := range []func(*http.Request){
 			func(r *http.Request) { r.Header.Set("X-Amz-Target", "AmazonSQS.DeleteQueue") },
 			func(r *http.Request) { r.Body = io.NopCloser(strings.NewReader(`{"QueueUrl": "other"}`)) },
 			func(r *http.Request) { r.Host = "127.0.0.1" },
-			func(*http.Request) { pass(maxSkew + time.Second) },
+			func(*http.Request) { advance(maxSkew + time.Second) },
 			func(r *http.Request) {
 				a, _ := authorizationOf(r)
 				a.signedHeaders = "host;x-amz-date"
@@ -57,12 +58,12 @@ func TestASignatureCoversAllThatDecidesWhatARequestDoes(t *testing.T) {
 			},
 		} {
 			n.tamper = tamper
-			n.rejected("SignatureDoesNotMatch", "", "PurgeQueue", `"QueueUrl": "q"`)
+			n.wantError("SignatureDoesNotMatch", "", "PurgeQueue", `"QueueUrl": "q"`)
 		}
 	})
 }
 
-func TestAnAccessKeyEndsWithItsSecretOrItsReplacement(t *testing.T) {
+func TestAccessKeyIsInvalidAfterReplacementRotationOrRevocation(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.signAs("shop", "read:queues")
 		oldID := n.keyID
@@ -72,80 +73,80 @@ func TestAnAccessKeyEndsWithItsSecretOrItsReplacement(t *testing.T) {
 		secret := n.secret
 		n.keyID = oldID
 		n.secret = oldSecret
-		n.rejected("InvalidClientTokenId", "replaced", "ListQueues", "")
+		n.wantError("InvalidClientTokenId", "replaced", "ListQueues", "")
 
 		n.rest("POST", "keys/shop/rotate", `{"overlap": 60}`)
 		n.newAccessKey("shop")
-		n.ok("ListQueues", "")
+		n.mustDo("ListQueues", "")
 		newID := n.keyID
 		newSecret := n.secret
 		n.keyID = id
 		n.secret = secret
-		n.ok("ListQueues", "")
-		pass(time.Minute)
-		n.rejected("InvalidClientTokenId", "rotated", "ListQueues", "")
+		n.mustDo("ListQueues", "")
+		advance(time.Minute)
+		n.wantError("InvalidClientTokenId", "rotated", "ListQueues", "")
 
 		n.keyID = newID
 		n.secret = newSecret
 		n.rest("DELETE", "keys/shop", "")
-		n.rejected("InvalidClientTokenId", "revoked", "ListQueues", "")
+		n.wantError("InvalidClientTokenId", "revoked", "ListQueues", "")
 	})
 }
 
-func TestATenantReachesOnlyItsQueues(t *testing.T) {
+func TestTenantReachesOnlyItsQueues(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.send("q", "secret", "")
 		foreign := n.receive("q", "", "secret")[0]
 		n.signAs("shop", "admin:queues:shop-*")
-		n.ok("CreateQueue", `"QueueName": "shop-mail"`)
-		n.want("queues", n.ok("ListQueues", ""), "map[QueueUrls:[http://example.com/000000000000/shop-mail]]")
+		n.mustDo("CreateQueue", `"QueueName": "shop-mail"`)
+		n.want("queues", n.mustDo("ListQueues", ""), "map[QueueUrls:[http://example.com/000000000000/shop-mail]]")
 
 		for _, queue := range []string{"q", "missing"} {
 			for _, action := range []string{"GetQueueAttributes", "SetQueueAttributes", "PurgeQueue", "DeleteQueue", "SendMessage", "ReceiveMessage", "DeleteMessage"} {
-				n.rejected("AccessDenied", "lacks the grant", action, `"QueueUrl": %q`, queue)
+				n.wantError("AccessDenied", "lacks the grant", action, `"QueueUrl": %q`, queue)
 			}
-			n.rejected("AccessDenied", "", "GetQueueUrl", `"QueueName": %q`, queue)
-			n.rejected("AccessDenied", "", "CreateQueue", `"QueueName": %q`, queue)
-			n.rejected("AccessDenied", "", "SetQueueAttributes",
+			n.wantError("AccessDenied", "", "GetQueueUrl", `"QueueName": %q`, queue)
+			n.wantError("AccessDenied", "", "CreateQueue", `"QueueName": %q`, queue)
+			n.wantError("AccessDenied", "", "SetQueueAttributes",
 				`"QueueUrl": "shop-mail", "Attributes": {"RedrivePolicy": "{\"deadLetterTargetArn\":\"arn:aws:sqs:r:0:%s\",\"maxReceiveCount\":1}"}`, queue)
 		}
 
-		n.rejected("ReceiptHandleIsInvalid", "", "DeleteMessage", "%s", handle("shop-mail", foreign))
+		n.wantError("ReceiptHandleIsInvalid", "", "DeleteMessage", "%s", receiptFields("shop-mail", foreign))
 	})
 }
 
-func TestAWriterCannotChangeQueuesAndItsQuotaApplies(t *testing.T) {
+func TestWriterCannotChangeQueuesAndItsQuotaApplies(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.signAs("worker", "write:queues")
-		n.ok("CreateQueue", `"QueueName": "q"`)
-		n.rejected("AccessDenied", "admin", "CreateQueue", `"QueueName": "new"`)
-		n.rejected("AccessDenied", "admin", "PurgeQueue", `"QueueUrl": "q"`)
+		n.mustDo("CreateQueue", `"QueueName": "q"`)
+		n.wantError("AccessDenied", "admin", "CreateQueue", `"QueueName": "new"`)
+		n.wantError("AccessDenied", "admin", "PurgeQueue", `"QueueUrl": "q"`)
 		n.send("q", "a", "")
-		n.want("sender", at(n.receive("q", "", "a")[0], "Attributes.SenderId"), "key:worker")
+		n.want("sender", jsonPath(n.receive("q", "", "a")[0], "Attributes.SenderId"), "key:worker")
 		n.rest("PUT", "keys/worker/quota", `{"requests_per_second": 1}`)
-		n.ok("ListQueues", "")
+		n.mustDo("ListQueues", "")
 		n.do("ListQueues", "")
-		n.rejected("RequestThrottled", "", "ListQueues", "")
+		n.wantError("RequestThrottled", "", "ListQueues", "")
 	})
 }
 
-func TestAHeaderCannotBeSignedInSeveralSpellings(t *testing.T) {
+func TestSignedHeadersRejectsCaseVariantsOfOneHeader(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.signAs("shop", "read:queues")
 		n.tamper = func(r *http.Request) {
 			r.Header.Set("Authorization", strings.Replace(r.Header.Get("Authorization"), "SignedHeaders=", "SignedHeaders=Ab;aB;", 1))
 		}
-		n.rejected("IncompleteSignature", "", "ListQueues", "")
+		n.wantError("IncompleteSignature", "", "ListQueues", "")
 	})
 }
 
-func TestAWaitingConsumerGetsNothingAfterItsKeyIsRevoked(t *testing.T) {
+func TestWaitingConsumerGetsNothingAfterItsKeyIsRevoked(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.signAs("shop", "write:queues")
 		time.AfterFunc(1100*time.Millisecond, func() {
 			n.rest("DELETE", "keys/shop", "")
 			n.rest("POST", "queues/q/tasks", "{}")
 		})
-		n.rejected("ServiceUnavailable", "revoked", "ReceiveMessage", `"QueueUrl": "q", "WaitTimeSeconds": 20`)
+		n.wantError("ServiceUnavailable", "revoked", "ReceiveMessage", `"QueueUrl": "q", "WaitTimeSeconds": 20`)
 	})
 }

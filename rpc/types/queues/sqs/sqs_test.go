@@ -7,132 +7,132 @@ import (
 	"time"
 )
 
-func TestAMessageIsATask(t *testing.T) {
+func TestMessagesAndTasksAreInterchangeable(t *testing.T) {
 	withNode(t, func(n *node) {
-		id := at(n.send("q", `{"to":"ann"}`, `, "MessageGroupId": "ann", "MessageAttributes": {
+		id := jsonPath(n.send("q", `{"to":"ann"}`, `, "MessageGroupId": "ann", "MessageAttributes": {
 			"holdfast.type": {"DataType": "String", "StringValue": "welcome"}, "b": {"DataType": "Binary.png", "BinaryValue": "AAE="}}`), "MessageId")
 		task := n.rest("POST", "queues/q/lease", `{"types": ["welcome"]}`)
-		n.want("the task", []string{at(task, "tasks.0.task_id"), at(task, "tasks.0.payload.to"), at(task, "tasks.0.fairness_key")}, []string{id, "ann", "ann"})
-		n.want("its attribute", at(task, "tasks.0.attributes.b"), "map[type:Binary.png value:AAE=]")
+		n.want("the task", []string{jsonPath(task, "tasks.0.task_id"), jsonPath(task, "tasks.0.payload.to"), jsonPath(task, "tasks.0.fairness_key")}, []string{id, "ann", "ann"})
+		n.want("its attribute", jsonPath(task, "tasks.0.attributes.b"), "map[type:Binary.png value:AAE=]")
 
 		n.rest("POST", "queues/q/tasks", `{"type": "resize", "payload_base64": "/w=="}`)
 		m := n.receive("q", `, "MessageAttributeNames": ["All"]`, "/w==")[0]
-		n.want("the attributes of a task with bytes", at(m, "MessageAttributes"),
+		n.want("the attributes of a task with bytes", jsonPath(m, "MessageAttributes"),
 			"map[holdfast.encoding:map[DataType:String StringValue:base64] holdfast.type:map[DataType:String StringValue:resize]]")
-		n.rest("POST", "tasks/"+at(m, "MessageId")+"/complete", fmt.Sprintf(`{"lease_token": %q}`, at(m, "ReceiptHandle")))
+		n.rest("POST", "tasks/"+jsonPath(m, "MessageId")+"/complete", fmt.Sprintf(`{"lease_token": %q}`, jsonPath(m, "ReceiptHandle")))
 	})
 }
 
-func TestAMessageIsVisibleAtOnceAfterItsTimeoutAndNeverDeadWithoutAPolicy(t *testing.T) {
+func TestMessageIsRedeliveredWithoutBackoffOrLimitByDefault(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.send("q", "a", "")
 		for count := 1; count <= 30; count++ {
 			m := n.receive("q", "", "a")[0]
-			n.want("receive count", at(m, "Attributes.ApproximateReceiveCount"), count)
-			n.want("first receive", at(m, "Attributes.ApproximateFirstReceiveTimestamp"), at(m, "Attributes.SentTimestamp"))
-			pass(30*time.Second - time.Millisecond)
+			n.want("receive count", jsonPath(m, "Attributes.ApproximateReceiveCount"), count)
+			n.want("first receive", jsonPath(m, "Attributes.ApproximateFirstReceiveTimestamp"), jsonPath(m, "Attributes.SentTimestamp"))
+			advance(30*time.Second - time.Millisecond)
 			n.receive("q", "")
-			pass(time.Millisecond)
+			advance(time.Millisecond)
 		}
 	})
 }
 
-func TestOnlyTheLatestHandleDeletesAlsoAfterItsTimeout(t *testing.T) {
+func TestDeleteAcceptsOnlyLatestReceiptHandleEvenAfterTimeout(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.send("q", "a", "")
 		first := n.receive("q", `, "VisibilityTimeout": 0`, "a")[0]
 		second := n.receive("q", `, "VisibilityTimeout": 5`, "a")[0]
-		n.rejected("ReceiptHandleIsInvalid", "received again", "DeleteMessage", "%s", handle("q", first))
-		pass(time.Minute)
-		n.rejected("MessageNotInflight", "", "ChangeMessageVisibility", `%s, "VisibilityTimeout": 5`, handle("q", second))
-		n.ok("DeleteMessage", "%s", handle("q", second))
-		n.ok("DeleteMessage", "%s", handle("q", second))
+		n.wantError("ReceiptHandleIsInvalid", "received again", "DeleteMessage", "%s", receiptFields("q", first))
+		advance(time.Minute)
+		n.wantError("MessageNotInflight", "", "ChangeMessageVisibility", `%s, "VisibilityTimeout": 5`, receiptFields("q", second))
+		n.mustDo("DeleteMessage", "%s", receiptFields("q", second))
+		n.mustDo("DeleteMessage", "%s", receiptFields("q", second))
 		n.receive("q", "")
 	})
 }
 
-func TestAConsumerChangesTheVisibility(t *testing.T) {
+func TestChangeMessageVisibility(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.send("q", "a", "")
 		m := n.receive("q", "", "a")[0]
-		n.ok("ChangeMessageVisibility", `%s, "VisibilityTimeout": 100`, handle("q", m))
-		pass(99 * time.Second)
+		n.mustDo("ChangeMessageVisibility", `%s, "VisibilityTimeout": 100`, receiptFields("q", m))
+		advance(99 * time.Second)
 		n.receive("q", "")
 
-		r := n.ok("ChangeMessageVisibilityBatch", `"QueueUrl": "q", "Entries": [{"Id": "x", "ReceiptHandle": "no"}, {"Id": "y", "ReceiptHandle": %q}]`, at(m, "ReceiptHandle"))
-		n.want("results", []string{at(r, "Failed.0.Id"), at(r, "Failed.0.Code"), at(r, "Successful")}, "[x ReceiptHandleIsInvalid [map[Id:y]]]")
+		resp := n.mustDo("ChangeMessageVisibilityBatch", `"QueueUrl": "q", "Entries": [{"Id": "x", "ReceiptHandle": "no"}, {"Id": "y", "ReceiptHandle": %q}]`, jsonPath(m, "ReceiptHandle"))
+		n.want("results", []string{jsonPath(resp, "Failed.0.Id"), jsonPath(resp, "Failed.0.Code"), jsonPath(resp, "Successful")}, "[x ReceiptHandleIsInvalid [map[Id:y]]]")
 		n.receive("q", "", "a")
 	})
 }
 
-func TestALongPollEndsWithADelayedMessage(t *testing.T) {
+func TestLongPollReturnsDelayedMessageWhenDue(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.ok("SetQueueAttributes", `"QueueUrl": "q", "Attributes": {"DelaySeconds": "15", "ReceiveMessageWaitTimeSeconds": "20"}`)
+		n.mustDo("SetQueueAttributes", `"QueueUrl": "q", "Attributes": {"DelaySeconds": "15", "ReceiveMessageWaitTimeSeconds": "20"}`)
 		began := time.Now()
 		n.send("q", "a", "")
-		n.want("delayed messages", at(n.ok("GetQueueAttributes", `"QueueUrl": "q", "AttributeNames": ["ApproximateNumberOfMessagesDelayed"]`), "Attributes"),
+		n.want("delayed messages", jsonPath(n.mustDo("GetQueueAttributes", `"QueueUrl": "q", "AttributeNames": ["ApproximateNumberOfMessagesDelayed"]`), "Attributes"),
 			"map[ApproximateNumberOfMessagesDelayed:1]")
 		n.receive("q", "", "a")
 		n.want("the time of the poll", time.Since(began).Round(100*time.Millisecond), 15*time.Second)
 	})
 }
 
-func TestARedrivePolicyMakesADeadLetterAndSendsACopy(t *testing.T) {
+func TestRedrivePolicyDeadLettersAndCopiesMessage(t *testing.T) {
 	withNode(t, func(n *node) {
 		const policy = `"RedrivePolicy": "{\"deadLetterTargetArn\":\"arn:aws:sqs:us-east-1:000000000000:dead\",\"maxReceiveCount\":\"2\"}"`
-		n.rejected("InvalidAttributeValue", "does not exist", "SetQueueAttributes", `"QueueUrl": "q", "Attributes": {%s}`, policy)
-		n.ok("CreateQueue", `"QueueName": "dead"`)
-		n.ok("SetQueueAttributes", `"QueueUrl": "q", "Attributes": {%s}`, policy)
+		n.wantError("InvalidAttributeValue", "does not exist", "SetQueueAttributes", `"QueueUrl": "q", "Attributes": {%s}`, policy)
+		n.mustDo("CreateQueue", `"QueueName": "dead"`)
+		n.mustDo("SetQueueAttributes", `"QueueUrl": "q", "Attributes": {%s}`, policy)
 		n.send("q", "a", "")
 
 		for range 2 {
 			n.receive("q", "", "a")
-			pass(time.Minute)
+			advance(time.Minute)
 		}
 
 		n.receive("q", "")
-		pass(time.Second)
-		n.want("the source", at(n.receive("dead", "", "a")[0], "Attributes.DeadLetterQueueSourceArn"), "arn:aws:sqs:us-east-1:000000000000:q")
+		advance(time.Second)
+		n.want("the source", jsonPath(n.receive("dead", "", "a")[0], "Attributes.DeadLetterQueueSourceArn"), "arn:aws:sqs:us-east-1:000000000000:q")
 		n.want("redriven tasks", n.rest("POST", "queues/q/dead/redrive", "{}")["changed"], 1)
 		n.receive("q", "", "a")
 	})
 }
 
-func TestAFIFOQueueKeepsTheOrderOfGroupsAndDeduplicatesForFiveMinutes(t *testing.T) {
+func TestFIFOQueueKeepsOrderOfGroupsAndDeduplicatesForFiveMinutes(t *testing.T) {
 	withNode(t, func(n *node) {
 		create := func() {
-			n.ok("CreateQueue", `"QueueName": "f.fifo", "Attributes": {"FifoQueue": "true", "ContentBasedDeduplication": "true"}`)
+			n.mustDo("CreateQueue", `"QueueName": "f.fifo", "Attributes": {"FifoQueue": "true", "ContentBasedDeduplication": "true"}`)
 		}
 		const inG, inH = `, "MessageGroupId": "g"`, `, "MessageGroupId": "h"`
 		create()
 		first := n.send("f.fifo", "a", inG)
 		n.send("f.fifo", "b", inG)
 		n.send("f.fifo", "c", inH)
-		n.ok("DeleteMessage", "%s", handle("f.fifo", n.receive("f.fifo", `, "VisibilityTimeout": 3600`, "a", "c")[0]))
+		n.mustDo("DeleteMessage", "%s", receiptFields("f.fifo", n.receive("f.fifo", `, "VisibilityTimeout": 3600`, "a", "c")[0]))
 		n.want("the response to a repetition", n.send("f.fifo", "a", inG), first)
-		pass(5 * time.Minute)
+		advance(5 * time.Minute)
 		n.send("f.fifo", "b", inG) // the first b is still waiting
 		for range 2 {
 			const attempt = `, "ReceiveRequestAttemptId": "attempt-%d"`
 			again := fmt.Sprintf(attempt, time.Now().Unix())
 			n.receive("f.fifo", again, "b")
-			n.ok("DeleteMessage", "%s", handle("f.fifo", n.receive("f.fifo", again, "b")[0]))
-			pass(time.Second)
+			n.mustDo("DeleteMessage", "%s", receiptFields("f.fifo", n.receive("f.fifo", again, "b")[0]))
+			advance(time.Second)
 		}
 		n.receive("f.fifo", "")
 
-		n.ok("DeleteQueue", `"QueueUrl": "f.fifo"`)
+		n.mustDo("DeleteQueue", `"QueueUrl": "f.fifo"`)
 		create()
 		n.send("f.fifo", "b", inG)
 		n.receive("f.fifo", "", "b")
 	})
 }
 
-func TestAMessageExpiresAfterTheRetentionPeriod(t *testing.T) {
+func TestMessageExpiresAfterRetentionPeriod(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.ok("SetQueueAttributes", `"QueueUrl": "q", "Attributes": {"MessageRetentionPeriod": "60"}`)
+		n.mustDo("SetQueueAttributes", `"QueueUrl": "q", "Attributes": {"MessageRetentionPeriod": "60"}`)
 		n.send("q", "a", "")
-		pass(time.Minute)
+		advance(time.Minute)
 		n.receive("q", "")
 	})
 }
@@ -140,42 +140,42 @@ func TestAMessageExpiresAfterTheRetentionPeriod(t *testing.T) {
 func TestQueuesAreCreatedListedPurgedAndDeleted(t *testing.T) {
 	withNode(t, func(n *node) {
 		const create = `"QueueName": "shop/mail", "Attributes": {"VisibilityTimeout": "%d"}`
-		url := at(n.ok("CreateQueue", create, 60), "QueueUrl")
+		url := jsonPath(n.mustDo("CreateQueue", create, 60), "QueueUrl")
 		n.want("URL", url, "http://example.com/000000000000/shop%2Fmail")
-		n.ok("CreateQueue", create, 60)
-		n.rejected("QueueAlreadyExists", "VisibilityTimeout", "CreateQueue", create, 61)
-		page := n.ok("ListQueues", `"MaxResults": 1`)
-		n.want("the second page", n.ok("ListQueues", `"NextToken": %q`, page["NextToken"]), "map[QueueUrls:["+url+"]]")
+		n.mustDo("CreateQueue", create, 60)
+		n.wantError("QueueAlreadyExists", "VisibilityTimeout", "CreateQueue", create, 61)
+		page := n.mustDo("ListQueues", `"MaxResults": 1`)
+		n.want("the second page", n.mustDo("ListQueues", `"NextToken": %q`, page["NextToken"]), "map[QueueUrls:["+url+"]]")
 
 		n.send(url, "in flight", "")
 		m := n.receive(url, "", "in flight")[0]
 		n.send(url, "waiting", "")
-		n.ok("PurgeQueue", `"QueueUrl": %q`, url)
-		pass(time.Hour)
+		n.mustDo("PurgeQueue", `"QueueUrl": %q`, url)
+		advance(time.Hour)
 		n.receive(url, "")
 
 		n.send(url, "a", "")
-		n.ok("DeleteQueue", `"QueueUrl": %q`, url)
-		n.rejected("NonExistentQueue", "", "GetQueueUrl", `"QueueName": "shop/mail"`)
-		n.rejected("NonExistentQueue", "", "SendMessage", `"QueueUrl": %q, "MessageBody": "a"`, url)
-		n.rejected("NonExistentQueue", "", "DeleteMessage", "%s", handle(url, m))
+		n.mustDo("DeleteQueue", `"QueueUrl": %q`, url)
+		n.wantError("NonExistentQueue", "", "GetQueueUrl", `"QueueName": "shop/mail"`)
+		n.wantError("NonExistentQueue", "", "SendMessage", `"QueueUrl": %q, "MessageBody": "a"`, url)
+		n.wantError("NonExistentQueue", "", "DeleteMessage", "%s", receiptFields(url, m))
 	})
 }
 
-func TestOneBadEntryCostsTheOthersNothing(t *testing.T) {
+func TestSendMessageBatchRejectsOnlyInvalidEntries(t *testing.T) {
 	withNode(t, func(n *node) {
 		large := strings.Repeat("x", 200_000)
-		r := n.ok("SendMessageBatch", `"QueueUrl": "q", "Entries": [{"Id": "a", "MessageBody": %q}, {"Id": "b", "MessageBody": "\u0000"},
+		resp := n.mustDo("SendMessageBatch", `"QueueUrl": "q", "Entries": [{"Id": "a", "MessageBody": %q}, {"Id": "b", "MessageBody": "\u0000"},
 			{"Id": "c", "MessageBody": "c", "MessageAttributes": {"n": {"DataType": "Number", "StringValue": "x"}}}, {"Id": "d", "MessageBody": %[1]q}]`, large)
-		n.want("results", []string{at(r, "Successful.0.Id"), at(r, "Successful.1.Id"), at(r, "Failed.0.Code"), at(r, "Failed.1.Code")},
+		n.want("results", []string{jsonPath(resp, "Successful.0.Id"), jsonPath(resp, "Successful.1.Id"), jsonPath(resp, "Failed.0.Code"), jsonPath(resp, "Failed.1.Code")},
 			"[a d InvalidMessageContents InvalidParameterValue]")
 		n.receive("q", "", large, large)
 	})
 }
 
-func TestWhatHoldfastLacksOrSQSForbidsIsRejectedByName(t *testing.T) {
+func TestUnsupportedOrInvalidRequestsReturnSpecificErrors(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.ok("CreateQueue", `"QueueName": "f.fifo", "Attributes": {"FifoQueue": "true"}`)
+		n.mustDo("CreateQueue", `"QueueName": "f.fifo", "Attributes": {"FifoQueue": "true"}`)
 		const q, entry = `"QueueUrl": "q", `, `{"Id": "a", "MessageBody": "a"}`
 		for _, c := range [][4]string{
 			{"UnsupportedOperation", "TagQueue", "TagQueue", ``},
@@ -196,101 +196,102 @@ func TestWhatHoldfastLacksOrSQSForbidsIsRejectedByName(t *testing.T) {
 			{"BatchEntryIdsNotDistinct", "", "SendMessageBatch", q + `"Entries": [` + entry + `,` + entry + `]`},
 			{"TooManyEntriesInBatchRequest", "", "SendMessageBatch", q + `"Entries": [` + strings.Repeat(entry+",", 10) + entry + `]`},
 		} {
-			n.rejected(c[0], c[1], c[2], "%s", c[3])
+			n.wantError(c[0], c[1], c[2], "%s", c[3])
 		}
 
 		n.receive("q", "")
 	})
 }
 
-func TestTheQuotaOfAQueueApplies(t *testing.T) {
+func TestSendMessageEnforcesQueueQuota(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.rest("PATCH", "queues/q", `{"max_tasks": 1}`)
 		n.send("q", "a", "")
-		n.rejected("OverLimit", "quota", "SendMessage", `"QueueUrl": "q", "MessageBody": "b"`)
+		n.wantError("OverLimit", "quota", "SendMessage", `"QueueUrl": "q", "MessageBody": "b"`)
 	})
 }
 
-// withDeadLetters lets the messages of queue q die after one receive.
-func (n *node) withDeadLetters() {
-	n.ok("CreateQueue", `"QueueName": "dead"`)
+// enableDeadLetters configures queue "q" to copy a message to the queue "dead" after one receive without a delete.
+func (n *node) enableDeadLetters() {
+	n.mustDo("CreateQueue", `"QueueName": "dead"`)
 	n.rest("PATCH", "queues/q", `{"sqs": {"max_receives": 1, "dead_letter_queue": "dead", "retention": 60}}`)
 }
 
-func (n *node) kill(body string) {
+// sendDeadLetter sends a message and receives it once without deleting it. After enableDeadLetters, this dead-letters the message.
+func (n *node) sendDeadLetter(body string) {
 	n.send("q", body, "")
 	n.receive("q", `, "VisibilityTimeout": 0`, body)
-	pass(time.Second)
+	advance(time.Second)
 }
 
-func TestADeadMessageCanBeRedrivenAfterItsRetentionPeriod(t *testing.T) {
+func TestDeadMessageCanBeRedrivenAfterItsRetentionPeriod(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.withDeadLetters()
-		n.kill("a")
-		pass(time.Hour)
+		n.enableDeadLetters()
+		n.sendDeadLetter("a")
+		advance(time.Hour)
 		n.rest("POST", "queues/q/dead/redrive", "{}")
 		n.receive("q", "", "a")
 	})
 }
 
-func TestDeadLettersNeitherOverfillNorReviveTheirQueue(t *testing.T) {
+func TestDeadLetterCopiesRespectQuotaAndDoNotRecreateDeletedQueue(t *testing.T) {
 	withNode(t, func(n *node) {
-		n.withDeadLetters()
+		n.enableDeadLetters()
 		n.rest("PATCH", "queues/dead", `{"max_tasks": 1}`)
 
 		for _, body := range []string{"a", "b", "c"} {
-			n.kill(body)
+			n.sendDeadLetter(body)
 		}
 
 		n.receive("dead", "", "a", "b")
 		n.rest("PATCH", "queues/dead", `{"default_quota": true}`)
-		n.ok("DeleteQueue", `"QueueUrl": "dead"`)
-		n.kill("d")
-		n.rejected("NonExistentQueue", "", "GetQueueUrl", `"QueueName": "dead"`)
+		n.mustDo("DeleteQueue", `"QueueUrl": "dead"`)
+		n.sendDeadLetter("d")
+		n.wantError("NonExistentQueue", "", "GetQueueUrl", `"QueueName": "dead"`)
 	})
 }
 
-func TestTheTimeoutOfAQueueDoesNotShortenAVisibilityTimeout(t *testing.T) {
+func TestQueueTimeoutDoesNotShortenVisibilityTimeout(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.rest("PATCH", "queues/q", `{"timeout": 2}`)
 		n.send("q", "a", "")
 		n.receive("q", "", "a")
-		pass(29 * time.Second)
+		advance(29 * time.Second)
 		n.receive("q", "")
 	})
 }
 
-func TestARevokedHandleDeletesNothing(t *testing.T) {
+func TestRevokedHandleDeletesNothing(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.send("q", "a", "")
 		m := n.receive("q", "", "a")[0]
-		n.rest("POST", "tasks/"+at(m, "MessageId")+"/retry", `{"force": true}`)
-		n.rejected("ReceiptHandleIsInvalid", "", "DeleteMessage", "%s", handle("q", m))
+		n.rest("POST", "tasks/"+jsonPath(m, "MessageId")+"/retry", `{"force": true}`)
+		n.wantError("ReceiptHandleIsInvalid", "", "DeleteMessage", "%s", receiptFields("q", m))
 	})
 }
 
-func TestAnAttemptIDWorksAgainWhenItsMessagesAreVisible(t *testing.T) {
+func TestReceiveAttemptIDIsReusableAfterVisibilityTimeout(t *testing.T) {
 	withNode(t, func(n *node) {
 		const attempt = `, "ReceiveRequestAttemptId": "1"`
-		n.ok("CreateQueue", `"QueueName": "f.fifo", "Attributes": {"FifoQueue": "True", "ContentBasedDeduplication": "True"}`)
+		n.mustDo("CreateQueue", `"QueueName": "f.fifo", "Attributes": {"FifoQueue": "True", "ContentBasedDeduplication": "True"}`)
 		n.send("f.fifo", "a", `, "MessageGroupId": "g"`)
 
 		for _, more := range []string{attempt, attempt, attempt + `, "WaitTimeSeconds": 1`} {
 			n.receive("f.fifo", more, "a")
-			pass(time.Minute)
+			advance(time.Minute)
 		}
 	})
 }
 
-func TestOnlyOneOfTwoDifferentCreationsSucceeds(t *testing.T) {
+func TestKeepSQSPreservesFirstSettings(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.rest("PATCH", "queues/new", `{"sqs": {"visibility_timeout": 10}, "keep_sqs": true}`)
 		second := n.rest("PATCH", "queues/new", `{"sqs": {"visibility_timeout": 600}, "keep_sqs": true}`)
-		n.want("visibility timeout", at(second, "settings.sqs.visibility_timeout"), 10)
+		n.want("visibility timeout", jsonPath(second, "settings.sqs.visibility_timeout"), 10)
 	})
 }
 
-func TestTheNameOfAQueueIsAllThatFollowsTheAccount(t *testing.T) {
+func TestQueueNameIsURLPathAfterAccountID(t *testing.T) {
 	for url, want := range map[string]string{
 		"https://sqs.example.com/123456789012/t/orders": "t/orders",
 		"http://proxy/sqs/000000000000/t%2Forders":      "t/orders",
@@ -312,7 +313,7 @@ func FuzzNoRequestIsAnInternalFailure(f *testing.F) {
 	f.Fuzz(func(t *testing.T, action, members string) {
 		withNode(t, func(n *node) {
 			if resp, code := n.do(action, "%s", members); code == internalFailure.legacy || code == unavailable.legacy {
-				n.t.Errorf("got %v", resp)
+				n.t.Errorf("got %v, want success or a client error", resp)
 			}
 		})
 	})

@@ -7,7 +7,7 @@ import (
 	"unicode/utf8"
 )
 
-func TestTextsThatPeopleTypeAlikeHaveOneForm(t *testing.T) {
+func TestFormIsEqualForEquivalentSpellings(t *testing.T) {
 	for language, texts := range map[string][]string{
 		"English": {"New York", " new\t YORK ", "ｎｅｗ\u00a0ｙｏｒｋ"}, "German": {"Straße", "STRASSE", "Stra\u00adsse"}, "French": {"Œuvre d’été", "oeuvre d'ete"},
 		"Spanish": {"Año", "ano"}, "Portuguese": {"São João", "sao joao"}, "Italian": {"Città", "citta"}, "Polish": {"Łódź", "lodz"},
@@ -25,7 +25,7 @@ func TestTextsThatPeopleTypeAlikeHaveOneForm(t *testing.T) {
 	}
 }
 
-func TestMarksThatMakeAnotherLetterStay(t *testing.T) {
+func TestFormKeepsMarksThatDistinguishLetters(t *testing.T) {
 	for _, pair := range [][2]string{{"कि", "की"}, {"мой", "мои"}, {"ガ", "カ"}, {"ไม่", "ไม้"}} {
 		if Form(pair[0]) == Form(pair[1]) {
 			t.Errorf("%q and %q have the same form", pair[0], pair[1])
@@ -33,7 +33,7 @@ func TestMarksThatMakeAnotherLetterStay(t *testing.T) {
 	}
 }
 
-func TestAPhraseIsFoundFromItsFirstWordsOrCharacters(t *testing.T) {
+func TestStartsYieldsLeadingWordOrCharacterOffsets(t *testing.T) {
 	for text, want := range map[string]string{
 		"a b c d e": "a b c d e|b c d e|c d e|d e", "xyz-123, ok": "xyz-123, ok|123, ok|ok", "o'neil": "o'neil", "🌱plants": "🌱plants|plants", "(a)": "(a)|a)",
 		"一二三四五六七八九": "一二三四五六七八九|二三四五六七八九|三四五六七八九|四五六七八九|五六七八九|六七八九|七八九|八九", "ガイド tv": "ガイド tv|イド tv|ド tv|tv",
@@ -50,7 +50,7 @@ func TestAPhraseIsFoundFromItsFirstWordsOrCharacters(t *testing.T) {
 	}
 }
 
-func TestASetFindsOnlyWholeWords(t *testing.T) {
+func TestWordSetMatchesOnlyWholeWords(t *testing.T) {
 	var set WordSet
 	for _, word := range []string{"Sex", "bad word", "c#", "配信"} {
 		set.Add(Form(word))
@@ -96,16 +96,16 @@ func FuzzAnyTextHasAFormThatIsFoundFromItsBeginning(f *testing.F) {
 	f.Fuzz(func(t *testing.T, text string) {
 		form := Form(strings.ToValidUTF8(text, ""))
 		if !utf8.ValidString(form) || strings.Contains(form, "\x00") || form != strings.TrimSpace(form) {
-			t.Fatalf("got the form %q", form)
+			t.Fatalf("Form = %q, want trimmed UTF-8 without NUL", form)
 		}
 
 		starts := slices.Collect(Starts(form))
 		if form != "" && (len(starts) == 0 || starts[0] != 0 || starts[len(starts)-1] >= len(form)) {
-			t.Errorf("got the starts %v for %q", starts, form)
+			t.Errorf("Starts = %v for %q, want offsets within the form, beginning with 0", starts, form)
 		}
 
 		if sound := AppendSound(nil, form); !utf8.Valid(sound) {
-			t.Errorf("got the sound %q", sound)
+			t.Errorf("AppendSound = %q, want valid UTF-8", sound)
 		}
 	})
 }

@@ -15,9 +15,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/corpus"
 )
 
-// plainEdits returns the fewest edits that turn a query into a beginning of a key, by the table of the textbook. It gives up above most, which is at most 2.
-func plainEdits(query, key []rune, isEditable []bool, most int) int {
-	const many = 3
+// referenceEdits returns the minimum edit distance between query and any prefix of key, using the textbook dynamic program with
+// transpositions. It stops early once the distance exceeds maxEdits, which must be at most 2.
+func referenceEdits(query, key []rune, isEditable []bool, maxEdits int) int {
+	const tooManyEdits = 3
 
 	// Each column is for one more character of the key.
 	var columns [3][32]int
@@ -26,7 +27,7 @@ func plainEdits(query, key []rune, isEditable []bool, most int) int {
 
 	column := columns[2][:len(query)+1]
 	for i := range query {
-		if column[i+1] = many; isEditable[i] {
+		if column[i+1] = tooManyEdits; isEditable[i] {
 			column[i+1] = column[i] + 1
 		}
 	}
@@ -36,7 +37,7 @@ func plainEdits(query, key []rune, isEditable []bool, most int) int {
 		before, previous, column = previous, column, before
 		mayEdit := func(i int) bool { return i < len(query) && isEditable[i] && !unicode.IsDigit(r) }
 		for i := range column {
-			column[i] = many
+			column[i] = tooManyEdits
 			if mayEdit(i) {
 				column[i] = previous[i] + 1
 			}
@@ -58,7 +59,7 @@ func plainEdits(query, key []rune, isEditable []bool, most int) int {
 			}
 		}
 
-		if best = min(best, column[len(query)]); slices.Min(column) > most {
+		if best = min(best, column[len(query)]); slices.Min(column) > maxEdits {
 			break // a longer key has no fewer edits
 		}
 	}
@@ -66,19 +67,19 @@ func plainEdits(query, key []rune, isEditable []bool, most int) int {
 	return best
 }
 
-// plainPhrase has the keys of a phrase as runes, with what a match of each loses.
-type plainPhrase struct {
+// referencePhrase holds a phrase's search keys as runes, and the score penalty for matching each key.
+type referencePhrase struct {
 	corpus.Phrase
 	keys  [][]rune
 	costs []int32
-	// starts has the first character of each key, so that most phrases can be passed over without reading their keys.
+	// starts is a bitmask of the keys' first characters, which lets a scan skip most phrases without reading their keys.
 	starts uint64
 }
 
 func startBit(r rune) uint64 { return 1 << (r % 64) }
 
-func newPlain(p corpus.Phrase) plainPhrase {
-	plain := plainPhrase{Phrase: p}
+func newReferencePhrase(p corpus.Phrase) referencePhrase {
+	plain := referencePhrase{Phrase: p}
 	for _, form := range strings.FieldsFunc(p.Normal+"\x00"+p.Aliases, func(r rune) bool { return r == 0 }) {
 		words := strings.Fields(form)
 		for i := range min(len(words), 4) {
@@ -95,8 +96,8 @@ type hit struct {
 	rank  int64
 }
 
-// scan looks at each phrase.
-func scan(all []plainPhrase, text string, most int, anyStart bool) (hits []hit) {
+// scan matches text against every phrase and returns the hits, best first. Unless anyStart is set, the first character must match.
+func scan(all []referencePhrase, text string, maxEdits int, anyStart bool) (hits []hit) {
 	query, isEditable := []rune(text), editable(text)
 	for n := range all {
 		p := &all[n]
@@ -110,8 +111,8 @@ func scan(all []plainPhrase, text string, most int, anyStart bool) (hits []hit) 
 				continue
 			}
 
-			edits := plainEdits(query, key, isEditable, most)
-			if edits > most {
+			edits := referenceEdits(query, key, isEditable, maxEdits)
+			if edits > maxEdits {
 				continue
 			}
 
@@ -129,7 +130,8 @@ func scan(all []plainPhrase, text string, most int, anyStart bool) (hits []hit) 
 	return hits
 }
 
-// editable leaves out words with digits, and the spaces beside them.
+// editable reports for each rune of text whether a typo may change it. Words with digits and the spaces next to them must match
+// exactly.
 func editable(text string) (list []bool) {
 	for word := range strings.SplitAfterSeq(text, " ") {
 		hasDigit := strings.ContainsFunc(word, unicode.IsDigit)
@@ -141,8 +143,8 @@ func editable(text string) (list []bool) {
 	return list
 }
 
-// plainSuggest follows the rules in docs/types/autocomplete.md.
-func plainSuggest(all []plainPhrase, text string) (texts []string) {
+// referenceSuggest is a brute-force implementation of the matching rules in docs/types/autocomplete.md.
+func referenceSuggest(all []referencePhrase, text string) (texts []string) {
 	letters := 0
 	for i, is := range editable(text) {
 		if is && []rune(text)[i] != ' ' {
@@ -150,13 +152,13 @@ func plainSuggest(all []plainPhrase, text string) (texts []string) {
 		}
 	}
 
-	most := min(letters/4, 2)
-	hits := scan(all, text, min(most, 1), false)
-	if len(hits) < 3 && most == 2 {
+	maxEdits := min(letters/4, 2)
+	hits := scan(all, text, min(maxEdits, 1), false)
+	if len(hits) < 3 && maxEdits == 2 {
 		hits = scan(all, text, 2, false)
 	}
 
-	for edits := 1; len(hits) == 0 && edits <= most; edits++ {
+	for edits := 1; len(hits) == 0 && edits <= maxEdits; edits++ {
 		hits = scan(all, text, edits, true)
 	}
 
@@ -174,80 +176,81 @@ func plainSuggest(all []plainPhrase, text string) (texts []string) {
 	return texts
 }
 
-// world has phrases that keep changing, in a corpus and in a list.
-type world struct {
-	rng    *rand.Rand
-	corpus *corpus.Corpus
-	merge  *corpus.Merge
-	plain  []plainPhrase
-	places map[string]int
+// fixture applies the same random changes to a corpus and to a reference list of phrases.
+type fixture struct {
+	rng         *rand.Rand
+	corpus      *corpus.Corpus
+	merge       *corpus.Merge
+	reference   []referencePhrase
+	indexByForm map[string]int
 }
 
-// Few letters make many near matches. One of them has two bytes.
+// A small alphabet produces many near matches. The letter þ covers multi-byte runes.
 var letters = []rune("aaeeiostnrlkmþ")
 
-func (w *world) text() string {
-	words := make([]string, 1+w.rng.IntN(5)*w.rng.IntN(3)/2)
+func (fx *fixture) text() string {
+	words := make([]string, 1+fx.rng.IntN(5)*fx.rng.IntN(3)/2)
 	for i := range words {
-		for range 2 + w.rng.IntN(7) {
-			words[i] += string(letters[w.rng.IntN(len(letters))])
+		for range 2 + fx.rng.IntN(7) {
+			words[i] += string(letters[fx.rng.IntN(len(letters))])
 		}
-		if w.rng.IntN(20) == 0 {
-			words[i] += fmt.Sprint(w.rng.IntN(20))
+		if fx.rng.IntN(20) == 0 {
+			words[i] += fmt.Sprint(fx.rng.IntN(20))
 		}
 	}
 	return strings.Join(words, " ")
 }
 
-// change adds, replaces and deletes some phrases, until there are about size. It begins or ends a merge now and then.
-func (w *world) change(count, size int) {
+// change adds or replaces count phrases, deleting random ones to keep at most size. It also starts or finishes corpus merges, so
+// that queries run during a merge.
+func (fx *fixture) change(count, size int) {
 	var changes []corpus.Phrase
 	for range count {
-		p := corpus.Phrase{Normal: w.text(), Score: w.rng.Int32N(4) * w.rng.Int32N(4*corpus.Doubling)}
-		if len(w.plain) > 0 && w.rng.IntN(3) == 0 {
-			p.Normal = w.plain[w.rng.IntN(len(w.plain))].Normal
+		p := corpus.Phrase{Normal: fx.text(), Score: fx.rng.Int32N(4) * fx.rng.Int32N(4*corpus.Doubling)}
+		if len(fx.reference) > 0 && fx.rng.IntN(3) == 0 {
+			p.Normal = fx.reference[fx.rng.IntN(len(fx.reference))].Normal
 		}
-		if w.rng.IntN(10) == 0 {
-			p.Aliases = w.text() + "\x00"
+		if fx.rng.IntN(10) == 0 {
+			p.Aliases = fx.text() + "\x00"
 		}
 
 		p.Text = strings.ToUpper(p.Normal)
-		if _, exists := w.places[p.Normal]; !exists {
-			w.places[p.Normal], w.plain = len(w.plain), append(w.plain, plainPhrase{})
+		if _, exists := fx.indexByForm[p.Normal]; !exists {
+			fx.indexByForm[p.Normal], fx.reference = len(fx.reference), append(fx.reference, referencePhrase{})
 		}
 
-		w.plain[w.places[p.Normal]], changes = newPlain(p), append(changes, p)
-		if len(w.plain) > size {
-			i := w.rng.IntN(len(w.plain))
-			last := len(w.plain) - 1
-			gone := w.plain[i].Normal
-			w.places[w.plain[last].Normal], w.plain[i] = i, w.plain[last]
-			w.plain, changes = w.plain[:last], append(changes, corpus.Phrase{Normal: gone})
-			delete(w.places, gone)
+		fx.reference[fx.indexByForm[p.Normal]], changes = newReferencePhrase(p), append(changes, p)
+		if len(fx.reference) > size {
+			i := fx.rng.IntN(len(fx.reference))
+			last := len(fx.reference) - 1
+			gone := fx.reference[i].Normal
+			fx.indexByForm[fx.reference[last].Normal], fx.reference[i] = i, fx.reference[last]
+			fx.reference, changes = fx.reference[:last], append(changes, corpus.Phrase{Normal: gone})
+			delete(fx.indexByForm, gone)
 		}
 	}
 
-	w.corpus.Apply(changes)
-	if w.merge == nil {
-		w.merge = w.corpus.BeginMerge()
-	} else if w.rng.IntN(3) == 0 {
-		w.merge.Run()
-		w.corpus.EndMerge(w.merge)
-		w.merge = nil
+	fx.corpus.Apply(changes)
+	if fx.merge == nil {
+		fx.merge = fx.corpus.BeginMerge()
+	} else if fx.rng.IntN(3) == 0 {
+		fx.merge.Run()
+		fx.corpus.EndMerge(fx.merge)
+		fx.merge = nil
 	}
 }
 
 // query returns the beginning of a key, with some typos.
-func (w *world) query() string {
-	p := w.plain[w.rng.IntN(len(w.plain))]
-	key := p.keys[w.rng.IntN(len(p.keys))]
+func (fx *fixture) query() string {
+	p := fx.reference[fx.rng.IntN(len(fx.reference))]
+	key := p.keys[fx.rng.IntN(len(p.keys))]
 
-	query := slices.Clone(key[:1+w.rng.IntN(min(len(key), 16))])
-	for range w.rng.IntN(3) {
-		i := w.rng.IntN(len(query))
-		r := letters[w.rng.IntN(len(letters))]
+	query := slices.Clone(key[:1+fx.rng.IntN(min(len(key), 16))])
+	for range fx.rng.IntN(3) {
+		i := fx.rng.IntN(len(query))
+		r := letters[fx.rng.IntN(len(letters))]
 
-		switch kind := w.rng.IntN(4); {
+		switch kind := fx.rng.IntN(4); {
 		case kind == 0:
 			query[i] = r
 		case kind == 1 || i == 0:
@@ -262,19 +265,19 @@ func (w *world) query() string {
 	return strings.Join(strings.Fields(string(query)), " ")
 }
 
-func compareWithAScan(t *testing.T, size, queries int) {
-	w := &world{rng: rand.New(rand.NewPCG(1, 0)), corpus: corpus.New(nil, true), places: make(map[string]int)}
-	w.change(2*size, size)
+func compareWithReference(t *testing.T, size, queries int) {
+	fx := &fixture{rng: rand.New(rand.NewPCG(1, 0)), corpus: corpus.New(nil, true), indexByForm: make(map[string]int)}
+	fx.change(2*size, size)
 
-	q := Query{Trends: new(Rising).Trends(corpus.Bans{}), Rules: Compile(nil, time.Now()), Limit: 10}
+	req := Query{Trends: new(Rising).Trends(corpus.Bans{}), Rules: Compile(nil, time.Now()), Limit: 10}
 	compared := 0
 	for i := range queries {
 		if i%50 == 0 {
-			w.change(1+w.rng.IntN(size/20), size)
+			fx.change(1+fx.rng.IntN(size/20), size)
 		}
 
-		q.View, q.Forms = w.corpus.View(), []string{w.query()}
-		resp, isPartial := Suggest(&q)
+		req.View, req.Forms = fx.corpus.View(), []string{fx.query()}
+		resp, isPartial := Suggest(&req)
 		if isPartial {
 			continue
 		}
@@ -284,8 +287,8 @@ func compareWithAScan(t *testing.T, size, queries int) {
 			got = append(got, fmt.Sprint(s.Text, "/", s.Edits))
 		}
 
-		if want := plainSuggest(w.plain, q.Forms[0]); !slices.Equal(got, want) {
-			t.Fatalf("query %d, %q:\ngot  %q\nwant %q", i, q.Forms[0], got, want)
+		if want := referenceSuggest(fx.reference, req.Forms[0]); !slices.Equal(got, want) {
+			t.Fatalf("query %d, %q:\ngot  %q\nwant %q", i, req.Forms[0], got, want)
 		}
 		compared++
 	}
@@ -309,5 +312,5 @@ func TestResultsEqualAPlainScanWhilePhrasesChange(t *testing.T) {
 		size = 20_000
 	}
 
-	compareWithAScan(t, size, queries)
+	compareWithReference(t, size, queries)
 }

@@ -19,11 +19,12 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-type help = map[string]string
+// flagHelp maps request fields to the help text of their flags; see cli.Verb.
+type flagHelp = map[string]string
 
 const service = "holdfast.activity.v1.Activity/"
 
-// New returns the command activity.
+// New returns the "activity" command.
 func New(c *cli.CLI) *cobra.Command {
 	name := []string{"project"}
 	columns := []string{"project", "write_key", "partitions", "retention_days", "drop_properties", "events_per_second", "quota_bytes"}
@@ -31,7 +32,7 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.Verb{
 			Use: "create PROJECT", Short: "Create a project, or change the given settings", Example: "  holdfast activity create shop --drop-property email",
 			Method: service + "PutProject", Args: name, Columns: columns, Vertical: true,
-			Flags: help{
+			Flags: flagHelp{
 				"partitions": "1 to 256; it cannot change later (default 4)", "retention_days": "delete older events; 0 keeps all (default 365)",
 				"drop_properties as drop-property": "property to remove from new events; repeatable", "drop_no_properties": "remove no properties from now on",
 				"events_per_second": "rate limit of the write key, per node (default 200000)", "new_write_key": "replace the write key",
@@ -41,7 +42,7 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.Verb{Use: "get PROJECT", Short: "Show a project with its write key", Example: "  holdfast activity get shop", Method: service + "GetProject", Args: name, Columns: columns, Vertical: true},
 		cli.Verb{
 			Use: "list", Short: "List projects", Example: "  holdfast activity list", Method: service + "ListProjects", Columns: columns[:4],
-			Flags: help{"page_size": "entries per page (default 100)", "page_token": "continue an earlier list"},
+			Flags: flagHelp{"page_size": "entries per page (default 100)", "page_token": "continue an earlier list"},
 		},
 		cli.Verb{
 			Use: "usage PROJECT", Short: "Show how much of its quota a project uses", Example: "  holdfast activity usage shop",
@@ -84,30 +85,30 @@ func inProject(c *cli.CLI, run func(ctx context.Context, api *activity.Activity,
 	}
 }
 
-// asJSON is a message that encodes itself as in REST.
-type asJSON struct{ proto.Message }
+// restJSON wraps a message so that it marshals to the same JSON as in the REST API.
+type restJSON struct{ proto.Message }
 
 // MarshalJSON implements json.Marshaler.
-func (m asJSON) MarshalJSON() ([]byte, error) {
-	usual, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(m.Message)
+func (m restJSON) MarshalJSON() ([]byte, error) {
+	protoJSON, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(m.Message)
 	if err != nil {
 		return nil, err
 	}
-	return protocol.RewriteJSON(m.Message, usual)
+	return protocol.RewriteJSON(m.Message, protoJSON)
 }
 
-// moment is a time flag. It accepts RFC 3339, a date, or a duration before now.
-type moment struct {
+// timeFlag is a time flag. It accepts RFC 3339, a date, or a duration before now.
+type timeFlag struct {
 	// For a date, Time is midnight in UTC.
 	time.Time
 	isDate bool
 }
 
 // Set implements pflag.Value.
-func (m *moment) Set(text string) error {
+func (m *timeFlag) Set(text string) error {
 	for _, layout := range []string{time.RFC3339, time.DateOnly} {
 		if t, err := time.Parse(layout, text); err == nil {
-			*m = moment{t, layout == time.DateOnly}
+			*m = timeFlag{t, layout == time.DateOnly}
 			return nil
 		}
 	}
@@ -117,12 +118,12 @@ func (m *moment) Set(text string) error {
 		return errors.New("use a time such as 2027-01-31T12:00:00Z, a date, or how long ago, such as 7d")
 	}
 
-	*m = moment{Time: time.Now().Add(-ago)}
+	*m = timeFlag{Time: time.Now().Add(-ago)}
 	return nil
 }
 
 // in returns the time, interpreting a date in the given zone, or nil if the flag was not set.
-func (m *moment) in(zone *time.Location) *timestamppb.Timestamp {
+func (m *timeFlag) in(zone *time.Location) *timestamppb.Timestamp {
 	switch {
 	case m.IsZero():
 		return nil
@@ -132,16 +133,16 @@ func (m *moment) in(zone *time.Location) *timestamppb.Timestamp {
 	return timestamppb.New(m.Time)
 }
 
-func (*moment) String() string { return "" }
+func (*timeFlag) String() string { return "" }
 
 // Type implements pflag.Value.
-func (*moment) Type() string { return "time" }
+func (*timeFlag) Type() string { return "time" }
 
-// period has the flags --from and --to.
-type period struct{ from, to moment }
+// timeRange holds the values of --from and --to.
+type timeRange struct{ from, to timeFlag }
 
-func addPeriod(cmd *cobra.Command) *period {
-	p := &period{}
+func addTimeRangeFlags(cmd *cobra.Command) *timeRange {
+	p := &timeRange{}
 	cmd.Flags().Var(&p.from, "from", "only events from this time, date, or duration ago, such as 7d")
 	cmd.Flags().Var(&p.to, "to", "only events before this time, date, or duration ago")
 	return p
@@ -188,11 +189,11 @@ func printEvents(c *cli.CLI, events []*pb.ActivityEvent) error {
 			t.Add(eventCells(e)...)
 		case "json":
 			var line []byte
-			if line, err = (asJSON{e}).MarshalJSON(); err == nil {
+			if line, err = (restJSON{e}).MarshalJSON(); err == nil {
 				_, err = fmt.Fprintf(c.Stdout, "%s\n", line)
 			}
 		default:
-			err = c.PrintValue([]asJSON{{e}}, nil)
+			err = c.PrintValue([]restJSON{{e}}, nil)
 		}
 
 		if err != nil {
@@ -205,7 +206,7 @@ func printEvents(c *cli.CLI, events []*pb.ActivityEvent) error {
 
 func newPerson(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{Use: "person PROJECT ID", Short: "Show the events of a person", Args: cobra.ExactArgs(2), Example: "  holdfast activity person shop ann --from 7d"}
-	p := addPeriod(cmd)
+	p := addTimeRangeFlags(cmd)
 	cmd.RunE = inProject(c, func(ctx context.Context, api *activity.Activity, args []string) error {
 		person, err := api.Person(ctx, args[0], p.from.Time, p.to.Time)
 		if err != nil {
@@ -216,7 +217,7 @@ func newPerson(c *cli.CLI) *cobra.Command {
 		for _, e := range person.Events {
 			t.Add(append([]string{fmt.Sprint(e.Session)}, eventCells(e)...)...)
 		}
-		return c.PrintValue(asJSON{person}, t)
+		return c.PrintValue(restJSON{person}, t)
 	})
 
 	return cmd

@@ -21,13 +21,13 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// counted is a reader that reports its progress.
-type counted struct {
+// progressReader adds the number of bytes read to a progress bar.
+type progressReader struct {
 	io.Reader
 	progress *cli.Progress
 }
 
-func (r counted) Read(p []byte) (int, error) {
+func (r progressReader) Read(p []byte) (int, error) {
 	n, err := r.Reader.Read(p)
 	r.progress.Add(int64(n))
 	return n, err
@@ -59,7 +59,7 @@ func newImport(c *cli.CLI) *cobra.Command {
 			progress := c.Progress("importing", size)
 			i := &importer{c: c, api: api, format: format}
 
-			err := i.run(ctx, counted{file, progress})
+			err := i.run(ctx, progressReader{file, progress})
 			if progress.Done(); err != nil {
 				return fmt.Errorf("the import has ended after line %d; run it again: %w", i.linesBefore, err)
 			}
@@ -87,7 +87,7 @@ func (i *importer) run(ctx context.Context, file io.Reader) error {
 	// Longer lines are rejected anyway, so they can be truncated.
 	const maxLine, maxBatch = 64 << 10, 1 << 20
 	r := bufio.NewReaderSize(file, maxLine)
-	if magic, _ := r.Peek(2); bytes.Equal(magic, []byte{0x1f, 0x8b}) { // a later read gets the error again
+	if magic, _ := r.Peek(2); bytes.Equal(magic, []byte{0x1f, 0x8b}) { // a Peek error resurfaces on the next read
 		unpacked, err := gzip.NewReader(r)
 		if err != nil {
 			return err
@@ -119,19 +119,19 @@ func (i *importer) run(ctx context.Context, file io.Reader) error {
 }
 
 func (i *importer) send(ctx context.Context) error {
-	const maxNamed = 20
-	r, err := i.api.Import(ctx, i.format, i.lines, i.linesBefore)
+	const maxReportedErrors = 20
+	resp, err := i.api.Import(ctx, i.format, i.lines, i.linesBefore)
 	if err != nil {
 		return err
 	}
 
-	for _, line := range r.Rejected {
-		if i.rejected++; i.rejected <= maxNamed {
+	for _, line := range resp.Rejected {
+		if i.rejected++; i.rejected <= maxReportedErrors {
 			i.c.Warnf("line %d is rejected: %s", i.linesBefore+int(line.Index)+1, line.Reason)
 		}
 	}
 
-	i.stored += int(r.Stored)
+	i.stored += int(resp.Stored)
 	i.lines, i.bytes, i.linesBefore = nil, 0, i.linesBefore+len(i.lines)
 	return nil
 }
@@ -152,7 +152,7 @@ func newExport(c *cli.CLI) *cobra.Command {
 		Example: "  holdfast activity export shop events\n  duckdb -c \"SELECT event, count(*) FROM 'events/events-*.parquet' GROUP BY ALL\"",
 	}
 
-	p := addPeriod(cmd)
+	p := addTimeRangeFlags(cmd)
 	cmd.Flags().StringSliceVar(&c.HTTPURLs, "http-url", nil, "base URLs for downloads, if the nodes' HTTP ports are behind a proxy or differ from gRPC in TLS")
 
 	cmd.RunE = inProject(c, func(ctx context.Context, api *activity.Activity, args []string) error {
@@ -189,13 +189,13 @@ func download(ctx context.Context, api *activity.Activity, files []*activity.Fil
 	for _, f := range files {
 		path := filepath.Join(dir, filepath.Base(f.Name))
 
-		// Only the name of an event file identifies its content.
+		// Skip event files that are already downloaded. Identity files reuse their names, so they are always fetched again.
 		if stat, err := os.Stat(path); err == nil && f.Events > 0 && stat.Size() == int64(f.Bytes) {
 			progress.Add(stat.Size())
 			continue
 		}
 
-		if err := save(ctx, api, f, path, progress); err != nil {
+		if err := downloadFile(ctx, api, f, path, progress); err != nil {
 			return err
 		}
 	}
@@ -213,7 +213,8 @@ func download(ctx context.Context, api *activity.Activity, files []*activity.Fil
 // exportedName matches only the files that an export writes, so that no other file is deleted.
 var exportedName = regexp.MustCompile(`^(events-[\dT-]{13}-[\da-f]{32}|identities-\d+)\.parquet$`)
 
-func save(ctx context.Context, api *activity.Activity, f *activity.File, path string, progress *cli.Progress) error {
+// downloadFile downloads f to a temporary file and renames it to path, so that a failure leaves no partial file.
+func downloadFile(ctx context.Context, api *activity.Activity, f *activity.File, path string, progress *cli.Progress) error {
 	content, err := api.Open(ctx, f)
 	if err != nil {
 		return err
@@ -224,9 +225,9 @@ func save(ctx context.Context, api *activity.Activity, f *activity.File, path st
 	if err != nil {
 		return err
 	}
-	defer func() { _ = os.Remove(out.Name()) }() // it fails after the renaming
+	defer func() { _ = os.Remove(out.Name()) }() // fails harmlessly after a successful rename
 
-	_, err = io.Copy(out, counted{content, progress})
+	_, err = io.Copy(out, progressReader{content, progress})
 	if err := errors.Join(err, out.Close()); err != nil {
 		return err
 	}

@@ -20,16 +20,16 @@ import (
 const stepHelp = `A step is the name of an event, or the path of a page, which may end with * for any rest.
 Conditions can follow, each after a semicolon: 'Order Completed;properties.total>20'.`
 
-// queryCommand adds the flags and the RunE that all query commands share. complete, which may be nil, receives the arguments after
-// the project.
-func queryCommand(c *cli.CLI, cmd *cobra.Command, req *pb.ActivityQuestion, complete func(args []string) error, table func(*pb.ActivityAnswer, []string) *cli.Table) *cobra.Command {
-	p := addPeriod(cmd)
+// queryCommand adds the flags and the RunE that all query commands share. parseArgs, if not nil, fills req from the arguments
+// after the project name. table formats the response.
+func queryCommand(c *cli.CLI, cmd *cobra.Command, req *pb.ActivityQuestion, parseArgs func(args []string) error, table func(*pb.ActivityAnswer, []string) *cli.Table) *cobra.Command {
+	p := addTimeRangeFlags(cmd)
 	where := cmd.Flags().StringArray("where", nil, "FIELD=VALUE, or !=, >, < or ^= for a prefix, on a column or properties.NAME; repeatable")
 	cmd.Flags().BoolVar(&req.IncludeBots, "include-bots", false, "also count the events of bots")
 
 	cmd.RunE = inProject(c, func(ctx context.Context, api *activity.Activity, args []string) (err error) {
-		if req.Filters, err = protocol.ParseFilters(*where); err == nil && complete != nil {
-			err = complete(args)
+		if req.Filters, err = protocol.ParseFilters(*where); err == nil && parseArgs != nil {
+			err = parseArgs(args)
 		}
 		if err != nil {
 			return cli.UsageErrorf("%w", err)
@@ -40,7 +40,7 @@ func queryCommand(c *cli.CLI, cmd *cobra.Command, req *pb.ActivityQuestion, comp
 		if err != nil {
 			return err
 		}
-		return c.PrintValue(asJSON{resp}, table(resp, args))
+		return c.PrintValue(restJSON{resp}, table(resp, args))
 	})
 
 	return cmd
@@ -57,8 +57,8 @@ func percent(part, whole uint32) string {
 	return fmt.Sprintf("%.1f %%", 100*float64(part)/float64(max(whole, 1)))
 }
 
-// without removes a column from a table, unless it is needed.
-func without(t *cli.Table, column int, isNeeded bool) {
+// dropColumnUnless removes a column from t unless isNeeded is true.
+func dropColumnUnless(t *cli.Table, column int, isNeeded bool) {
 	if isNeeded {
 		return
 	}
@@ -81,7 +81,7 @@ func newTrend(c *cli.CLI) *cobra.Command {
 	cmd.Flags().StringVar(&req.Zone, "zone", "UTC", "time zone of intervals and dates, such as Europe/Berlin")
 	cmd.Flags().StringVar(&req.GroupBy, "group-by", "", "a column, or properties.NAME")
 	cmd.Flags().StringVar(&req.Sum, "sum", "", "property to add up")
-	return queryCommand(c, cmd, req, nil, func(a *pb.ActivityAnswer, _ []string) *cli.Table { return trendTable(req, a.Trend) })
+	return queryCommand(c, cmd, req, nil, func(resp *pb.ActivityAnswer, _ []string) *cli.Table { return trendTable(req, resp.Trend) })
 }
 
 // zoneOf returns the query's time zone. It returns UTC for an invalid zone, which the server will reject.
@@ -110,9 +110,9 @@ func trendTable(req *pb.ActivityQuestion, rows []*pb.ActivityTrendRow) *cli.Tabl
 			strconv.FormatFloat(math.Round(row.Sum*1e6)/1e6, 'f', -1, 64), bar(row.Events, largest))
 	}
 
-	without(t, 5, req.Sum != "")
-	without(t, 1, req.GroupBy != "")
-	without(t, 0, req.Interval != "all" && req.Interval != "")
+	dropColumnUnless(t, 5, req.Sum != "")
+	dropColumnUnless(t, 1, req.GroupBy != "")
+	dropColumnUnless(t, 0, req.Interval != "all" && req.Interval != "")
 	return t
 }
 
@@ -128,7 +128,7 @@ func newFunnel(c *cli.CLI) *cobra.Command {
 	cmd.Flags().Var(&window, "window", "conversion window, measured from the first step")
 	cmd.Flags().StringVar(&req.GroupBy, "group-by", "", "a column or properties.NAME of the first step")
 
-	complete := func(args []string) error {
+	parseArgs := func(args []string) error {
 		if req.WindowSeconds = time.Duration(window).Seconds(); window <= 0 {
 			return errors.New("--window must be longer than 0")
 		}
@@ -143,15 +143,15 @@ func newFunnel(c *cli.CLI) *cobra.Command {
 		return nil
 	}
 
-	return queryCommand(c, cmd, req, complete, func(a *pb.ActivityAnswer, steps []string) *cli.Table {
+	return queryCommand(c, cmd, req, parseArgs, func(resp *pb.ActivityAnswer, steps []string) *cli.Table {
 		t := &cli.Table{Header: []string{"group", "step", "people", "of first", "of previous", ""}}
-		for _, row := range a.Funnel {
+		for _, row := range resp.Funnel {
 			for i, people := range row.People {
 				t.Add(row.Group, steps[i], fmt.Sprint(people), percent(people, row.People[0]), percent(people, row.People[max(i-1, 0)]), bar(people, row.People[0]))
 			}
 		}
 
-		without(t, 0, req.GroupBy != "")
+		dropColumnUnless(t, 0, req.GroupBy != "")
 		return t
 	})
 }
@@ -164,14 +164,14 @@ func newPaths(c *cli.CLI) *cobra.Command {
 	}
 
 	cmd.Flags().Uint32Var(&req.Depth, "depth", 3, "number of steps after the start")
-	complete := func(args []string) (err error) {
+	parseArgs := func(args []string) (err error) {
 		req.Start, err = protocol.ParseStep(strings.Join(args, ""))
 		return err
 	}
 
-	return queryCommand(c, cmd, req, complete, func(a *pb.ActivityAnswer, _ []string) *cli.Table {
+	return queryCommand(c, cmd, req, parseArgs, func(resp *pb.ActivityAnswer, _ []string) *cli.Table {
 		t := &cli.Table{Header: []string{"people", "path"}}
-		for _, row := range a.Paths {
+		for _, row := range resp.Paths {
 			t.Add(fmt.Sprint(row.People), strings.Join(row.Path, " → "))
 		}
 		return t
@@ -189,7 +189,7 @@ func newExperiment(c *cli.CLI) *cobra.Command {
 	cmd.Flags().Float64Var(&req.Confidence, "confidence", 0.95, "0.5 to 0.9999")
 
 	weights := cmd.Flags().StringToString("weight", nil, "VARIANT=NUMBER, the intended share of a variant; repeatable")
-	complete := func(args []string) (err error) {
+	parseArgs := func(args []string) (err error) {
 		req.ExperimentId = args[0]
 		req.Weights = make(map[string]float64)
 		for name, weight := range *weights {
@@ -202,9 +202,9 @@ func newExperiment(c *cli.CLI) *cobra.Command {
 		return err
 	}
 
-	return queryCommand(c, cmd, req, complete, func(a *pb.ActivityAnswer, _ []string) *cli.Table {
+	return queryCommand(c, cmd, req, parseArgs, func(resp *pb.ActivityAnswer, _ []string) *cli.Table {
 		t := &cli.Table{Header: []string{"variant", "people", "converted", "rate", "p-value", "verdict"}}
-		for _, v := range a.Variants {
+		for _, v := range resp.Variants {
 			p := ""
 			if v.PValue != nil {
 				p = fmt.Sprintf("%.3g", *v.PValue)
@@ -223,9 +223,9 @@ func newSchema(c *cli.CLI) *cobra.Command {
 	}
 
 	cmd.Flags().StringVar(&req.Event, "event", "", "only events with this name")
-	return queryCommand(c, cmd, req, nil, func(a *pb.ActivityAnswer, _ []string) *cli.Table {
+	return queryCommand(c, cmd, req, nil, func(resp *pb.ActivityAnswer, _ []string) *cli.Table {
 		t := &cli.Table{Header: []string{"event", "property", "types", "events", "first seen", "last seen"}}
-		for _, row := range a.Schema {
+		for _, row := range resp.Schema {
 			t.Add(row.Event, row.Property, strings.Join(row.Types, ", "), fmt.Sprint(row.Events), cli.TimeText(row.FirstSeen), cli.TimeText(row.LastSeen))
 		}
 		return t

@@ -28,7 +28,7 @@ func (c *commands) newPush() *cobra.Command {
 		Use: "push FILE", Short: "Store the samples in a file in Prometheus' text format", Args: cobra.ExactArgs(1),
 		Long:    "With - as FILE, it is read from standard input. Lines without a time get the current one. If some lines are rejected, the\nothers are stored, and the exit code is 1. Times are in milliseconds, unlike those of metric export.",
 		Example: "  holdfast metric push samples.txt\n  curl -s localhost:9100/metrics | holdfast metric push -",
-		RunE: c.with(func(ctx context.Context, api *metrics.Metrics, args []string) error {
+		RunE: c.withClient(func(ctx context.Context, api *metrics.Metrics, args []string) error {
 			file := os.Stdin
 			if args[0] != "-" {
 				var err error
@@ -72,7 +72,7 @@ func (c *commands) push(ctx context.Context, api *metrics.Metrics, r *bufio.Read
 			return err
 		}
 
-		// gRPC carries only UTF-8, and the node rejects a line with NUL.
+		// gRPC strings must be UTF-8. Replace invalid bytes with NUL, so that the server rejects only the affected lines.
 		count, err := api.PushAt(ctx, strings.ToValidUTF8(string(text), "\x00"), began)
 		switch {
 		case errors.Is(err, client.ErrInvalid) && linesBefore > 0:
@@ -102,13 +102,13 @@ func (c *commands) newExport() *cobra.Command {
 		Use: "export SELECTOR", Short: "Print samples as OpenMetrics, oldest first", Args: cobra.ExactArgs(1),
 		Long:    "It leaves out native histograms, which the format does not have. With -o json, it prints a line for each series and part of the range.",
 		Example: "  holdfast metric export '{job=\"node\"}' --start 7d > node.txt\n  promtool tsdb create-blocks-from openmetrics node.txt data",
-		RunE: c.with(func(ctx context.Context, api *metrics.Metrics, args []string) error {
-			const usualRange, mostAhead = 14 * 24 * time.Hour, 10 * time.Minute
+		RunE: c.withClient(func(ctx context.Context, api *metrics.Metrics, args []string) error {
+			const defaultRange, maxFutureSkew = 14 * 24 * time.Hour, 10 * time.Minute
 			if end.IsZero() {
-				end = time.Now().Add(mostAhead)
+				end = time.Now().Add(maxFutureSkew)
 			}
 			if start.IsZero() {
-				start = end.Add(-usualRange)
+				start = end.Add(-defaultRange)
 			}
 			if !start.Before(end) {
 				return cli.UsageErrorf("--start must be before --end")
@@ -138,7 +138,7 @@ func (c *commands) export(parts iter.Seq2[*metrics.Result, error]) error {
 			return errors.Join(err, out.Flush())
 		}
 
-		c.warn(part, printed)
+		c.printNewNotes(part, printed)
 		for _, s := range part.Series {
 			c.writeSeries(out, s)
 			progress.Add(int64(len(s.Values)))

@@ -16,7 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-type help = map[string]string
+// flagHelp maps request fields to the help text of their flags; see cli.Verb.
+type flagHelp = map[string]string
 
 const service = "holdfast.metrics.v1.Metrics/"
 
@@ -26,21 +27,21 @@ type commands struct {
 	database string
 }
 
-// New returns the command metric.
+// New returns the "metric" command.
 func New(root *cli.CLI) *cobra.Command {
 	c := &commands{CLI: root}
 	metric := []string{"metric"}
-	cmd := c.parent("metric", "Store and query time series, and alert on them",
+	cmd := c.newGroup("metric", "Store and query time series, and alert on them",
 		cli.Verb{
 			Use: "list", Short: "List metrics", Example: "  holdfast metric list --prefix node_", Method: "ListMetrics",
 			Columns: []string{"name", "type", "active_series", "class", "last_hour"},
-			Flags:   help{"prefix": "only names that begin with this text", "page_size": "metrics per page (default 100)", "page_token": "continue an earlier list"},
+			Flags:   flagHelp{"prefix": "only names that begin with this text", "page_size": "metrics per page (default 100)", "page_token": "continue an earlier list"},
 		},
 		cli.Verb{Use: "delete METRIC", Short: "Delete all samples of a metric", Example: "  holdfast metric delete old_total", Method: "DeleteMetric", Args: metric},
 		cli.Verb{
 			Use: "describe METRIC", Short: "Override the metadata from senders", Example: "  holdfast metric describe sent_bytes --type counter",
 			Method: "PutMetadata", Args: metric, Columns: []string{"metric", "type", "unit", "help"},
-			Flags: help{"type": "counter, gauge, histogram or summary", "unit": "such as seconds", "help as description": "what it measures"},
+			Flags: flagHelp{"type": "counter, gauge, histogram or summary", "unit": "such as seconds", "help as description": "what it measures"},
 		},
 	)
 
@@ -55,7 +56,7 @@ func New(root *cli.CLI) *cobra.Command {
 
 // requireClear makes describe require --clear to remove an override, because without flags it looks like a read-only command.
 func requireClear(parent *cobra.Command) {
-	describe, _, _ := parent.Find([]string{"describe"}) // New has added it
+	describe, _, _ := parent.Find([]string{"describe"}) // cannot fail: New adds this subcommand
 	flags := describe.Flags()
 	clears := flags.Bool("clear", false, "remove the override")
 	describe.PreRunE = func(*cobra.Command, []string) error {
@@ -66,8 +67,9 @@ func requireClear(parent *cobra.Command) {
 	}
 }
 
-// parent is like CLI.Parent for methods of the service that are for the chosen database.
-func (c *commands) parent(use, short string, verbs ...cli.Verb) *cobra.Command {
+// newGroup returns a command group. A verb with a bare method name inherits --database; a verb with a fully qualified method name
+// does not.
+func (c *commands) newGroup(use, short string, verbs ...cli.Verb) *cobra.Command {
 	for i, v := range verbs {
 		if method, isGlobal := strings.CutPrefix(v.Method, service); !isGlobal {
 			verbs[i].Method = service + method
@@ -77,8 +79,8 @@ func (c *commands) parent(use, short string, verbs ...cli.Verb) *cobra.Command {
 	return c.Parent(use, short, verbs...)
 }
 
-// with returns the RunE of a command that has no time limit of its own.
-func (c *commands) with(run func(ctx context.Context, api *metrics.Metrics, args []string) error) func(*cobra.Command, []string) error {
+// withClient returns a RunE that connects to the cluster and calls run with a client for --database. It sets no timeout.
+func (c *commands) withClient(run func(ctx context.Context, api *metrics.Metrics, args []string) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
 		cl, err := c.Dial(cmd.Context())
 		if err != nil {
@@ -90,10 +92,10 @@ func (c *commands) with(run func(ctx context.Context, api *metrics.Metrics, args
 }
 
 func (c *commands) newDatabase() *cobra.Command {
-	return c.parent("database", "Manage databases and their quotas; the first write creates one",
+	return c.newGroup("database", "Manage databases and their quotas; the first write creates one",
 		cli.Verb{
 			Use: "list", Short: "List databases", Example: "  holdfast metric database list", Method: service + "ListDatabases",
-			Flags: help{"page_size": "databases per page (default 100)", "page_token": "continue an earlier list"},
+			Flags: flagHelp{"page_size": "databases per page (default 100)", "page_token": "continue an earlier list"},
 			Table: func(resp proto.Message) *cli.Table {
 				t := &cli.Table{Header: []string{"database"}}
 				for _, name := range resp.(*pb.MetricDatabases).Databases {
@@ -106,7 +108,7 @@ func (c *commands) newDatabase() *cobra.Command {
 		cli.Verb{
 			Use: "put NAME", Short: "Set the quota of a database", Example: "  holdfast metric database put staging --quota-bytes 5000000000",
 			Method: service + "PutDatabase", Args: []string{"database"}, Columns: []string{"database", "quota_bytes"},
-			Flags: help{"quota_bytes": "storage quota in bytes; 0 for no limit (default 20 GiB, or 1 TiB with a bucket)"},
+			Flags: flagHelp{"quota_bytes": "storage quota in bytes; 0 for no limit (default 20 GiB, or 1 TiB with a bucket)"},
 		},
 		cli.Verb{
 			Use: "usage NAME", Short: "Show how much of its quota a database uses", Example: "  holdfast metric database usage staging",
@@ -133,12 +135,12 @@ func classTable(classes ...*pb.MetricClass) *cli.Table {
 
 func (c *commands) newClass() *cobra.Command {
 	name := []string{"name"}
-	return c.parent("class", "Set the retention, cardinality limit and priority of metrics",
+	return c.newGroup("class", "Set the retention, cardinality limit and priority of metrics",
 		cli.Verb{
 			Use: "put NAME", Short: "Create or replace a class", Method: "PutClass", Args: name,
 			Example: "  holdfast metric class put debug --match 'go_*' --priority low --keep-raw 2 --keep-1m 0",
 			Table:   func(resp proto.Message) *cli.Table { return classTable(resp.(*pb.MetricClass)) },
-			Flags: help{
+			Flags: flagHelp{
 				"match": "a name, or a prefix with * at its end; repeatable", "priority": "normal, or low to keep one sample per minute under load (default normal)",
 				"max_series": "maximum active series per metric (default 100000)", "keep_days.raw as keep-raw": "retention in days for raw samples (default 15)",
 				"keep_days.m1 as keep-1m": "retention in days for rollups of a minute (default 15)", "keep_days.m5 as keep-5m": "retention in days for rollups of five minutes (default 90)",
@@ -156,11 +158,11 @@ func (c *commands) newClass() *cobra.Command {
 func (c *commands) newReceiver() *cobra.Command {
 	name := []string{"name"}
 	columns := []string{"name", "database", "kind", "url", "paused"}
-	return c.parent("receiver", "Manage the receivers of alerts",
+	return c.newGroup("receiver", "Manage the receivers of alerts",
 		cli.Verb{
 			Use: "put NAME KIND URL", Short: "Create or replace a receiver; KIND is alertmanager or webhook", Method: "PutReceiver",
 			Example: "  holdfast metric receiver put pager alertmanager http://alertmanager:9093", Args: []string{"name", "kind", "url"}, Columns: columns,
-			Flags: help{"labels as label": "NAME=VALUE that each alert gets; repeatable"},
+			Flags: flagHelp{"labels as label": "NAME=VALUE that each alert gets; repeatable"},
 		},
 		cli.Verb{Use: "list", Short: "List the receivers of all databases", Example: "  holdfast metric receiver list", Method: service + "ListReceivers", Columns: columns},
 		cli.Verb{Use: "delete NAME", Short: "Delete a receiver", Example: "  holdfast metric receiver delete pager", Method: service + "DeleteReceiver", Args: name},
@@ -168,7 +170,7 @@ func (c *commands) newReceiver() *cobra.Command {
 }
 
 func (c *commands) newRules() *cobra.Command {
-	cmd := c.parent("rules", "Manage recording and alerting rules",
+	cmd := c.newGroup("rules", "Manage recording and alerting rules",
 		cli.Verb{
 			Use: "list", Short: "List rules with their states", Example: "  holdfast metric rules list", Method: "ListAlerts",
 			Columns: []string{"file", "group", "name", "state", "alert_count", "error"},
@@ -178,7 +180,7 @@ func (c *commands) newRules() *cobra.Command {
 
 	cmd.AddCommand(c.newApply(), &cobra.Command{
 		Use: "get NAME", Short: "Print a rule file", Example: "  holdfast metric rules get alerts > alerts.yml", Args: cobra.ExactArgs(1),
-		RunE: c.with(func(ctx context.Context, api *metrics.Metrics, args []string) error {
+		RunE: c.withClient(func(ctx context.Context, api *metrics.Metrics, args []string) error {
 			file, err := api.GetRules(ctx, args[0])
 			switch {
 			case err != nil:
@@ -199,7 +201,7 @@ func (c *commands) newApply() *cobra.Command {
 	var name string
 	cmd := &cobra.Command{
 		Use: "apply FILE", Short: "Create or replace a rule file in Prometheus' format", Example: "  holdfast metric rules apply alerts.yml", Args: cobra.ExactArgs(1),
-		RunE: c.with(func(ctx context.Context, api *metrics.Metrics, args []string) error {
+		RunE: c.withClient(func(ctx context.Context, api *metrics.Metrics, args []string) error {
 			if name == "" && args[0] == "-" {
 				return cli.UsageErrorf("rules from standard input need --name")
 			}

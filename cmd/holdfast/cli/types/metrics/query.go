@@ -30,51 +30,51 @@ func (timeFlag) String() string { return "" }
 // Type implements pflag.Value.
 func (timeFlag) Type() string { return "time" }
 
-// maxRows is the number of series below a chart.
-const maxRows = 100
+// maxLegendRows limits the number of series listed below a chart.
+const maxLegendRows = 100
 
 func (c *commands) newQuery() *cobra.Command {
-	var r metrics.Range
+	var timeRange metrics.Range
 	cmd := &cobra.Command{
 		Use: "query EXPR", Short: "Evaluate an expression in PromQL; with --start, draw it", Args: cobra.ExactArgs(1),
 		Example: "  holdfast metric query 'up == 0'\n  holdfast metric query 'sum(rate(http_requests_total[5m]))' --start 6h",
-		RunE: c.with(func(ctx context.Context, api *metrics.Metrics, args []string) error {
-			if r.End.IsZero() && !r.Start.IsZero() {
-				r.End = time.Now()
+		RunE: c.withClient(func(ctx context.Context, api *metrics.Metrics, args []string) error {
+			if timeRange.End.IsZero() && !timeRange.Start.IsZero() {
+				timeRange.End = time.Now()
 			}
-			if c.Format == "table" && !r.Start.IsZero() {
-				r.MaxSeries = maxRows
+			if c.Format == "table" && !timeRange.Start.IsZero() {
+				timeRange.MaxSeries = maxLegendRows
 			}
 
-			result, err := api.QueryRange(ctx, args[0], r)
+			result, err := api.QueryRange(ctx, args[0], timeRange)
 			if err != nil {
 				return err
 			}
 
-			c.warn(result, make(map[string]bool))
+			c.printNewNotes(result, make(map[string]bool))
 			switch {
 			case c.Format != "table":
 				return c.Print(result, nil)
-			case r.Start.IsZero():
+			case timeRange.Start.IsZero():
 				return c.PrintTable(samplesTable(result.Series))
 			}
 
 			if result.NextPageToken != "" {
 				c.Warnf("only the first %d of %d series are shown: aggregate them, or add matchers", len(result.Series), result.SeriesCount)
 			}
-			return c.draw(result.Series, r)
+			return c.draw(result.Series, timeRange)
 		}),
 	}
 
-	cmd.Flags().Var(timeFlag{&r.Start}, "start", "beginning of a range: a time, a date, or a duration before now, such as 6h")
-	cmd.Flags().Var(timeFlag{&r.End}, "end", "end of the range, or the only time (default now)")
-	cmd.Flags().Var((*cli.Duration)(&r.Step), "step", "distance between the points of a range (default: about 250 points)")
-	cmd.Flags().Var((*cli.Duration)(&r.Resolution), "resolution", "read the coarsest rollups up to this, such as 1h")
+	cmd.Flags().Var(timeFlag{&timeRange.Start}, "start", "beginning of a range: a time, a date, or a duration before now, such as 6h")
+	cmd.Flags().Var(timeFlag{&timeRange.End}, "end", "end of the range, or the only time (default now)")
+	cmd.Flags().Var((*cli.Duration)(&timeRange.Step), "step", "distance between the points of a range (default: about 250 points)")
+	cmd.Flags().Var((*cli.Duration)(&timeRange.Resolution), "resolution", "read the coarsest rollups up to this, such as 1h")
 	return cmd
 }
 
-// warn prints the notes of a result that are not in printed yet.
-func (c *commands) warn(result *metrics.Result, printed map[string]bool) {
+// printNewNotes prints the notes of a result as warnings, skipping those already in printed and adding the rest to it.
+func (c *commands) printNewNotes(result *metrics.Result, printed map[string]bool) {
 	for _, note := range protocol.Notes(result) {
 		if !printed[note] {
 			printed[note] = true
@@ -104,10 +104,11 @@ func samplesTable(series []*metrics.Series) *cli.Table {
 // The size of a chart in characters, which fits into 80 columns with its axis.
 const chartWidth, chartHeight = 64, 12
 
-// lines holds the characters for the series that a chart can tell apart.
-var lines = []string{"─", "*", "o", "+", "x", "#"}
+// seriesSymbols holds one plot character per series. Further series are listed in the legend but not drawn.
+var seriesSymbols = []string{"─", "*", "o", "+", "x", "#"}
 
-func (c *commands) draw(series []*metrics.Series, r metrics.Range) error {
+// draw prints an ASCII chart of the series, followed by a legend with each one's minimum, maximum and last value.
+func (c *commands) draw(series []*metrics.Series, timeRange metrics.Range) error {
 	t := &cli.Table{Header: []string{"", "series", "min", "max", "last"}}
 	var drawn [][]float64
 	for _, s := range series {
@@ -119,26 +120,27 @@ func (c *commands) draw(series []*metrics.Series, r metrics.Range) error {
 		if len(finite) > 0 {
 			row[2], row[3] = numberText(slices.Min(finite)), numberText(slices.Max(finite))
 		}
-		if len(finite) > 0 && len(drawn) < len(lines) {
-			row[0], drawn = lines[len(drawn)], append(drawn, columns(s, r))
+		if len(finite) > 0 && len(drawn) < len(seriesSymbols) {
+			row[0], drawn = seriesSymbols[len(drawn)], append(drawn, resampleToColumns(s, timeRange))
 		}
 		t.Add(row...)
 	}
 
 	if len(drawn) > 0 {
-		fmt.Fprintf(c.Stdout, "%s\n\n", chart(drawn, r))
+		fmt.Fprintf(c.Stdout, "%s\n\n", chart(drawn, timeRange))
 	}
 	return c.PrintTable(t)
 }
 
-// columns returns the largest value in each column of a chart, so that no spike is lost. It is NaN where a series has none.
-func columns(s *metrics.Series, r metrics.Range) []float64 {
+// resampleToColumns returns one value per chart column: the maximum in that column, so that spikes stay visible, or NaN if it has
+// no sample.
+func resampleToColumns(s *metrics.Series, timeRange metrics.Range) []float64 {
 	all := slices.Repeat([]float64{math.NaN()}, chartWidth)
-	start := r.Start.UnixMilli()
-	span := max(r.End.Sub(r.Start).Milliseconds(), 1)
+	start := timeRange.Start.UnixMilli()
+	span := max(timeRange.End.Sub(timeRange.Start).Milliseconds(), 1)
 
 	columnOf := func(t int64) int64 { return min(max(t-start, 0)*chartWidth/span, chartWidth-1) }
-	step := protocol.Step(r.Start, r.End, r.Step).Milliseconds()
+	step := protocol.Step(timeRange.Start, timeRange.End, timeRange.Step).Milliseconds()
 	for i, value := range s.Values {
 		for column := columnOf(s.Times[i]); column <= columnOf(s.Times[i]+step-1) && !math.IsInf(value, 0); column++ {
 			if math.IsNaN(all[column]) || value > all[column] {
@@ -149,10 +151,11 @@ func columns(s *metrics.Series, r metrics.Range) []float64 {
 	return all
 }
 
-func chart(series [][]float64, r metrics.Range) string {
+// chart renders resampled series as an ASCII chart. It overwrites their values.
+func chart(series [][]float64, timeRange metrics.Range) string {
 	finite := slices.DeleteFunc(slices.Concat(series...), math.IsNaN)
 
-	// The library counts rows in integers, so it gets values from 0 to 1. Halves keep the difference finite.
+	// asciigraph converts values to integer rows, so normalize them to [0, 1]. Halving first keeps max-min from overflowing.
 	low := slices.Min(finite) / 2
 	span := slices.Max(finite)/2 - low
 	var sets []asciigraph.CharSet
@@ -162,19 +165,19 @@ func chart(series [][]float64, r metrics.Range) string {
 				values[j] /= span
 			}
 		}
-		sets = append(sets, asciigraph.CreateCharSet(lines[i]))
+		sets = append(sets, asciigraph.CreateCharSet(seriesSymbols[i]))
 	}
 
 	sets[0] = asciigraph.DefaultCharSet
 	layout := "15:04"
-	if r.End.Sub(r.Start) > 24*time.Hour {
+	if timeRange.End.Sub(timeRange.Start) > 24*time.Hour {
 		layout = "Jan 2 15:04"
 	}
 
 	return asciigraph.PlotMany(series,
 		asciigraph.Height(chartHeight), asciigraph.SeriesChars(sets...),
 		asciigraph.YAxisValueFormatter(func(part float64) string { return strconv.FormatFloat(2*(low+part*span), 'g', 5, 64) }),
-		asciigraph.XAxisRange(float64(r.Start.Unix()), float64(r.End.Unix())),
+		asciigraph.XAxisRange(float64(timeRange.Start.Unix()), float64(timeRange.End.Unix())),
 		asciigraph.XAxisValueFormatter(func(seconds float64) string { return time.Unix(int64(seconds), 0).UTC().Format(layout) }),
 	)
 }

@@ -16,7 +16,7 @@ import (
 
 const fileHelp = "FILE is JSON or YAML with the fields of the REST API, or - for standard input:"
 
-// readTasks reads a request from a file. A file with only a list stands for the request's field "tasks".
+// readTasks decodes a JSON or YAML file into request. A top-level list is treated as the request's "tasks" field.
 func readTasks(path string, request proto.Message) error {
 	b, err := cli.ReadFile(path)
 	if err != nil {

@@ -15,11 +15,11 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-const jobPoll = 200 * time.Millisecond
+const jobPollInterval = 200 * time.Millisecond
 
 func newJob(c *cli.CLI) *cobra.Command {
 	job := []string{"queue", "job_id"}
-	cmd := parent(c, "job", "Retry, cancel or delete all tasks that match",
+	cmd := newGroup(c, "job", "Retry, cancel or delete all tasks that match",
 		cli.Verb{
 			Use: "get QUEUE JOB", Short: "Show the progress of a job", Example: "  holdfast queue job get mail 3",
 			Method: "Queues/GetJob", Args: job, Table: tableOf(jobTable),
@@ -32,7 +32,7 @@ func newJob(c *cli.CLI) *cobra.Command {
 
 	var request pb.JobRequest
 	var all bool
-	start := startsJob(c, &request, &cobra.Command{
+	start := asJobCommand(c, &request, &cobra.Command{
 		Use: "start QUEUE retry|cancel|delete", Short: "Apply an action to all matching tasks that exist now", Args: cobra.ExactArgs(2),
 		Example: "  holdfast queue job start mail cancel --type newsletter\n  holdfast queue job start mail delete --all",
 		PreRunE: func(_ *cobra.Command, args []string) error {
@@ -47,7 +47,7 @@ func newJob(c *cli.CLI) *cobra.Command {
 		},
 	})
 
-	cli.AddFlags(start, &request, joined(stateFlag, flags{"force": "end the leases of running tasks first"}))
+	cli.AddFlags(start, &request, mergeFlags(stateFlag, flags{"force": "end the leases of running tasks first"}))
 	start.Flags().BoolVar(&all, "all", false, "allow a job without a filter")
 	cmd.AddCommand(start)
 	cmd.Example = start.Example + "\n" + cmd.Example
@@ -55,27 +55,28 @@ func newJob(c *cli.CLI) *cobra.Command {
 }
 
 func newRedrive(c *cli.CLI) *cobra.Command {
-	return startsJob(c, &pb.JobRequest{Action: "retry", State: "dead"}, &cobra.Command{
+	return asJobCommand(c, &pb.JobRequest{Action: "retry", State: "dead"}, &cobra.Command{
 		Use: "redrive QUEUE", Short: "Retry dead letters", Args: cobra.ExactArgs(1),
 		Example: "  holdfast queue redrive mail --error-contains timeout --limit 100",
 	})
 }
 
 func newDiscard(c *cli.CLI) *cobra.Command {
-	return startsJob(c, &pb.JobRequest{Action: "delete", State: "dead"}, &cobra.Command{
+	return asJobCommand(c, &pb.JobRequest{Action: "delete", State: "dead"}, &cobra.Command{
 		Use: "discard QUEUE", Short: "Delete dead letters", Args: cobra.ExactArgs(1),
 		Example: "  holdfast queue discard mail --created-before 30d",
 	})
 }
 
-// startsJob makes cmd start a job in the queue of its first argument, and wait for it.
-func startsJob(c *cli.CLI, request *pb.JobRequest, cmd *cobra.Command) *cobra.Command {
-	cli.AddFlags(cmd, request, joined(filterFlags, flags{
+// asJobCommand adds the filter flags and a RunE to cmd. The command starts a bulk job on the queue named by its first argument
+// and, unless --no-wait is set, waits for the job to finish.
+func asJobCommand(c *cli.CLI, request *pb.JobRequest, cmd *cobra.Command) *cobra.Command {
+	cli.AddFlags(cmd, request, mergeFlags(filterFlags, flags{
 		"task_ids as task": "only the task with this id; repeat the flag for more",
 		"limit":            "change at most this many tasks",
 	}))
 
-	detach := cmd.Flags().Bool("no-wait", false, "return when the job has started")
+	noWait := cmd.Flags().Bool("no-wait", false, "return when the job has started")
 	cmd.ValidArgsFunction = cobra.NoFileCompletions
 
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -85,8 +86,8 @@ func startsJob(c *cli.CLI, request *pb.JobRequest, cmd *cobra.Command) *cobra.Co
 			if err != nil {
 				return err
 			}
-			if !*detach {
-				job, err = follow(cmd.Context(), c, cl, job) // without the deadline of a single call
+			if !*noWait {
+				job, err = waitForJob(cmd.Context(), c, cl, job) // without the deadline of a single call
 			}
 			if job.Refused > 0 {
 				c.Warnf("%d matching tasks were left as they are, for example because they are running, not due yet, past their deadline or finished; queue retry or queue cancel of one says why", job.Refused)
@@ -98,14 +99,14 @@ func startsJob(c *cli.CLI, request *pb.JobRequest, cmd *cobra.Command) *cobra.Co
 	return cmd
 }
 
-// follow shows the progress of a job until it is done. It returns the last known state, also with an error.
-func follow(ctx context.Context, c *cli.CLI, cl *client.Client, job *pb.Job) (*pb.Job, error) {
+// waitForJob polls a job and shows its progress until it is done. It returns the last known state even on error.
+func waitForJob(ctx context.Context, c *cli.CLI, cl *client.Client, job *pb.Job) (*pb.Job, error) {
 	bar := c.Progress(job.Action, int64(job.Total))
 	defer bar.Done()
 
 	for !job.Done {
 		bar.Set(int64(job.Examined), int64(job.Total))
-		_ = sleep.For(ctx, jobPoll) // if ctx has ended, the next call fails
+		_ = sleep.For(ctx, jobPollInterval) // if ctx has ended, the next call fails
 		next, err := cl.Queues().Job(ctx, job.Queue, job.JobId)
 		if err != nil {
 			return job, fmt.Errorf("%w; the job goes on, see holdfast queue job get %s %s", err, job.Queue, job.JobId)

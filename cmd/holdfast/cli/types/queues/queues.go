@@ -23,7 +23,7 @@ var (
 		"backoff.max in seconds":     "longest delay after a failure",
 		"backoff.jitter":             "largest fraction added at random to the delay, 0 to 1",
 	}
-	taskFlags = joined(retryFlags, flags{
+	taskFlags = mergeFlags(retryFlags, flags{
 		"type":                     "type of the task, which selects the worker's handler",
 		"payload":                  "input of the task, usually JSON; @FILE reads a file and @- standard input",
 		"priority":                 "1, the most urgent, to 10 (default 5)",
@@ -48,7 +48,7 @@ var (
 	pageFlags  = flags{"page_size": "rows to show", "page_token": "continue an earlier list"}
 )
 
-func joined(groups ...flags) flags {
+func mergeFlags(groups ...flags) flags {
 	all := flags{}
 	for _, g := range groups {
 		maps.Copy(all, g)
@@ -56,8 +56,8 @@ func joined(groups ...flags) flags {
 	return all
 }
 
-// parent is like cli.CLI.Parent for the services of queues. Payloads are printed as in the REST API.
-func parent(c *cli.CLI, use, short string, verbs ...cli.Verb) *cobra.Command {
+// newGroup returns a command group whose verbs call the queue services. Their output renders payloads as the REST API does.
+func newGroup(c *cli.CLI, use, short string, verbs ...cli.Verb) *cobra.Command {
 	for i := range verbs {
 		verbs[i].Method = "holdfast.queues.v1." + verbs[i].Method
 		verbs[i].Rewrite = restjson.Form{}.Rewrite
@@ -67,7 +67,7 @@ func parent(c *cli.CLI, use, short string, verbs ...cli.Verb) *cobra.Command {
 
 // New returns the command "queue".
 func New(c *cli.CLI) *cobra.Command {
-	cmd := parent(c, "queue", "Task queues, dead letters, workflows and recurring tasks", append(taskVerbs(), queueVerbs()...)...)
+	cmd := newGroup(c, "queue", "Task queues, dead letters, workflows and recurring tasks", append(taskVerbs(), queueVerbs()...)...)
 	cmd.AddCommand(newBatch(c), newComplete(c), newRedrive(c), newDiscard(c), newJob(c), newWorkflow(c), newCron(c), newSchedule(c))
 
 	cmd.Example = `  holdfast queue enqueue mail --type welcome --payload '{"to":"ann"}'
@@ -83,7 +83,7 @@ func queueVerbs() []cli.Verb {
 	return []cli.Verb{
 		{
 			Use: "list", Short: "List queues", Example: "  holdfast queue list --prefix shop/",
-			Method: "Queues/ListQueues", Flags: joined(prefixFlag, pageFlags), Table: tableOf(queuesTable),
+			Method: "Queues/ListQueues", Flags: mergeFlags(prefixFlag, pageFlags), Table: tableOf(queuesTable),
 		},
 		{
 			Use: "get QUEUE", Short: "Show the statistics and settings of a queue", Example: "  holdfast queue get mail",
@@ -93,7 +93,7 @@ func queueVerbs() []cli.Verb {
 			Use: "configure QUEUE", Short: "Change the limits of a queue, and its defaults for new tasks",
 			Example: "  holdfast queue configure mail --max-running 20 --max-attempts 5 --retention 7d",
 			Method:  "Queues/Configure", Args: queue, Table: details,
-			Flags: joined(retryFlags, flags{
+			Flags: mergeFlags(retryFlags, flags{
 				"max_running":               "maximum running tasks across all workers; 0 for none",
 				"max_running_by_type":       "maximum running tasks of one type, such as welcome=5; repeat the flag for more",
 				"max_running_per_key":       "maximum running tasks per fairness key; 0 for none",
@@ -129,12 +129,12 @@ func queueVerbs() []cli.Verb {
 		},
 		{
 			Use: "tasks QUEUE", Short: "List tasks, oldest first", Example: "  holdfast queue tasks mail --state retrying --created-after 1h",
-			Method: "Queues/ListTasks", Args: queue, Flags: joined(stateFlag, filterFlags, listFlags, pageFlags),
+			Method: "Queues/ListTasks", Args: queue, Flags: mergeFlags(stateFlag, filterFlags, listFlags, pageFlags),
 			Columns: []string{"task_id", "type", "state", "priority", "attempt", "created_at", "error"},
 		},
 		{
 			Use: "dead QUEUE", Short: "List dead letters", Example: "  holdfast queue dead mail --error-contains timeout",
-			Method: "Queues/ListDead", Args: queue, Flags: joined(filterFlags, listFlags, pageFlags),
+			Method: "Queues/ListDead", Args: queue, Flags: mergeFlags(filterFlags, listFlags, pageFlags),
 			Columns: []string{"task_id", "type", "attempt", "finished_at", "error"},
 		},
 	}

@@ -16,30 +16,31 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/cron"
 )
 
-const maxNext = 1000
+// maxPreviewRuns is the largest value of --next.
+const maxPreviewRuns = 1000
 
 func newSchedule(c *cli.CLI) *cobra.Command {
 	name := []string{"name"}
-	one := tableOf(func(s *pb.Schedule) *cli.Table {
+	scheduleTable := tableOf(func(s *pb.Schedule) *cli.Table {
 		return schedulesTable(&pb.ListSchedulesResponse{Schedules: []*pb.Schedule{s}})
 	})
 
-	return parent(c, "schedule", "Inspect and control the recurring tasks that cron has created",
+	return newGroup(c, "schedule", "Inspect and control the recurring tasks that cron has created",
 		cli.Verb{
 			Use: "list", Short: "List schedules", Example: "  holdfast queue schedule list",
-			Method: "Schedules/ListSchedules", Flags: joined(prefixFlag, pageFlags), Table: tableOf(schedulesTable),
+			Method: "Schedules/ListSchedules", Flags: mergeFlags(prefixFlag, pageFlags), Table: tableOf(schedulesTable),
 		},
 		cli.Verb{
 			Use: "get NAME", Short: "Show a schedule", Example: "  holdfast queue schedule get report -o yaml",
-			Method: "Schedules/GetSchedule", Args: name, Table: one,
+			Method: "Schedules/GetSchedule", Args: name, Table: scheduleTable,
 		},
 		cli.Verb{
 			Use: "pause NAME", Short: "Stop a schedule", Example: "  holdfast queue schedule pause report",
-			Method: "Schedules/PauseSchedule", Args: name, Table: one,
+			Method: "Schedules/PauseSchedule", Args: name, Table: scheduleTable,
 		},
 		cli.Verb{
 			Use: "resume NAME", Short: "Resume a paused schedule", Example: "  holdfast queue schedule resume report",
-			Method: "Schedules/ResumeSchedule", Args: name, Table: one,
+			Method: "Schedules/ResumeSchedule", Args: name, Table: scheduleTable,
 		},
 		cli.Verb{
 			Use: "run NAME", Short: "Enqueue the task of a schedule now, without changing the schedule", Example: "  holdfast queue schedule run report",
@@ -52,8 +53,8 @@ func newSchedule(c *cli.CLI) *cobra.Command {
 	)
 }
 
-// cronRun contains the flags of cron.
-type cronRun struct {
+// cronCommand holds the flags of "queue cron".
+type cronCommand struct {
 	request pb.PutScheduleRequest
 	next    int
 	after   string
@@ -61,7 +62,7 @@ type cronRun struct {
 }
 
 func newCron(c *cli.CLI) *cobra.Command {
-	r := &cronRun{request: pb.PutScheduleRequest{Task: &pb.NewTask{}}}
+	r := &cronCommand{request: pb.PutScheduleRequest{Task: &pb.NewTask{}}}
 	cmd := &cobra.Command{
 		Use: "cron NAME", Short: "Create or change a recurring task, and show its next times",
 		Long: `cron creates a recurring task or changes the given settings of one, and prints its next times.
@@ -79,7 +80,7 @@ Hourly tasks run in every real hour. To list, pause or delete recurring tasks, s
 		},
 	}
 
-	cli.AddFlags(cmd, r.request.Task, joined(taskFlags, flags{"queue": `queue of the tasks (default "default")`}))
+	cli.AddFlags(cmd, r.request.Task, mergeFlags(taskFlags, flags{"queue": `queue of the tasks (default "default")`}))
 	cli.AddFlags(cmd, &r.request, flags{
 		"cron as schedule": `five fields as in crontab, a name such as @daily, or an interval such as "@every 90s"`,
 		"zone":             "IANA time zone (default UTC)",
@@ -92,9 +93,9 @@ Hourly tasks run in every real hour. To list, pause or delete recurring tasks, s
 	return cmd
 }
 
-func (r *cronRun) run(cmd *cobra.Command, c *cli.CLI) (err error) {
-	if r.next < 1 || r.next > maxNext {
-		return cli.UsageErrorf("--next must be from 1 to %d", maxNext)
+func (r *cronCommand) run(cmd *cobra.Command, c *cli.CLI) (err error) {
+	if r.next < 1 || r.next > maxPreviewRuns {
+		return cli.UsageErrorf("--next must be from 1 to %d", maxPreviewRuns)
 	}
 
 	after := time.Now()
@@ -121,11 +122,12 @@ func (r *cronRun) run(cmd *cobra.Command, c *cli.CLI) (err error) {
 	return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error { return r.put(ctx, c, cl, cmd.Flags()) })
 }
 
-func (r *cronRun) put(ctx context.Context, c *cli.CLI, cl *client.Client, given *pflag.FlagSet) error {
+// put creates the schedule or updates the settings whose flags were set, then prints the next run times.
+func (r *cronCommand) put(ctx context.Context, c *cli.CLI, cl *client.Client, flagSet *pflag.FlagSet) error {
 	request := &r.request
 	switch old, err := cl.Queues().Schedule(ctx, request.Name); {
 	case err == nil:
-		request = overlay(old, request, given)
+		request = mergeChangedFlags(old, request, flagSet)
 	case !errors.Is(err, client.ErrNotFound):
 		return err
 	case request.Cron == "":
@@ -151,11 +153,11 @@ func (r *cronRun) put(ctx context.Context, c *cli.CLI, cl *client.Client, given 
 	return r.printTimes(c, schedule, first)
 }
 
-// overlay returns the request that keeps a schedule as it is, except for the given flags.
-func overlay(old *pb.Schedule, changes *pb.PutScheduleRequest, given *pflag.FlagSet) *pb.PutScheduleRequest {
+// mergeChangedFlags returns a request with the settings of old, overridden by the flags set on the command line.
+func mergeChangedFlags(old *pb.Schedule, changes *pb.PutScheduleRequest, flagSet *pflag.FlagSet) *pb.PutScheduleRequest {
 	request := &pb.PutScheduleRequest{Cron: old.Cron, Zone: old.Zone, Task: old.Task, CatchUp: &old.CatchUp}
 	task := request.Task.ProtoReflect()
-	given.Visit(func(f *pflag.Flag) { // a merge would ignore an empty value
+	flagSet.Visit(func(f *pflag.Flag) { // clear first, because proto.Merge ignores zero values
 		if field := task.Descriptor().Fields().ByTextName(strings.ReplaceAll(f.Name, "-", "_")); field != nil {
 			task.Clear(field)
 		}
@@ -165,7 +167,7 @@ func overlay(old *pb.Schedule, changes *pb.PutScheduleRequest, given *pflag.Flag
 	return request
 }
 
-func (r *cronRun) printTimes(c *cli.CLI, schedule *cron.Schedule, at time.Time) error {
+func (r *cronCommand) printTimes(c *cli.CLI, schedule *cron.Schedule, at time.Time) error {
 	times := make([]string, r.next)
 	t := &cli.Table{Header: []string{"next run", "day"}}
 	for i := range times {

@@ -26,20 +26,21 @@ func addRow(t *cli.Table, values ...any) {
 	t.Add(cells...)
 }
 
-func withMore(t *cli.Table, pageToken string) *cli.Table {
+// withNextPageHint appends a row that shows how to request the next page, if there is one.
+func withNextPageHint(t *cli.Table, pageToken string) *cli.Table {
 	if pageToken != "" {
 		t.Add("more: --page-token " + pageToken)
 	}
 	return t
 }
 
-func queuesTable(r *pb.ListQueuesResponse) *cli.Table {
+func queuesTable(resp *pb.ListQueuesResponse) *cli.Table {
 	t := &cli.Table{Header: []string{"queue", "ready", "running", "scheduled", "waiting", "retrying", "dead", "oldest ready", "paused"}}
-	for _, q := range r.Queues {
+	for _, q := range resp.Queues {
 		d := q.Depth
 		addRow(t, q.Queue, d.GetReady(), d.GetRunning(), d.GetScheduled(), d.GetWaiting(), d.GetRetrying(), d.GetDead(), secondsText(q.OldestReadySeconds), q.Paused)
 	}
-	return withMore(t, r.NextPageToken)
+	return withNextPageHint(t, resp.NextPageToken)
 }
 
 func queueTable(q *pb.Queue) *cli.Table {
@@ -110,7 +111,7 @@ func secondsText(s float64) string {
 	return cli.DurationText(time.Duration(s * float64(time.Second)).Round(time.Millisecond))
 }
 
-// countsText lists the states that have tasks.
+// countsText formats the non-zero task counts by state, such as "3 ready, 1 dead".
 func countsText(counts *pb.Counts) string {
 	var parts []string
 	m := counts.ProtoReflect()
@@ -139,6 +140,7 @@ func latencyText(l *pb.Latency) string {
 	return fmt.Sprintf("p50 %s, p95 %s, p99 %s", secondsText(l.P50), secondsText(l.P95), secondsText(l.P99))
 }
 
+// mapText formats the non-zero entries of counts as key=value pairs, sorted by key.
 func mapText[K string | uint32](counts map[K]uint32) string {
 	var parts []string
 	for _, key := range slices.Sorted(maps.Keys(counts)) {
@@ -177,10 +179,10 @@ func workflowTable(w *pb.Workflow) *cli.Table {
 	return t
 }
 
-func schedulesTable(r *pb.ListSchedulesResponse) *cli.Table {
+func schedulesTable(resp *pb.ListSchedulesResponse) *cli.Table {
 	t := &cli.Table{Header: []string{"name", "schedule", "zone", "queue", "type", "paused", "last run", "next run", "skipped"}}
-	for _, s := range r.Schedules {
+	for _, s := range resp.Schedules {
 		addRow(t, s.Name, s.Cron, s.Zone, s.Task.GetQueue(), s.Task.GetType(), s.Paused, cli.TimeText(s.LastRunAt), cli.TimeText(s.NextRunAt), uint64(s.SkippedRuns))
 	}
-	return withMore(t, r.NextPageToken)
+	return withNextPageHint(t, resp.NextPageToken)
 }

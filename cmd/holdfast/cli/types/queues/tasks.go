@@ -32,7 +32,7 @@ func taskVerbs() []cli.Verb {
 			Example: `  holdfast queue enqueue mail --type welcome --payload '{"to":"ann"}'
   holdfast queue enqueue mail --type reminder --delay 24h --unique-key reminder-ann`,
 			Method: "Tasks/Enqueue", Args: []string{"queue"}, Columns: []string{"task_id", "state"},
-			Flags: joined(taskFlags, flags{
+			Flags: mergeFlags(taskFlags, flags{
 				"delay in seconds":         "do not start before this much time has passed",
 				"run_at as run-at":         "do not start before this time, such as 2026-01-31T00:00:00Z",
 				"expires_at as expires-at": "start no attempt from this time on",
@@ -131,14 +131,14 @@ func newComplete(c *cli.CLI) *cobra.Command {
 			request.FollowUps = file.Tasks
 
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				r, err := pb.NewTasksClient(cl.Conn()).Complete(ctx, &request)
+				resp, err := pb.NewTasksClient(cl.Conn()).Complete(ctx, &request)
 				if err != nil {
 					return err
 				}
 
 				t := &cli.Table{Header: []string{"task id", "state", "repeated"}}
-				t.Add(r.TaskId, r.State, strconv.FormatBool(r.Repeated))
-				return c.Print(r, t)
+				t.Add(resp.TaskId, resp.State, strconv.FormatBool(resp.Repeated))
+				return c.Print(resp, t)
 			})
 		},
 	}
@@ -165,20 +165,20 @@ func newBatch(c *cli.CLI) *cobra.Command {
 
 			request.Queue = args[0]
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				r, err := pb.NewTasksClient(cl.Conn()).EnqueueBatch(ctx, &request)
+				resp, err := pb.NewTasksClient(cl.Conn()).EnqueueBatch(ctx, &request)
 				if err != nil {
 					return err
 				}
 
 				t := &cli.Table{Header: []string{"number", "task id", "error"}}
-				for i, result := range r.Results {
+				for i, result := range resp.Results {
 					t.Add(strconv.Itoa(i+1), result.TaskId, result.Error)
 				}
 
-				if err := c.Print(r, t); err != nil || r.Failed == 0 {
+				if err := c.Print(resp, t); err != nil || resp.Failed == 0 {
 					return err
 				}
-				return fmt.Errorf("%d of %d tasks were rejected", r.Failed, len(r.Results))
+				return fmt.Errorf("%d of %d tasks were rejected", resp.Failed, len(resp.Results))
 			})
 		},
 	}

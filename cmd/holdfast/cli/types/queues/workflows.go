@@ -13,11 +13,11 @@ import (
 
 func newWorkflow(c *cli.CLI) *cobra.Command {
 	id := []string{"workflow_id"}
-	cmd := parent(c, "workflow", "Sets of tasks that depend on each other",
+	cmd := newGroup(c, "workflow", "Sets of tasks that depend on each other",
 		cli.Verb{
 			Use: "list", Short: "List workflows, until a week after their end", Example: "  holdfast queue workflow list --state failed",
 			Method: "Workflows/ListWorkflows", Columns: []string{"workflow_id", "state", "completed", "tasks", "created_at"},
-			Flags: joined(prefixFlag, pageFlags, flags{"state": "only workflows that are running, completed, failed or cancelled"}),
+			Flags: mergeFlags(prefixFlag, pageFlags, flags{"state": "only workflows that are running, completed, failed or cancelled"}),
 		},
 		cli.Verb{
 			Use: "get ID", Short: "Show a workflow and the states of its tasks", Example: "  holdfast queue workflow get order-17",

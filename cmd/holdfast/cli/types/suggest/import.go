@@ -24,7 +24,7 @@ import (
 )
 
 func newImport(c *cli.CLI) *cobra.Command {
-	var isDry bool
+	var dryRun bool
 	cmd := &cobra.Command{
 		Use: "import INDEX FILE", Short: "Add or replace the phrases in a file", Args: cobra.ExactArgs(2),
 		Long: "Each line has a text, and optionally a weight, a category and aliases, with tabs between them. With - as FILE, it is read from\n" +
@@ -45,15 +45,16 @@ func newImport(c *cli.CLI) *cobra.Command {
 				return err
 			}
 			defer cl.Close()
-			return cli.WithExitCode(importAll(cmd.Context(), c, cl, args[0], bufio.NewReader(file), isDry))
+			return cli.WithExitCode(importAll(cmd.Context(), c, cl, args[0], bufio.NewReader(file), dryRun))
 		},
 	}
 
-	cmd.Flags().BoolVar(&isDry, "dry-run", false, "only check the lines")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only check the lines")
 	return cmd
 }
 
-// parseLine returns nil for an empty line.
+// parseLine parses and validates a tab-separated line: text, then optional weight, category and aliases. It returns nil for a
+// blank line.
 func parseLine(line string) (*suggest.Phrase, error) {
 	const weight, category, aliases = 1, 2, 3 // columns
 	if strings.TrimSpace(line) == "" {
@@ -77,14 +78,14 @@ func parseLine(line string) (*suggest.Phrase, error) {
 	return p, server.CheckPhrase(p)
 }
 
-// weights has the largest weight of each phrase in a file so far.
-type weights struct {
+// maxWeights tracks the largest weight seen so far for each normalized phrase, to deduplicate an import file.
+type maxWeights struct {
 	byForm   map[string]float64
 	repeated int
 }
 
-// admits reports whether a phrase is new or has a larger weight than its earlier occurrences.
-func (w *weights) admits(p *suggest.Phrase) bool {
+// observe records p and reports whether it is new or has a larger weight than its earlier occurrences.
+func (w *maxWeights) observe(p *suggest.Phrase) bool {
 	form := normal.Form(p.Text)
 	weight := cmp.Or(p.Weight, 1)
 	if w.byForm[form] > 0 {
@@ -98,8 +99,9 @@ func (w *weights) admits(p *suggest.Phrase) bool {
 	return true
 }
 
-func importAll(ctx context.Context, c *cli.CLI, cl *client.Client, index string, r *bufio.Reader, isDry bool) error {
-	const maxNamed = 100
+// importAll imports the lines of r in batches and prints a summary. Invalid lines are skipped and cause exit code 1.
+func importAll(ctx context.Context, c *cli.CLI, cl *client.Client, index string, r *bufio.Reader, dryRun bool) error {
+	const maxReportedErrors = 100
 	api := cl.Suggest(index)
 	if _, err := api.Get(ctx); err != nil {
 		return err
@@ -108,11 +110,11 @@ func importAll(ctx context.Context, c *cli.CLI, cl *client.Client, index string,
 	progress := c.Progress("importing phrases", 0)
 	defer progress.Done()
 
-	done := &suggest.Imported{}
-	bad := 0
+	total := &suggest.Imported{}
+	rejected := 0
 
 	var batch []*suggest.Phrase
-	heaviest := &weights{byForm: make(map[string]float64)}
+	heaviest := &maxWeights{byForm: make(map[string]float64)}
 	for number, isLast := 1, false; !isLast; number++ {
 		line, err := r.ReadString('\n')
 		if isLast = errors.Is(err, io.EOF); err != nil && !isLast {
@@ -121,11 +123,11 @@ func importAll(ctx context.Context, c *cli.CLI, cl *client.Client, index string,
 
 		switch p, err := parseLine(line); {
 		case err != nil:
-			if bad++; bad <= maxNamed {
+			if rejected++; rejected <= maxReportedErrors {
 				c.Warnf("line %d: %v", number, err)
-				done.Rejected = append(done.Rejected, &pb.RejectedSuggestPhrase{Number: uint32(number), Reason: err.Error()})
+				total.Rejected = append(total.Rejected, &pb.RejectedSuggestPhrase{Number: uint32(number), Reason: err.Error()})
 			}
-		case p != nil && heaviest.admits(p):
+		case p != nil && heaviest.observe(p):
 			batch = append(batch, p)
 		}
 
@@ -134,14 +136,14 @@ func importAll(ctx context.Context, c *cli.CLI, cl *client.Client, index string,
 		}
 
 		stored := &suggest.Imported{Stored: uint32(len(batch))}
-		if !isDry {
+		if !dryRun {
 			if stored, err = api.Import(ctx, batch...); err != nil {
-				return fmt.Errorf("%d phrases are surely stored: %w", done.Stored+stored.Stored, err)
+				return fmt.Errorf("%d phrases are surely stored: %w", total.Stored+stored.Stored, err)
 			}
 		}
 
-		done.Stored += stored.Stored
-		bad += len(stored.Rejected)
+		total.Stored += stored.Stored
+		rejected += len(stored.Rejected)
 		batch = batch[:0]
 		progress.Add(int64(stored.Stored))
 	}
@@ -150,13 +152,13 @@ func importAll(ctx context.Context, c *cli.CLI, cl *client.Client, index string,
 		c.Warnf("%d lines repeat a phrase, apart from case and accents: the one with the largest weight is kept", heaviest.repeated)
 	}
 
-	t := &cli.Table{Header: []string{"stored", "rejected"}, Rows: [][]string{{fmt.Sprint(done.Stored), fmt.Sprint(bad)}}}
-	if isDry {
+	t := &cli.Table{Header: []string{"stored", "rejected"}, Rows: [][]string{{fmt.Sprint(total.Stored), fmt.Sprint(rejected)}}}
+	if dryRun {
 		t.Header[0] = "valid"
 	}
 
-	if err := c.Print(done, t); err != nil || bad == 0 {
+	if err := c.Print(total, t); err != nil || rejected == 0 {
 		return err
 	}
-	return &cli.ExitError{Code: cli.ExitRejected, Err: fmt.Errorf("%d lines were rejected", bad)}
+	return &cli.ExitError{Code: cli.ExitRejected, Err: fmt.Errorf("%d lines were rejected", rejected)}
 }

@@ -16,11 +16,12 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-type help = map[string]string
+// flagHelp maps request fields to the help text of their flags; see cli.Verb.
+type flagHelp = map[string]string
 
 const service = "holdfast.suggest.v1.Suggest/"
 
-// New returns the command suggest.
+// New returns the "suggest" command.
 func New(c *cli.CLI) *cobra.Command {
 	index := []string{"index"}
 	settings := []string{"index", "language", "public", "min_users", "max_stale", "quota_bytes"}
@@ -28,7 +29,7 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.Verb{
 			Use: "create INDEX", Short: "Create an index, or replace its settings", Method: service + "PutIndex", Args: index, Columns: settings,
 			Example: "  holdfast suggest create shop/de-AT --language de-AT --public\n  holdfast suggest create shop --profile name=usual --profile name=calm,trending=0",
-			Flags: help{
+			Flags: flagHelp{
 				"language": "a tag such as de or de-AT (default en)", "public": "let anyone get suggestions, from pages of any origin",
 				"min_users":            "how many users must search for a new phrase before others see it (default 20)",
 				"max_stale in seconds": "how long a node serves from a cached copy that it cannot revalidate (default 10s)",
@@ -40,13 +41,13 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.Verb{Use: "get INDEX", Short: "Show the settings of an index", Example: "  holdfast suggest get shop -o yaml", Method: service + "GetIndex", Args: index, Columns: settings},
 		cli.Verb{
 			Use: "list", Short: "List indexes", Example: "  holdfast suggest list", Method: service + "ListIndexes", Columns: settings,
-			Flags: help{"page_size": "indexes per page (default 100)", "page_token": "continue an earlier list"},
+			Flags: flagHelp{"page_size": "indexes per page (default 100)", "page_token": "continue an earlier list"},
 		},
 		cli.Verb{Use: "delete INDEX", Short: "Delete an index with its phrases, rules and users", Example: "  holdfast suggest delete shop", Method: service + "DeleteIndex", Args: index},
 		cli.Verb{
 			Use: "try INDEX TEXT", Short: "Show the suggestions for a text", Method: service + "Complete", Args: []string{"index", "q"}, Table: suggestionsTable,
 			Example: "  holdfast suggest try shop macbok --explain\n  holdfast suggest try shop nite --input voice --alt night",
-			Flags: help{
+			Flags: flagHelp{
 				"explain": "explain the ranking of each phrase", "user": "rank for this user", "limit": "the number of suggestions (default 10)",
 				"input": "text or voice (default text)", "alt": "an alternative transcription of voice input; repeatable",
 			},
@@ -58,7 +59,7 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.Verb{
 			Use: "stats INDEX", Short: "Show searches, clicks and conversions, and compare the profiles", Method: service + "GetStats", Args: index, Table: statsTable,
 			Example: "  holdfast suggest stats shop --days 7\n  holdfast suggest stats shop --text MacBook",
-			Flags:   help{"text": "show the totals of one phrase", "days": "up to 90 (default 30)"},
+			Flags:   flagHelp{"text": "show the totals of one phrase", "days": "up to 90 (default 30)"},
 		},
 	)
 
@@ -88,7 +89,7 @@ func statsTable(r proto.Message) *cli.Table {
 	t := &cli.Table{Header: []string{"what", "count", ""}}
 	add := func(what string, count float64, note string) { t.Add(what, fmt.Sprintf("%.0f", count), note) }
 
-	if len(s.Profiles) > 0 { // it is for an index
+	if len(s.Profiles) > 0 { // only index-wide statistics have profiles
 		add("phrases", s.Phrases, cli.BytesText(s.MemoryBytes)+" on each node")
 		add("stored bytes", s.UsedBytes, "")
 	}
@@ -154,7 +155,7 @@ func newRule(c *cli.CLI) *cobra.Command {
 			Example: "  holdfast suggest rule put shop rude ban --word damn --word heck\n  holdfast suggest rule put shop launch pin --prefix mac --text MacBook --until 7d\n" +
 				"  holdfast suggest rule put shop old boost --text Walkman --factor 0.01",
 			Table: func(r proto.Message) *cli.Table { return rulesTable(r.(*pb.SuggestRule)) },
-			Flags: help{
+			Flags: flagHelp{
 				"words as word": "for ban: a word; repeatable", "prefix": "for pin: the query", "text": "for pin and boost: the phrase",
 				"factor": "for boost: multiplies the score; below 1 it demotes", "from": "when it begins: a time, or a duration from now", "until": "when it ends",
 			},
@@ -176,12 +177,12 @@ func newUser(c *cli.CLI) *cobra.Command {
 		},
 		cli.Verb{
 			Use: "put INDEX USER", Short: "Replace the categories that a user prefers", Example: "  holdfast suggest user put shop ann --category books",
-			Method: service + "PutUser", Args: args, Columns: []string{"user", "categories"}, Flags: help{"categories as category": "a category; repeatable"},
+			Method: service + "PutUser", Args: args, Columns: []string{"user", "categories"}, Flags: flagHelp{"categories as category": "a category; repeatable"},
 		},
 		cli.Verb{Use: "delete INDEX USER", Short: "Delete a user's categories and searches", Example: "  holdfast suggest user delete shop ann", Method: service + "DeleteUser", Args: args},
 		cli.Verb{
 			Use: "ticket INDEX USER", Short: "Let a browser act as one user", Example: "  holdfast suggest user ticket shop ann --ttl 30m",
-			Method: service + "CreateTicket", Args: args, Columns: []string{"ticket", "expires_at"}, Flags: help{"ttl in seconds": "how long it lasts, up to 24h (default 1h)"},
+			Method: service + "CreateTicket", Args: args, Columns: []string{"ticket", "expires_at"}, Flags: flagHelp{"ttl in seconds": "how long it lasts, up to 24h (default 1h)"},
 		},
 	)
 }
