@@ -56,7 +56,7 @@ run() {
 
 # With job control, each background job has its own process group, so an interrupt kills its processes and no others.
 set -m
-trap 'for lane in $(jobs -p); do kill -- "-$lane"; done; exit 130' INT TERM
+trap 'for pid in $(jobs -p); do kill -- "-$pid"; done; exit 130' INT TERM
 run 19 "${virtual[@]}" &
 run 0 "${real[@]}" &
 wait

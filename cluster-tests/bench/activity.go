@@ -174,7 +174,7 @@ func (b *activityBench) compareCollecting(ctx context.Context) (float64, error) 
 
 	own := medianOf(results[0], perSecond)
 	peer := medianOf(results[1], perSecond)
-	b.note("With %d callers and batches of %d events of %d bytes, Holdfast takes %.0f events a second, and PostgreSQL %.0f: %.2f×.",
+	b.note("With %d clients and batches of %d events (%d bytes each), Holdfast ingests %.0f events/s and PostgreSQL %.0f events/s (%.2f×).",
 		eventCallers, eventsPerBatch, len(appendBatch(nil))/eventsPerBatch, own*eventsPerBatch, peer*eventsPerBatch, own/peer)
 	return own, nil
 }
@@ -203,7 +203,7 @@ func (b *activityBench) atHalf(ctx context.Context, peak float64) error {
 		return short(time.Duration(medianOf(rounds, value)))
 	}
 
-	b.note("At half of that, a batch takes p50 %s and p99 %s. Beside it, 1,000 checks a second take p50 %s and p99 %s.",
+	b.note("At half of peak load, batch latency is p50 %s, p99 %s. Concurrent rate-limit checks (1,000/s) have p50 %s and p99 %s.",
 		of(batches, p50), of(batches, p99), of(checks, p50), of(checks, p99))
 	return nil
 }
@@ -241,7 +241,7 @@ func (b *activityBench) compareQuestions(ctx context.Context) error {
 		size += f.Bytes
 	}
 
-	b.note("%d events are sealed in %d files, with %.1f bytes for each.", events, len(export.Files)-1, float64(size)/float64(events))
+	b.note("%d events are flushed to %d Parquet files, at %.1f bytes per event.", events, len(export.Files)-1, float64(size)/float64(events))
 	steps := []*activity.Step{{Event: "Product Viewed"}, {Event: "Product Added"}, {Event: "Order Completed"}}
 	return errors.Join(
 		b.compareQuestion(ctx, dir, &activity.Query{Kind: activity.Trend}, trendSQL),
@@ -275,7 +275,7 @@ func (b *activityBench) compareQuestion(ctx context.Context, dir string, q *acti
 
 	own := median(seconds[0])
 	peer := median(seconds[1])
-	b.note("A %s over all of them takes %.2f s, and %.2f s in DuckDB, with the same answer: %.2f× its time.", q.Kind, own, peer, own/peer)
+	b.note("A %s query over all events takes %.2f s, and %.2f s in DuckDB with the same result (%.2f× DuckDB's time).", q.Kind, own, peer, own/peer)
 	return nil
 }
 

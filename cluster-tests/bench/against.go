@@ -43,7 +43,7 @@ func (s *settings) measureAgainst(ctx context.Context) error {
 	}
 
 	var table strings.Builder
-	fmt.Fprintf(&table, "| holdfast bench | other, ops/s | this, ops/s | this compared | single rounds | other, p99 | this, p99 |\n|%s\n", strings.Repeat(" --- |", 7))
+	fmt.Fprintf(&table, "| holdfast bench | other, ops/s | this, ops/s | this vs. other | single rounds | other, p99 | this, p99 |\n|%s\n", strings.Repeat(" --- |", 7))
 
 	for _, work := range compared {
 		row, err := s.compareBuilds(ctx, clusters, work)
@@ -62,7 +62,7 @@ func (s *settings) compareBuilds(ctx context.Context, clusters [2]*holdfastPeer,
 	args := append([]string{"bench", "--warmup", s.warmup.String(), "--duration", s.duration.String()}, strings.Fields(work)...)
 	workload := strings.Fields(work)[0]
 	if help, err := clusters[0].output(ctx, "bench", "--help"); err != nil || !strings.Contains(help, workload) {
-		return "the other program lacks it | | | | |", err
+		return "not supported by the other binary | | | | |", err
 	}
 
 	var results [2][]load.Result

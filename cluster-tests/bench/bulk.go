@@ -38,10 +38,10 @@ func (s *settings) measureBulk(ctx context.Context) error {
 		name   string
 		rate   float64
 		rounds []load.Result // of the checks, except that PerSecond is the MiB/s of the tasks
-	}{{name: "alone"}, {name: "beside 2 MiB/s", rate: 2}, {name: "beside as much as is accepted", rate: unlimited}}
+	}{{name: "alone"}, {name: "with 2 MiB/s of tasks", rate: 2}, {name: "with maximum bulk load", rate: unlimited}}
 
 	var table strings.Builder
-	fmt.Fprintf(&table, "| 1,000 checks a second | tasks, MiB/s | p50 | p99 |\n|%s\n", strings.Repeat(" --- |", 4))
+	fmt.Fprintf(&table, "| 1,000 checks/s | tasks, MiB/s | p50 | p99 |\n|%s\n", strings.Repeat(" --- |", 4))
 
 	for _, c := range cases {
 		for round := range s.rounds {
@@ -62,7 +62,7 @@ func (s *settings) measureBulk(ctx context.Context) error {
 		return err
 	}
 
-	text := fmt.Sprintf("%s\nWithout checks, a node writes %.1f bytes to its disk for a byte of payload.\n\n%s; %d rounds of %v each, medians; %d shards.\n",
+	text := fmt.Sprintf("%s\nWithout checks, a node writes %.1f bytes to disk per payload byte.\n\n%s; %d rounds of %v each, medians; %d shards.\n",
 		&table, written, s.origin, s.rounds, s.duration, s.shards)
 	fmt.Print("\n", text)
 	if s.out == "" {

@@ -53,7 +53,7 @@ func (s *settings) measureCounters(ctx context.Context) error {
 	}
 
 	var table strings.Builder
-	fmt.Fprintf(&table, "| %d callers, a million keys, median of %d rounds | calls per second | p99 | counters in comparison |\n| --- | ---: | ---: | ---: |\n", manyCallers, s.rounds)
+	fmt.Fprintf(&table, "| %d clients, a million keys, median of %d rounds | ops/s | p99 | increments relative to this row |\n| --- | ---: | ---: | ---: |\n", manyCallers, s.rounds)
 
 	for _, subject := range subjects {
 		rate := medianOf(subject.rounds, perSecond)

@@ -70,12 +70,12 @@ func (s *settings) measureFiles(ctx context.Context) (err error) {
 		defer peer.stop()
 	}
 	b.tusd, b.copies = newUploader("/", addrs[0]).upload, newUploader("/", addrs[1]).post
-	err = awaitSuccess(ctx, "start the peers", func() error { return errors.Join(b.tusd(ctx, 0, b.data), b.copies(ctx, 0, nil)) })
+	err = awaitSuccess(ctx, "start the baselines", func() error { return errors.Join(b.tusd(ctx, 0, b.data), b.copies(ctx, 0, nil)) })
 	if err != nil {
 		return err
 	}
 
-	fmt.Fprintf(&b.table, "| work, %d callers | Holdfast | peer | its rate | Holdfast compared |\n|%s\n", uploadCallers, strings.Repeat(" --- |", 5))
+	fmt.Fprintf(&b.table, "| workload, %d clients | Holdfast | baseline | baseline throughput | Holdfast vs. baseline |\n|%s\n", uploadCallers, strings.Repeat(" --- |", 5))
 	// Each measurement has a new cluster, so that none pays for the compactions of another.
 	for _, m := range []struct {
 		measure func(context.Context, *holdfastPeer, *uploader) error
@@ -195,7 +195,7 @@ func (b *filesBench) checksBesideUploads(ctx context.Context, h *holdfastPeer, u
 		return err
 	}
 
-	b.note("Beside uploads %s at full speed, for %v, 1,000 checks a second take p50 %s and p99 %s.", store, b.duration, short(r.P50), short(r.P99))
+	b.note("During uploads %s at full speed for %v, rate-limit checks (1,000/s) have p50 %s and p99 %s.", store, b.duration, short(r.P50), short(r.P99))
 	return r.SampleError
 }
 
@@ -214,7 +214,7 @@ func (b *filesBench) small(ctx context.Context, _ *holdfastPeer, u *uploader) er
 	}
 
 	slices.Sort(times)
-	b.note("Resuming on another node, from HEAD to the answer for the next 4 KiB, takes p50 %s and p99 %s in %d tries.",
+	b.note("Resuming an upload on another node (HEAD, then the next 4 KiB) takes p50 %s and p99 %s over %d attempts.",
 		short(times[len(times)/2]), short(times[len(times)*99/100]), len(times))
 	return nil
 }
@@ -282,7 +282,7 @@ func (b *filesBench) slow(ctx context.Context, h *holdfastPeer, u *uploader) err
 		fmt.Println("holdfast  a slow upload has failed:", errs[0])
 	}
 
-	b.note("Of 10,000 uploads at once, each with 1 KiB every %v for %v, %d fail. A node with %d of them has at most %d MB resident.",
+	b.note("Of 10,000 concurrent uploads, each sending 1 KiB every %v for %v, %d fail. A node serving %d of them peaks at %d MB RSS.",
 		pause, pieces*pause, len(errs), uploads/nodes, peakKiB<<10/1e6)
 	return ctx.Err()
 }

@@ -114,7 +114,7 @@ func (s *settings) compareEvaluations(ctx context.Context, h *holdfastPeer) (str
 	}
 
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
-	table := "| evaluation, one core | Holdfast | allocations | flagd | allocations | Holdfast compared |\n|" + strings.Repeat(" --- |", 6) + "\n"
+	table := "| evaluation, one core | Holdfast | allocations | flagd | allocations | Holdfast vs. baseline |\n|" + strings.Repeat(" --- |", 6) + "\n"
 	for i, kind := range flagKinds {
 		key := flagKey(i)
 		own := func(who flags.Context) string { return sdk.BoolDetails(ctx, key, false, who).Variant }
@@ -210,7 +210,7 @@ func (s *settings) measureChanges(ctx context.Context, h *holdfastPeer) (string,
 
 	slices.Sort(delays)
 	n := len(delays)
-	return fmt.Sprintf("From the call of a write until the last of %d SDKs has it: p50 %s, p99 %s, max %s (%d changes).\n",
+	return fmt.Sprintf("Propagation latency, from the start of a write until all %d SDKs have the change: p50 %s, p99 %s, max %s (%d changes).\n",
 		s.sdks, short(delays[n/2]), short(delays[n*99/100]), short(delays[n-1]), n), nil
 }
 

@@ -52,7 +52,7 @@ func (s *settings) measureLinks(ctx context.Context) error {
 	defer h.close()
 
 	var b strings.Builder
-	fmt.Fprintf(&b, "| work, %d callers | system | ops/s | p50 | p99 | errors | Holdfast compared |\n|%s\n", manyCallers, strings.Repeat(" --- |", 7))
+	fmt.Fprintf(&b, "| workload, %d clients | system | ops/s | p50 | p99 | errors | Holdfast vs. baseline |\n|%s\n", manyCallers, strings.Repeat(" --- |", 7))
 	codes, err := s.compareCreating(ctx, h, &b)
 	if err != nil {
 		return err
@@ -62,7 +62,7 @@ func (s *settings) measureLinks(ctx context.Context) error {
 		return err
 	}
 
-	fmt.Fprintf(&b, "\nOne of %d links takes %.0f bytes on disk after compaction, with its owner, its index entries and a URL of %d bytes.\n",
+	fmt.Fprintf(&b, "\nWith %d links, each uses %.0f bytes on disk after compaction, including its owner, its index entries and a URL of %d bytes.\n",
 		stored, size, len(longURL(stored)))
 	fmt.Fprintf(&b, "\n%s; %d rounds of %v each, medians; Holdfast with %d shards.\n",
 		s.origin, s.rounds, s.duration, s.shards)

@@ -59,17 +59,17 @@ func run(ctx context.Context, args []string) error {
 	flags.IntVar(&s.backlog, "backlog", 1_000_000, "with -work queues: number of tasks in the long queue; with -work console: in all queues")
 	flags.IntVar(&s.burst, "burst", 100_000, "with -work queues: number of tasks that are due at once")
 	flags.StringVar(&s.workload, "workload", "limit-check", "with -work shards or splits: workload of holdfast bench")
-	flags.IntVar(&s.clients, "clients", manyCallers, "with -work shards or splits: callers of holdfast bench")
+	flags.IntVar(&s.clients, "clients", manyCallers, "with -work shards or splits: number of clients of holdfast bench")
 	flags.IntVar(&s.nodes, "nodes", 9, "with -work console: number of nodes")
 	flags.IntVar(&s.queues, "queues", 1000, "with -work console: number of queues")
 	flags.IntVar(&s.sessions, "sessions", manyKeys, "with -work console: number of sessions")
 	flags.IntVar(&s.views, "views", 200, "with -work console: requests for each page")
-	flags.IntVar(&s.events, "events", 10_000_000, "with -work activity: number of events for the questions")
+	flags.IntVar(&s.events, "events", 10_000_000, "with -work activity: number of events to query")
 	flags.StringVar(&s.other, "other", "", "with -work against: the holdfast `program` to compare this build with")
 
 	natsFile := flags.String("serve-nats", "", "internal: run a NATS server with the configuration in `FILE`")
-	bare := flags.String("serve-302", "", "internal: answer all HTTP requests to `ADDR` with a redirect")
-	constant := flags.String("serve-constant", "", "internal: answer all HTTP requests to `ADDR` with the same suggestions")
+	bare := flags.String("serve-302", "", "internal: respond to all HTTP requests to `ADDR` with a redirect")
+	constant := flags.String("serve-constant", "", "internal: respond to all HTTP requests to `ADDR` with the same suggestions")
 	tusd := flags.String("serve-tusd", "", "internal: run tusd at `ADDR`, on the bucket at AWS_ENDPOINT_URL")
 	copies := flags.String("serve-copies", "", "internal: write each body that is sent to `ADDR` to three files in -dir")
 	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues, sqs, counters, notifications, files, activity, metrics, suggest, tls, console, shards, splits, bulk or against")
@@ -149,7 +149,7 @@ func run(ctx context.Context, args []string) error {
 		return s.measureSplits(ctx)
 	}
 
-	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags, queues, sqs, counters, notifications, files, activity, metrics, suggest, tls, console, shards, splits, bulk or against", *work)
+	return fmt.Errorf("unknown workload %q: use limits, sessions, links, flags, queues, sqs, counters, notifications, files, activity, metrics, suggest, tls, console, shards, splits, bulk or against", *work)
 }
 
 // manyKeys is the number of clients or sessions in the measurements.
@@ -234,9 +234,9 @@ func (s *settings) measure(ctx context.Context) error {
 
 		for _, sys := range systems {
 			sys.many = append(sys.many, many.Run(ctx, sys.check))
-			fmt.Printf("round %d  %-8s  check, 256 callers  %s\n", round+1, sys.name, describe(sys.many[round]))
+			fmt.Printf("round %d  %-8s  check, 256 clients  %s\n", round+1, sys.name, describe(sys.many[round]))
 			sys.one = append(sys.one, one.Run(ctx, sys.single))
-			fmt.Printf("round %d  %-8s  one caller          %s\n", round+1, sys.name, describe(sys.one[round]))
+			fmt.Printf("round %d  %-8s  one client          %s\n", round+1, sys.name, describe(sys.one[round]))
 			if ctx.Err() != nil {
 				return ctx.Err()
 			}

@@ -91,7 +91,7 @@ func (b *metricsBench) compareIngest(ctx context.Context, stores ...*sampleStore
 	own := medianOf(results[0], perSecond)
 	prometheus := medianOf(results[1], perSecond)
 	victoria := medianOf(results[2], perSecond)
-	b.note("With %d callers and requests of %d samples, Holdfast takes %.0f samples a second. Three Prometheus receivers take %.0f (%.2f×), and one VictoriaMetrics %.0f (%.2f×).",
+	b.note("With %d clients and %d samples per request, Holdfast ingests %.0f samples/s. Three Prometheus receivers ingest %.0f (%.2f×), and one VictoriaMetrics %.0f (%.2f×).",
 		sampleCallers, samplesPerRequest, own*samplesPerRequest, prometheus*samplesPerRequest, own/prometheus, victoria*samplesPerRequest, own/victoria)
 	return own, nil
 }
@@ -120,7 +120,7 @@ func (b *metricsBench) atHalf(ctx context.Context, peak float64) error {
 		return short(time.Duration(medianOf(rounds, value)))
 	}
 
-	b.note("At half of that, a request takes p50 %s and p99 %s. Beside it, 1,000 checks a second take p50 %s and p99 %s.",
+	b.note("At half of peak load, request latency is p50 %s, p99 %s. Concurrent rate-limit checks (1,000/s) have p50 %s and p99 %s.",
 		of(writes, p50), of(writes, p99), of(checks, p50), of(checks, p99))
 	return nil
 }
@@ -164,7 +164,7 @@ func (b *metricsBench) compareQuery(ctx context.Context, prometheus *sampleStore
 		}
 
 		if got := answer.Data.Result; len(got) != hosts || len(got[0].Values) != 241 {
-			return fmt.Errorf("%s has the wrong answer %.300s", s.name, text)
+			return fmt.Errorf("%s returned the wrong result %.300s", s.name, text)
 		}
 	}
 
@@ -184,7 +184,7 @@ func (b *metricsBench) compareQuery(ctx context.Context, prometheus *sampleStore
 
 	own := medianOf(results[0], p50)
 	peer := medianOf(results[1], p50)
-	b.note("`%s` over 1,000 series and an hour takes p50 %s and p99 %s. Prometheus has p50 %s: %.2f× its time.",
+	b.note("`%s` over 1,000 series and one hour takes p50 %s and p99 %s. Prometheus takes p50 %s, so Holdfast needs %.2f× as long.",
 		expr, short(time.Duration(own)), short(time.Duration(medianOf(results[0], p99))), short(time.Duration(peer)), own/peer)
 	return nil
 }
@@ -257,6 +257,6 @@ func (b *metricsBench) measureSize(ctx context.Context) error {
 		size += folded.RawBytes
 	}
 
-	b.note("%d samples of node_exporter, in %d metrics, have %.2f bytes each once they are folded.", samples, len(list.Metrics), float64(size)/float64(samples))
+	b.note("%d node_exporter samples in %d metrics use %.2f bytes per sample after compaction.", samples, len(list.Metrics), float64(size)/float64(samples))
 	return nil
 }

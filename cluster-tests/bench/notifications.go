@@ -121,11 +121,11 @@ func (s *settings) measureNotifications(ctx context.Context) error {
 	}
 
 	var b strings.Builder
-	fmt.Fprintf(&b, "| work, %d callers | system | ops/s | p50 | p99 | errors | Holdfast compared |\n|%s\n", manyCallers, strings.Repeat(" --- |", 7))
+	fmt.Fprintf(&b, "| workload, %d clients | system | ops/s | p50 | p99 | errors | Holdfast vs. baseline |\n|%s\n", manyCallers, strings.Repeat(" --- |", 7))
 	var tasks lifecycles
 	queue := h.queue("tasks")
 	err = withWorkers(ctx, tasks.handle, func(ctx context.Context) error {
-		return s.compare(ctx, &b, trial{"lifecycle of a task", "queue", 1, tasks.work(queue)}, trial{"from the call to the webhook", "holdfast", manyKeys, n.work(3)})
+		return s.compare(ctx, &b, trial{"task lifecycle", "queue", 1, tasks.work(queue)}, trial{"send to webhook delivery", "holdfast", manyKeys, n.work(3)})
 	}, queue)
 	if err == nil {
 		err = n.awaitOutcomes(ctx, "hook")
@@ -183,7 +183,7 @@ func (s *settings) measureBesideBulk(ctx context.Context, h *holdfastPeer, n *no
 		return "", errors.New("the bulk send ended before the measurement did: use a shorter -duration")
 	}
 
-	return fmt.Sprintf("In the first %v of a send to a million users, %.0f webhooks arrive a second. Beside them, 1,000 checks a second take p50 %s and p99 %s, and "+
-		"20 notifications of priority 5 a second take p50 %s and p99 %s from the call to the webhook.",
+	return fmt.Sprintf("In the first %v of a send to a million users, %.0f webhooks/s arrive. Concurrent rate-limit checks (1,000/s) have p50 %s and p99 %s, and "+
+		"priority 5 notifications (20/s) have an end-to-end latency of p50 %s and p99 %s.",
 		length, float64(sent)/time.Since(begin).Seconds(), short(checks.P50), short(checks.P99), short(critical.P50), short(critical.P99)), nil
 }

@@ -157,10 +157,10 @@ func (s *settings) measureMail(ctx context.Context, _ *holdfastPeer, n *notifier
 		}
 
 		own = append(own, rate)
-		fmt.Printf("round %d  mails a second: postfix %.0f, holdfast %.0f\n", round+1, peer[round], rate)
+		fmt.Printf("round %d  emails/s: postfix %.0f, holdfast %.0f\n", round+1, peer[round], rate)
 	}
 
-	return fmt.Sprintf("%d mails of %d bytes reach `smtp-sink` at %.0f a second, with a call for each. From `smtp-source` through one Postfix they do at %.0f: %.2f×.",
+	return fmt.Sprintf("Holdfast delivers %d emails (%d bytes, one API call each) to `smtp-sink` at %.0f emails/s. One Postfix, fed by `smtp-source`, delivers %.0f emails/s (%.2f×).",
 		mails, mailBytes, median(own), median(peer), median(own)/median(peer)), nil
 }
 

@@ -137,7 +137,7 @@ func (s *sampleStore) call(ctx context.Context, method, target string, body []by
 
 	text, err := io.ReadAll(r.Body)
 	if err != nil || r.StatusCode >= http.StatusMultipleChoices {
-		return nil, errors.Join(err, fmt.Errorf("%s answers %s: %.300s", s.name, r.Status, text))
+		return nil, errors.Join(err, fmt.Errorf("%s returned %s: %.300s", s.name, r.Status, text))
 	}
 	return text, nil
 }

@@ -145,7 +145,7 @@ func (s *settings) measureQueues(ctx context.Context) error {
 	defer h.close()
 
 	var b strings.Builder
-	fmt.Fprintf(&b, "| work, %d callers | system | ops/s | p50 | p99 | errors | Holdfast compared |\n|%s\n", manyCallers, strings.Repeat(" --- |", 7))
+	fmt.Fprintf(&b, "| workload, %d clients | system | ops/s | p50 | p99 | errors | Holdfast vs. baseline |\n|%s\n", manyCallers, strings.Repeat(" --- |", 7))
 	if err := s.compareQueues(ctx, h, &b); err != nil {
 		return err
 	}
@@ -276,7 +276,7 @@ func (s *settings) measureDispatch(ctx context.Context, h *holdfastPeer) (string
 	}
 
 	n := len(late)
-	return fmt.Sprintf("From the due time of a task until a waiting worker has it: min %s, p50 %s, p99 %s, max %s (%d tasks, %d a second).",
+	return fmt.Sprintf("Dispatch latency, from a task's due time until a waiting worker receives it: min %s, p50 %s, p99 %s, max %s (%d tasks at %d/s).",
 		short(late[0]), short(late[n/2]), short(late[n*99/100]), short(late[n-1]), n, duePerSecond), nil
 }
 

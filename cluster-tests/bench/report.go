@@ -33,7 +33,7 @@ func (t *report) alone(ctx context.Context, h *holdfastPeer) error {
 	for round := range s.rounds {
 		many := load.Load{Callers: 256, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration / 2}
 		peak := many.Run(ctx, h.check)
-		fmt.Printf("alone %d  holdfast  check, 256 callers  %s\n", round+1, describe(peak))
+		fmt.Printf("alone %d  holdfast  check, 256 clients  %s\n", round+1, describe(peak))
 
 		// With many callers, a slow check does not delay later ones, so the rate stays constant.
 		half := load.Load{Callers: 512, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration, PerSecond: peak.PerSecond / 2}
@@ -97,7 +97,7 @@ func (t *report) find(name string) *system {
 func (t *report) markdown() string {
 	var b strings.Builder
 	row := func(cells ...string) { fmt.Fprintf(&b, "| %s |\n", strings.Join(cells, " | ")) }
-	row("work", "system", "ops/s", "p50", "p99", "Holdfast compared")
+	row("workload", "system", "ops/s", "p50", "p99", "Holdfast vs. baseline")
 	row("---", "---", "---", "---", "---", "---")
 
 	hf := t.find("holdfast")
@@ -106,32 +106,32 @@ func (t *report) markdown() string {
 		if hf != nil && s != hf {
 			ratio = fmt.Sprintf("%.1f×", medianOf(hf.many, perSecond)/medianOf(s.many, perSecond))
 		}
-		row("check, 256 callers, a million keys", s.name, fmt.Sprintf("%.0f", medianOf(s.many, perSecond)), short(time.Duration(medianOf(s.many, p50))), short(time.Duration(medianOf(s.many, p99))), ratio)
+		row("check, 256 clients, a million keys", s.name, fmt.Sprintf("%.0f", medianOf(s.many, perSecond)), short(time.Duration(medianOf(s.many, p50))), short(time.Duration(medianOf(s.many, p99))), ratio)
 	}
 
 	for _, s := range t.systems {
-		what := "check, one caller"
+		what := "check, one client"
 		if s.name == "etcd" {
-			what = "put, one caller"
+			what = "put, one client"
 		}
 
 		ratio := ""
 		if hf != nil && s != hf {
-			ratio = fmt.Sprintf("%.2f of its p50", medianOf(hf.one, p50)/medianOf(s.one, p50))
+			ratio = fmt.Sprintf("%.2f× baseline p50", medianOf(hf.one, p50)/medianOf(s.one, p50))
 		}
 		row(what, s.name, fmt.Sprintf("%.0f", medianOf(s.one, perSecond)), short(time.Duration(medianOf(s.one, p50))), short(time.Duration(medianOf(s.one, p99))), ratio)
 	}
 
 	if hf != nil {
 		few := medianOf(t.fewKeys, perSecond)
-		ratio := fmt.Sprintf("%.2f× with a million", medianOf(hf.many, perSecond)/few)
-		row("check, 256 callers, 10,000 keys", "holdfast", fmt.Sprintf("%.0f", few), short(time.Duration(medianOf(t.fewKeys, p50))), short(time.Duration(medianOf(t.fewKeys, p99))), ratio)
-		row("check at half of the peak, the peers stopped", "holdfast", fmt.Sprintf("%.0f", medianOf(t.half, perSecond)), short(time.Duration(medianOf(t.half, p50))), short(time.Duration(medianOf(t.half, p99))), "")
+		ratio := fmt.Sprintf("%.2f× with a million keys", medianOf(hf.many, perSecond)/few)
+		row("check, 256 clients, 10,000 keys", "holdfast", fmt.Sprintf("%.0f", few), short(time.Duration(medianOf(t.fewKeys, p50))), short(time.Duration(medianOf(t.fewKeys, p99))), ratio)
+		row("check at half of peak load, baselines stopped", "holdfast", fmt.Sprintf("%.0f", medianOf(t.half, perSecond)), short(time.Duration(medianOf(t.half, p50))), short(time.Duration(medianOf(t.half, p99))), "")
 		row("leased check, one process", "holdfast", fmt.Sprintf("%.0f", t.leased.PerSecond), short(t.leased.P50), short(t.leased.P99), "")
 		fmt.Fprintf(&b, "\n| Holdfast alone | |\n| --- | --- |\n")
-		row("a counter on disk, of a million, after compaction", fmt.Sprintf("%.1f bytes", t.bytesPer))
-		row("largest node with a million counters, resident", fmt.Sprintf("%d MB", t.resident/1_000_000))
-		row("three nodes soon after the load, share of one core together", fmt.Sprintf("%.1f %%", 100*t.idle))
+		row("disk space per counter after compaction, with a million counters", fmt.Sprintf("%.1f bytes", t.bytesPer))
+		row("highest RSS of a node, with a million counters", fmt.Sprintf("%d MB", t.resident/1_000_000))
+		row("total CPU use of three idle nodes soon after the load (one core is 100 %)", fmt.Sprintf("%.1f %%", 100*t.idle))
 	}
 
 	fmt.Fprintf(&b, "\n%s; %d rounds of %v each, medians; Holdfast with %d shards; every system is three processes on loopback with every write synced.\n",

@@ -53,9 +53,9 @@ func (s *settings) measureSessions(ctx context.Context) error {
 	for round := range s.rounds {
 		for _, st := range stores {
 			st.valid = append(st.valid, many.Run(ctx, st.validate))
-			fmt.Printf("round %d  %-8s  validate, 256 callers  %s\n", round+1, st.name, describe(st.valid[round]))
+			fmt.Printf("round %d  %-8s  validate, 256 clients  %s\n", round+1, st.name, describe(st.valid[round]))
 			st.made = append(st.made, many.Run(ctx, st.create))
-			fmt.Printf("round %d  %-8s  create, 256 callers    %s\n", round+1, st.name, describe(st.made[round]))
+			fmt.Printf("round %d  %-8s  create, 256 clients    %s\n", round+1, st.name, describe(st.made[round]))
 			if ctx.Err() != nil {
 				return ctx.Err()
 			}
@@ -89,7 +89,7 @@ func (s *settings) measureSessions(ctx context.Context) error {
 func (s *settings) sessionTable(stores []*store, cached load.Result, writes, bytes float64) string {
 	var b strings.Builder
 	row := func(cells ...string) { fmt.Fprintf(&b, "| %s |\n", strings.Join(cells, " | ")) }
-	row("work", "system", "ops/s", "p50", "p99", "Holdfast compared")
+	row("workload", "system", "ops/s", "p50", "p99", "Holdfast vs. baseline")
 	row("---", "---", "---", "---", "---", "---")
 
 	part := func(work map[string]string, of func(*store) []load.Result) {
@@ -104,17 +104,17 @@ func (s *settings) sessionTable(stores []*store, cached load.Result, writes, byt
 	}
 
 	part(map[string]string{
-		"holdfast": "validate, linearizable, 256 callers", "etcd": "linearizable get, 256 callers", "redis": "GET, 256 callers",
+		"holdfast": "validate, linearizable, 256 clients", "etcd": "linearizable get, 256 clients", "redis": "GET, 256 clients",
 	}, func(st *store) []load.Result { return st.valid })
 	part(map[string]string{
-		"holdfast": "create, 256 callers", "etcd": "put, 256 callers", "redis": "SET, 256 callers",
+		"holdfast": "create, 256 clients", "etcd": "put, 256 clients", "redis": "SET, 256 clients",
 	}, func(st *store) []load.Result { return st.made })
 
 	if cached.Ops > 0 {
-		row("validate 10,000 sessions from the SDK's memory, at most a second old, one process", "holdfast", fmt.Sprintf("%.0f", cached.PerSecond), short(cached.P50), short(cached.P99), "")
+		row("validate 10,000 sessions from the SDK's cache, at most 1 s stale, one process", "holdfast", fmt.Sprintf("%.0f", cached.PerSecond), short(cached.P50), short(cached.P99), "")
 		fmt.Fprintf(&b, "\n| Holdfast alone | |\n| --- | --- |\n")
-		row("writes for a hundred validations of 10,000 busy sessions", fmt.Sprintf("%.2f", 100*writes))
-		row("a session on disk, of a million, after compaction", fmt.Sprintf("%.0f bytes", bytes))
+		row("writes per 100 validations of 10,000 active sessions", fmt.Sprintf("%.2f", 100*writes))
+		row("disk space per session after compaction, with a million sessions", fmt.Sprintf("%.0f bytes", bytes))
 	}
 
 	fmt.Fprintf(&b, "\n%s; %d rounds of %v each, medians; Holdfast with %d shards; every system is three processes on loopback with every write synced.\n",

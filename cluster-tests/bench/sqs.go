@@ -85,7 +85,7 @@ func (s *settings) compareLifecycles(ctx context.Context, h *holdfastPeer, table
 
 	own := median(rates[0])
 	foreign := median(rates[1])
-	fmt.Fprintf(table, "| %d callers | lifecycles/s | compared |\n| --- | --- | --- |\n| Go SDK | %.0f | |\n| SQS | %.0f | %.2f× |\n", sqsCallers, own, foreign, foreign/own)
+	fmt.Fprintf(table, "| %d clients | lifecycles/s | compared |\n| --- | --- | --- |\n| Go SDK | %.0f | |\n| SQS | %.0f | %.2f× |\n", sqsCallers, own, foreign, foreign/own)
 	return nil
 }
 

@@ -104,7 +104,7 @@ func (b *suggestBench) compareLookups(ctx context.Context) error {
 	}
 
 	recall := x.Recall(slices.DeleteFunc(slices.Clone(b.queries), func(q phrases.Misspelling) bool { return q.Right == "" }))
-	b.note("On one core, Holdfast makes %.0f lookups a second, and Lucene %.0f: %.2f×. They find %.1f %% and %.1f %% of the corrections. The index has %d MB.",
+	b.note("On one core, Holdfast serves %.0f lookups/s and Lucene %.0f (%.2f×). Their recall on misspellings is %.1f %% and %.1f %%. The index uses %d MB.",
 		median(own), median(peer), median(own)/median(peer), 100*recall, 100*peerRecall, x.Bytes/1e6)
 	return nil
 }
@@ -198,7 +198,7 @@ func (b *suggestBench) compareServers(ctx context.Context) error {
 	own := medianOf(results[0], perSecond)
 	bare := medianOf(results[1], perSecond)
 	trigrams := medianOf(results[2], perSecond)
-	b.note("Over HTTP, three nodes answer %.0f queries a second. A constant answer has %.0f (%.2f×), and PostgreSQL %.0f (%.0f×). At half of that, p99 is %s.",
+	b.note("Over HTTP, three nodes serve %.0f queries/s, a constant-response handler %.0f (%.2f×), and PostgreSQL %.0f (%.0f×). At half of peak load, p99 is %s.",
 		own, bare, own/bare, trigrams, own/trigrams, short(time.Duration(medianOf(results[3], p99))))
 	return b.measureChange(ctx, h)
 }

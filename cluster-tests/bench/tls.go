@@ -57,7 +57,7 @@ func (s *settings) measureTLS(ctx context.Context) error {
 			many := l.Run(ctx, sys.check)
 			l.Callers = 1
 			one := l.Run(ctx, sys.check)
-			fmt.Printf("round %d  %-15s  %d callers  %s\n%26sone caller   %s\n", round+1, sys.name, manyCallers, describe(many), "", describe(one))
+			fmt.Printf("round %d  %-15s  %d clients  %s\n%26sone client   %s\n", round+1, sys.name, manyCallers, describe(many), "", describe(one))
 
 			if ctx.Err() != nil {
 				return ctx.Err()
@@ -70,7 +70,7 @@ func (s *settings) measureTLS(ctx context.Context) error {
 	}
 
 	var b strings.Builder
-	fmt.Fprintf(&b, "| callers | connection | checks/s | p50 | p99 | compared with plain |\n|%s\n", strings.Repeat(" --- |", 6))
+	fmt.Fprintf(&b, "| clients | connection | checks/s | p50 | p99 | compared with plain |\n|%s\n", strings.Repeat(" --- |", 6))
 
 	row := func(callers int, name string, r, plain []load.Result) {
 		fmt.Fprintf(&b, "| %d | %s | %.0f | %s | %s | %.2f× |\n", callers, name, medianOf(r, perSecond),

@@ -21,7 +21,7 @@ func missingForDisks() error {
 
 	for _, program := range []string{"mkfs.ext4", "mount", "umount", "fsfreeze"} {
 		if _, err := exec.LookPath(program); err != nil {
-			return fmt.Errorf("a file system for each node needs the program %s", program)
+			return fmt.Errorf("a file system for each node needs the command %s", program)
 		}
 	}
 

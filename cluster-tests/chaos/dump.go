@@ -174,16 +174,16 @@ func (r *run) checkHistory(res *Result, ops []history.Op, logs []*replicaLog, se
 		res.ByType = replayed.ByType
 
 		if res.Replayed == 0 || res.Lent == 0 {
-			r.recordShortfall("too little was compared with the logs: %d answers and %d decisions from leases", res.Replayed, res.Lent)
+			r.recordShortfall("too little was compared with the logs: %d responses and %d decisions from leases", res.Replayed, res.Lent)
 		}
 
 		for _, name := range r.w.loads.Unchecked(res.ByType) {
-			r.recordShortfall("no answer about %s was compared with the model", name)
+			r.recordShortfall("no response for %s was compared with the model", name)
 		}
 
 		unclear := r.w.loads.Unclear(ops, replayed.UnclearOps)
 		if float64(unclear) > maxUnclearFraction*float64(res.Replayed) {
-			r.violate("the models could not answer %d queries, while %d answers were checked; they should have answered %d of them", res.Unclear, res.Replayed, unclear)
+			r.violate("the models could not evaluate %d queries, while %d responses were checked; they should have evaluated %d of them", res.Unclear, res.Replayed, unclear)
 		}
 	}
 

@@ -229,7 +229,7 @@ func (r *run) transfer() (func() error, error) {
 	begun := r.w.now()
 	_, err = pb.NewClusterClient(r.w.clients[0].Conn()).TransferLeader(ctx, &pb.TransferLeaderRequest{Shard: shard, Node: target.Name})
 	if err != nil { // for example because the target is behind
-		return nil, fmt.Errorf("%w: a transfer was refused: %w", errNotInjected, err)
+		return nil, fmt.Errorf("%w: a transfer was rejected: %w", errNotInjected, err)
 	}
 
 	r.recordHandover(begun, shard)

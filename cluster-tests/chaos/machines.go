@@ -49,7 +49,7 @@ const hotCallers = 128
 // heatShard makes many clients use the same key. The other shards must keep serving their clients.
 func (r *run) heatShard() (func() error, error) {
 	hot := uint32(1 + r.rng.IntN(r.c.opts.Shards))
-	r.describe(fmt.Sprintf("%d callers use one key of shard %d", hotCallers, hot))
+	r.describe(fmt.Sprintf("%d clients use one key of shard %d", hotCallers, hot))
 	ctx, cancel := context.WithCancel(context.Background())
 	begun := r.w.now()
 
@@ -185,7 +185,7 @@ func (r *run) corruptState() (func() error, error) {
 			return fmt.Errorf("%s ended, but did not say that its data is corrupt: %s", n.Name, last)
 		}
 
-		r.note(fmt.Sprintf("%s refuses its data: %.300s", n.Name, last))
+		r.note(fmt.Sprintf("%s rejects its data: %.300s", n.Name, last))
 		return r.rejoinEmpty(n)
 	}, nil
 }

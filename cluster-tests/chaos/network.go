@@ -63,7 +63,7 @@ func missingForNamespaces() error {
 
 	for _, program := range []string{"ip", "iptables"} {
 		if _, err := exec.LookPath(program); err != nil {
-			return fmt.Errorf("they need the program %s: install iproute2 and iptables", program)
+			return fmt.Errorf("they need the command %s: install iproute2 and iptables", program)
 		}
 	}
 

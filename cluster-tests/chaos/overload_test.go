@@ -162,15 +162,15 @@ func page(runs []overload) string {
 		fmt.Fprintf(&b, "| %s | %s |\n", what, fmt.Sprintf(figure, args...))
 	}
 
-	row(fmt.Sprintf("%d times the peak for %v, callers wait %v", overloadFactor, overloadTime, overloadTimeout), "")
+	row(fmt.Sprintf("%d times peak load for %v, client timeout %v", overloadFactor, overloadTime, overloadTimeout), "")
 	row("---", "---")
 	row(fmt.Sprintf("peak before and after: checks with %d frames of %d in flight in each of four shards", peakFrames, frameOps), "%.0f/s; %.0f/s", f.peak, f.after)
 	row("offered", "%.0f/s", f.due)
 	row("sent", "%.0f/s, %.1f times the peak", f.begun, f.begun/f.peak)
 	row(fmt.Sprintf("served in time (goal: %.0f %% of the mean peak)", 100*minGoodputRatio), "%.0f/s, %.0f %%: %s", f.good, 100*f.ofPeak(), verdict(f.ofPeak() >= minGoodputRatio))
-	row("p99 latency of these", "%v", f.p99.Round(time.Millisecond))
-	row("refused by the cluster", "%d", f.rejected)
-	row("failed or answered too late", "%d", f.late)
+	row("p99 latency of requests served in time", "%v", f.p99.Round(time.Millisecond))
+	row("rejected by the cluster", "%d", f.rejected)
+	row("failed or timed out", "%d", f.late)
 	row(fmt.Sprintf("not sent, because %d frames were in flight in a shard", wireSenders), "%d", f.unsent)
 
 	normal := fmt.Sprintf("not within %v: missed", watched)
@@ -178,7 +178,7 @@ func page(runs []overload) string {
 		normal = fmt.Sprintf("%v: %s", f.normal.Round(time.Second), verdict(f.normal <= normalWithin))
 	}
 
-	row(fmt.Sprintf("latency is normal again after (goal: %v)", normalWithin), "%s", normal)
+	row(fmt.Sprintf("time until latency recovers (goal: %v)", normalWithin), "%s", normal)
 	if len(runs) > 1 {
 		b.WriteString("\nThis is the worst run. The runs served")
 		separator := ""
@@ -198,7 +198,7 @@ func page(runs []overload) string {
 func TestOverloadPage(t *testing.T) {
 	f := overload{peak: 1100, after: 900, due: 3300, begun: 1650, good: 700, rejected: 3, late: 4, unsent: 5, normal: -1}
 	for _, want := range []string{
-		"| 1100/s; 900/s |", "| offered | 3300/s |", "| sent | 1650/s, 1.5 times the peak |", "700/s, 70 %: missed", "| refused by the cluster | 3 |", "| failed or answered too late | 4 |",
+		"| 1100/s; 900/s |", "| offered | 3300/s |", "| sent | 1650/s, 1.5 times the peak |", "700/s, 70 %: missed", "| rejected by the cluster | 3 |", "| failed or timed out | 4 |",
 		"in a shard | 5 |", "| not within 20s: missed |",
 	} {
 		if page := page([]overload{f}); !strings.Contains(page, want) {

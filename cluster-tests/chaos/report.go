@@ -172,7 +172,7 @@ func (f figures) page() string {
 	all.line(&b, "**all**", "")
 	b.WriteString("\n" + all.Shares.Table())
 	f.gaps(&b)
-	fmt.Fprintf(&b, "\n%d processes were killed with SIGKILL; in %d cases a leader was among them. Replicas received %d whole states. Measured on %s.\n\nAnswers that were checked:\n\n",
+	fmt.Fprintf(&b, "\n%d processes were killed with SIGKILL; in %d cases a leader was among them. Replicas received %d snapshots. Measured on %s.\n\nWhat was checked:\n\n",
 		all.Kills, all.LeaderKills, all.Received, strings.Join(machines, " and "))
 
 	for _, name := range slices.Sorted(maps.Keys(all.ByType)) {

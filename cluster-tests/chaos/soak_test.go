@@ -59,7 +59,7 @@ func TestSoakIdleNodesStaySmall(t *testing.T) {
 		share += (u.cpuSeconds - before[i].cpuSeconds) / measuring.Seconds()
 		resident = max(resident, u.resident)
 	}
-	publishSoak(t, "idle", fmt.Sprintf("A node is ready %v after its start. The largest has %.1f MB resident, and all three take %.1f %% of a core.\n",
+	publishSoak(t, "idle", fmt.Sprintf("A node is ready %v after it starts. The highest RSS is %.1f MB, and the three nodes together use %.1f %% of a core.\n",
 		ready.Round(time.Millisecond), resident/1e6, 100*share))
 	if ready > maxReady || resident > maxResident || share > maxShare {
 		t.Errorf("want at most %v, %.0f MB and %.0f %%", maxReady, maxResident/1e6, 100*maxShare)
@@ -203,7 +203,7 @@ func checkRaftWAL(t *testing.T, samples [][]usage, page *strings.Builder) {
 		peak = max(peak, u.raftWAL)
 	}
 
-	fmt.Fprintf(page, "\nAll write-ahead files of a Raft log together had at most %.0f MB.\n", peak/1e6)
+	fmt.Fprintf(page, "\nThe write-ahead files of one Raft log peaked at a total of %.0f MB.\n", peak/1e6)
 	if peak == 0 || peak > mostRaftWAL {
 		t.Errorf("the write-ahead files of a Raft log had %.0f bytes, want some, and at most %d", peak, mostRaftWAL)
 	}

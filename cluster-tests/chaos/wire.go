@@ -351,5 +351,5 @@ func (w *wire) runOpenLoop(perSecond float64, length time.Duration) (*loadStats,
 		}
 	}
 
-	return o, errors.New("some frames got no answer within 30 seconds, not even a refusal")
+	return o, errors.New("some frames got no response within 30 seconds, not even a rejection")
 }

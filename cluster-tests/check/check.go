@@ -221,7 +221,7 @@ func (r *replay) observeAndQuery(s *models.Shard, ops []*history.Op) {
 		r.checkTime(op, s.Now)
 		r.Queries++
 		if !s.CanServe(op) {
-			r.add(KindResult, op, "shard %d answered a query at entry %d, when it did not have the slot", s.ID, s.Index)
+			r.add(KindResult, op, "shard %d served a query at entry %d, when it did not have the slot", s.ID, s.Index)
 			continue
 		}
 
@@ -247,7 +247,7 @@ func (r *replay) countChecked(op *history.Op) {
 
 func (r *replay) checkTime(op *history.Op, now fsm.Time) {
 	if got := op.Trace.Time.UnixMilli(); got != int64(now) {
-		r.add(KindTime, op, "the answer has shard time %d, the log has %d", got, now)
+		r.add(KindTime, op, "the response has shard time %d, the log has %d", got, now)
 	}
 }
 
@@ -283,7 +283,7 @@ func (r *replay) checkOp(op *history.Op) {
 		r.Local++
 		local, ok := m.(models.LocalJudge)
 		if op.Outcome == history.Definite && err == nil && !(ok && local.IsLocal(op)) {
-			r.add(KindLost, op, "a shard must have answered it, but the answer does not say which")
+			r.add(KindLost, op, "a shard must have served it, but the response does not say which")
 		}
 		return
 	}
@@ -301,7 +301,7 @@ func (r *replay) checkOp(op *history.Op) {
 		}
 
 		if op.Outcome == history.Definite && (op.Trace.Index < max(s.Born, 1) || op.Trace.Index > s.Index) {
-			r.add(KindLost, op, "a query was answered at entry %d, but the log goes from %d to %d", op.Trace.Index, s.Born, s.Index)
+			r.add(KindLost, op, "a query was served at entry %d, but the log goes from %d to %d", op.Trace.Index, s.Born, s.Index)
 		}
 		return
 	}
@@ -352,13 +352,13 @@ func (r *replay) checkOp(op *history.Op) {
 		}
 	case history.Definite:
 		if !r.shards[op.Shard()].Continues(own) || op.Trace.Index != own.Index {
-			r.add(KindOrder, op, "the answer has entry %d, but the log has the operation at %d of shard %d", op.Trace.Index, own.Index, own.Shard)
+			r.add(KindOrder, op, "the response has entry %d, but the log has the operation at %d of shard %d", op.Trace.Index, own.Index, own.Shard)
 		}
 
 		r.checkTime(op, own.Time)
 		r.countChecked(op)
 		if _, rejected := op.Output.(models.Rejection); !rejected && len(done) == 1 && done[0].Result.Code != fsm.OK {
-			r.add(KindResult, op, "it succeeded, but the model refuses it: %s", done[0].Result.Code)
+			r.add(KindResult, op, "it succeeded, but the model rejects it: %s", done[0].Result.Code)
 			return
 		}
 

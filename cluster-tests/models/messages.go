@@ -76,11 +76,11 @@ func (Messages) Compare(op *history.Op, done []Execution) error {
 	switch out := op.Output.(type) {
 	case Rejection:
 		if want.Code != out.Code {
-			return fmt.Errorf("the answer is %s, the model says %s", out.Code, want.Code)
+			return fmt.Errorf("the response is %s, the model says %s", out.Code, want.Code)
 		}
 	case proto.Message:
 		if want.Code != fsm.OK {
-			return fmt.Errorf("the answer is {%v}, the model refuses it: %s", out, want.Code)
+			return fmt.Errorf("the response is {%v}, the model rejects it: %s", out, want.Code)
 		}
 
 		if !bytes.Equal(encode(out), want.Body) {
@@ -88,10 +88,10 @@ func (Messages) Compare(op *history.Op, done []Execution) error {
 			if err := proto.Unmarshal(want.Body, expected); err != nil {
 				return err
 			}
-			return fmt.Errorf("the answer is {%v}, the model says {%v}", out, expected)
+			return fmt.Errorf("the response is {%v}, the model says {%v}", out, expected)
 		}
 	default:
-		return fmt.Errorf("the answer has type %T", out)
+		return fmt.Errorf("the response has type %T", out)
 	}
 
 	return nil

@@ -56,7 +56,7 @@ var (
 	typed = scenario{"typed", retries.faults, 4096, []uint64{1, 2}, time.Minute}
 	// unanswered: clients of limits and task queues retry many frames that were already executed. The retries scenario has
 	// only a few such frames.
-	unanswered = scenario{"unanswered", []string{"answers lost"}, 4096, []uint64{1, 2}, time.Minute}
+	unanswered = scenario{"unanswered", []string{"responses lost"}, 4096, []uint64{1, 2}, time.Minute}
 	// deposed: leaders are replaced without noticing.
 	deposed = scenario{"deposed", []string{"leader replaced without noticing"}, 4096, []uint64{1, 2, 3, 4, 5, 6}, 0}
 	// divided: leaders are cut off from the others.
@@ -75,7 +75,7 @@ var (
 	// cuts: the power fails right after a write.
 	cuts = scenario{"cuts", []string{"power cut at an entry", "power cut at a vote"}, 4096, []uint64{1, 2}, 0}
 	// halved: shards split, and clients retry frames from before the split.
-	halved = scenario{"halved", []string{"split while answers are lost"}, 4096, []uint64{1, 2}, time.Minute}
+	halved = scenario{"halved", []string{"split while responses are lost"}, 4096, []uint64{1, 2}, time.Minute}
 	// anything: all faults, as in the simulation itself.
 	anything = scenario{"anything", nil, 64, []uint64{1, 2, 3}, 0}
 )

@@ -29,7 +29,7 @@ var faults = []fault{
 	{"lossy network", 5, false, lossyNetwork},
 	{"connections reset", 3, true, resets},
 	{"connections reset on a slow network", 3, false, together(slowNetwork, resets)},
-	{"answers lost", 3, false, responsesLost},
+	{"responses lost", 3, false, responsesLost},
 	{"slow disk", 3, true, slowDisk},
 	{"stalled disk", 3, true, stalledDisk},
 	{"disk errors", 2, true, failingDisk(disk.EIO)},

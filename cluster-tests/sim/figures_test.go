@@ -136,14 +136,14 @@ func (s *totals) page() string {
 	row("faults that had an effect", "%d", s.faultCount())
 	row("of these, power cuts", "%d", cuts)
 	row("messages lost, repeated or delayed", "%d", s.sum.Messages)
-	row("elections; whole states sent to replicas", "%d; %d", s.sum.Terms, s.sum.Installs)
+	row("elections; snapshots sent to replicas", "%d; %d", s.sum.Terms, s.sum.Installs)
 	row("operations that succeeded; failed; have an unknown outcome", "%d; %d; %d", s.ops[history.Definite], s.ops[history.Failed], s.ops[history.Unknown])
-	row("answers compared with the models", "%d; the models could not answer %d of %d queries", s.sum.Checked, s.sum.Unclear, s.sum.Queries)
+	row("responses compared with the models", "%d; the models could not evaluate %d of %d queries", s.sum.Checked, s.sum.Unclear, s.sum.Queries)
 	row("operations checked by porcupine", "%d, on %d keys; %d operations and %d keys were left out", s.sampled.Operations, s.sampled.Keys, s.sampled.Left, s.sampled.Skipped)
-	row("decisions from leases, compared with the leases", "%d", s.sum.Lent)
+	row("local rate-limit decisions compared with their leases", "%d", s.sum.Lent)
 
 	for _, name := range slices.Sorted(maps.Keys(s.sum.ByType)) {
-		row("answers and decisions about "+name, "%d", s.sum.ByType[name])
+		row("responses and decisions checked for "+name, "%d", s.sum.ByType[name])
 	}
 
 	for _, what := range slices.Sorted(maps.Keys(s.sum.Looked)) {
@@ -151,8 +151,8 @@ func (s *totals) page() string {
 	}
 
 	row("shard times compared with the true time", "%d; %d were wrong while a leader warned of its clock", s.sum.Timed, s.sum.Excused)
-	row("changes of the catalog seen by nodes", "%d", s.sum.Watched)
-	row("hashes of states compared", "%d", s.sum.Sums)
+	row("catalog changes seen by nodes", "%d", s.sum.Watched)
+	row("state hashes compared", "%d", s.sum.Sums)
 	row("longest wait while at most one server had a fault", "%v", s.sum.Calm.Round(time.Millisecond))
 	row("recovery after the last fault", "%v at most", s.sum.Healed.Round(time.Millisecond))
 
@@ -190,7 +190,7 @@ func TestThePageHasTheFigures(t *testing.T) {
 
 	text := s.page()
 	for _, want := range []string{
-		"| seeds | 2, from 7 to 8 |", "| 1.5 hours |", "(goal: 100) | 30: missed |", "power cuts | 3 |", "| 0; 0; 4 |", "with the models | 56;", "| sums | 3 |", "| files | 3 | 75.0 % |", "| answers and decisions about sessions | 5 |", "| violations | 1 |", "| of these, lost | 1 |", "| kill | 2 |",
+		"| seeds | 2, from 7 to 8 |", "| 1.5 hours |", "(goal: 100) | 30: missed |", "power cuts | 3 |", "| 0; 0; 4 |", "with the models | 56;", "| sums | 3 |", "| files | 3 | 75.0 % |", "| responses and decisions checked for sessions | 5 |", "| violations | 1 |", "| of these, lost | 1 |", "| kill | 2 |",
 	} {
 		if !strings.Contains(text, want) {
 			t.Errorf("the page lacks %q:\n%s", want, text)

@@ -85,7 +85,7 @@ func (r *Report) String() string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "seed %d: %v of virtual time under faults, %d faults, longest wait %v while at most one server had a fault, recovery in %v, %d operations succeeded, %d failed, %d have an unknown outcome, %d entries, %d elections, %d states sent, %d messages lost, repeated or delayed\n",
 		r.Seed, r.Faulted.Round(time.Second), r.FaultCount(), r.Calm.Round(time.Millisecond), r.Healed.Round(time.Millisecond), r.Ops[history.Definite], r.Ops[history.Failed], r.Ops[history.Unknown], r.Entries, r.Terms, r.Installs, r.Messages)
-	fmt.Fprintf(&b, "  checked: %d answers by the models, which could not answer %d of %d queries, %d decisions from leases, %d shard times, %d of them excused, %d changes seen by nodes, %d hashes of states\n",
+	fmt.Fprintf(&b, "  checked: %d responses by the models, which could not evaluate %d of %d queries, %d decisions from leases, %d shard times, %d of them excused, %d changes seen by nodes, %d hashes of states\n",
 		r.Checked, r.Unclear, r.Queries, r.Lent, r.Timed, r.Excused, r.Watched, r.Sums)
 	fmt.Fprintf(&b, "  %d rows were backed up, restored and compared\n", r.Restored)
 	fmt.Fprintf(&b, "  operations by data type: %v\n", r.Shares)
@@ -178,11 +178,11 @@ func (r *Report) checkCoverage() error {
 	case done < 100 || done*10 < all*9:
 		return fmt.Errorf("only %d of %d operations succeeded", done, all)
 	case r.Unclear*100 > r.Queries:
-		return fmt.Errorf("the models could not answer %d of %d queries", r.Unclear, r.Queries)
+		return fmt.Errorf("the models could not evaluate %d of %d queries", r.Unclear, r.Queries)
 	case len(idle) > 0:
 		return fmt.Errorf("%w: there were no %s", errIdle, strings.Join(idle, ", no "))
 	case len(unchecked) > 0:
-		return fmt.Errorf("no answer about %s was compared with the model", strings.Join(unchecked, ", "))
+		return fmt.Errorf("no response for %s was compared with the model", strings.Join(unchecked, ", "))
 	case r.Checked == 0 || r.Lent == 0 || r.Timed == 0 || r.Watched == 0 || r.Sums == 0:
 		return fmt.Errorf("a check had nothing to examine: %s", r)
 	}

@@ -80,10 +80,10 @@ func (r *scaleRun) column() []scaleCell {
 	}
 
 	nodeSeconds := nodes * r.idle[virtualSeconds]
-	traffic("Idle, per node and second", r.idle, nodeSeconds)
+	traffic("Idle, per node per second", r.idle, nodeSeconds)
 	add("gossip messages", 1, r.idle[gossipMessages]/nodeSeconds)
 	add("gossip, kB", 1, r.idle[gossipBytes]/1000/nodeSeconds)
-	traffic("One change of the catalog, per node", r.change, nodes)
+	traffic("One catalog change, per node", r.change, nodes)
 	traffic("One `cluster status`, per node", r.status, nodes)
 	event("A new cluster forms", r.form)
 	event("A node joins", r.join)

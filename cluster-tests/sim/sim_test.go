@@ -123,7 +123,7 @@ func TestAllDataTypesKeepTheirPromisesInAShortSimulation(t *testing.T) {
 	const seed = 1
 	opts := FromSeed(seed)
 	opts.Types = all.Types()
-	opts.Faults = []string{"kill", "power cut at an entry", "answers lost", "leader replaced without noticing"}
+	opts.Faults = []string{"kill", "power cut at an entry", "responses lost", "leader replaced without noticing"}
 	opts.Duration = 90 * time.Second
 	opts.Pause = 10 * time.Second
 

@@ -24,7 +24,7 @@ func splitFaults() []fault {
 		{"split on a lossy network", 10, false, together(brief(lossyNetwork), split)},
 		{"split during leadership transfers", 10, true, together(brief(transfers), split)},
 		{"split with a stalled disk", 10, true, together(stalledDisk, split)},
-		{"split while answers are lost", 20, false, splitWithLostResponses},
+		{"split while responses are lost", 20, false, splitWithLostResponses},
 		{"splits during a short absence", 15, true, splitWhileDown(0)},
 		{"splits during a long absence", 15, true, splitWhileDown(30 * time.Second)},
 	}

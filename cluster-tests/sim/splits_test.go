@@ -36,7 +36,7 @@ func TestShardsSplitUnderFaults(t *testing.T) {
 	opts.SplitTo = 4
 	opts.Duration = 70 * time.Second
 	opts.Think = time.Second
-	opts.Faults = []string{"split while answers are lost", "split, leader killed at its entry", "splits during a short absence"}
+	opts.Faults = []string{"split while responses are lost", "split, leader killed at its entry", "splits during a short absence"}
 
 	simulate(t, opts, "go test -run "+t.Name()+" ./cluster-tests/sim", sum)
 	if sum.sum.Splits < 2 {

@@ -43,7 +43,7 @@ func chart(rows []row) string {
 		}
 
 		fmt.Fprintf(&b, `<rect x="%d" y="%d" width="%d" height="%d" fill="%s"/>`+"\n", left, y, right-left+1, barHeight, color)
-		label(10, y+12, "start", r.work+", beside "+r.peer)
+		label(10, y+12, "start", r.work+", compared with "+r.peer)
 		label(right+6, y+12, "start", fmt.Sprintf("%.1f×", r.ratio()))
 	}
 

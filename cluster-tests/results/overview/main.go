@@ -55,22 +55,22 @@ type source struct {
 }
 
 func sources() []source {
-	const checks = "| check, 256 callers, a million keys | "
+	const checks = "| check, 256 clients, a million keys | "
 	return []source{
 		{work: "rate-limit checks", peer: "etcd", link: mainPage + "#rate-limits", pattern: checks + "holdfast | # …" + checks + "etcd | #"},
 		{work: "rate-limit checks", peer: "Redis", link: mainPage + "#rate-limits", pattern: checks + "holdfast | # …" + checks + "redis | #"},
-		{work: "sessions validated", peer: "etcd", link: mainPage + "#sessions", pattern: "linearizable, 256 callers | holdfast | # …| etcd | #"},
-		{work: "sessions validated", peer: "Redis", link: mainPage + "#sessions", pattern: "linearizable, 256 callers | holdfast | # …| redis | #"},
+		{work: "sessions validated", peer: "etcd", link: mainPage + "#sessions", pattern: "linearizable, 256 clients | holdfast | # …| etcd | #"},
+		{work: "sessions validated", peer: "Redis", link: mainPage + "#sessions", pattern: "linearizable, 256 clients | holdfast | # …| redis | #"},
 		{work: "links created", peer: "etcd", link: mainPage + "#short-links", pattern: "| create | holdfast | # …| etcd | #"},
 		{work: "flags evaluated", peer: "flagd", link: mainPage + "#feature-flags", pattern: "| targeting | # ns | …| # ns", isTime: true},
 		{work: "tasks completed", peer: "NATS JetStream", link: mainPage + "#task-queues", pattern: "| lifecycle | holdfast | # …| nats | #"},
-		{work: "additions to counters", peer: "Redis", link: mainPage + "#counters", pattern: "add to a counter | # …INCR | #"},
-		{work: "mails sent", peer: "Postfix", link: "notifications.md", pattern: "`smtp-sink` at # a second…they do at #"},
+		{work: "counter increments", peer: "Redis", link: mainPage + "#counters", pattern: "add to a counter | # …INCR | #"},
+		{work: "emails sent", peer: "Postfix", link: "notifications.md", pattern: "`smtp-sink` at # emails/s…`smtp-source`, delivers #"},
 		{work: "MiB uploaded to a bucket", peer: "tusd", link: "files.md", pattern: "in a bucket | # MiB/s | tusd | #"},
-		{work: "activity events", peer: "PostgreSQL", link: "activity.md", pattern: "takes # events a second, and PostgreSQL #"},
-		{work: "samples of metrics", peer: "three Prometheus", link: "metrics.md", pattern: "takes # samples a second…receivers take #"},
-		{work: "samples of metrics", peer: "one VictoriaMetrics", link: "metrics.md", pattern: "takes # samples a second…VictoriaMetrics #"},
-		{work: "lookups of suggestions", peer: "Lucene", link: "autocomplete.md", pattern: "makes # lookups a second, and Lucene #"},
+		{work: "activity events", peer: "PostgreSQL", link: "activity.md", pattern: "ingests # events/s and PostgreSQL #"},
+		{work: "metric samples", peer: "three Prometheus", link: "metrics.md", pattern: "ingests # samples/s…receivers ingest #"},
+		{work: "metric samples", peer: "one VictoriaMetrics", link: "metrics.md", pattern: "ingests # samples/s…VictoriaMetrics #"},
+		{work: "autocomplete lookups", peer: "Lucene", link: "autocomplete.md", pattern: "serves # lookups/s and Lucene #"},
 	}
 }
 
@@ -112,7 +112,7 @@ func (s source) rate(digits []byte) float64 {
 // table has only the rows of the main page, whose tables all come from one run.
 func table(rows []row) string {
 	var b strings.Builder
-	b.WriteString("| in a second | Holdfast | peer | its rate | Holdfast compared |\n| --- | ---: | --- | ---: | ---: |\n")
+	b.WriteString("| workload | Holdfast, ops/s | baseline | baseline, ops/s | Holdfast vs. baseline |\n| --- | ---: | --- | ---: | ---: |\n")
 
 	for _, r := range rows {
 		if heading, ok := strings.CutPrefix(r.link, mainPage); ok {

@@ -26,7 +26,7 @@ const (
 )
 
 // What the judge counts.
-const lookedEvents, lookedErased = "activity events counted once", "erased people that stayed erased"
+const lookedEvents, lookedErased = "activity events counted once", "erased users that stayed erased"
 
 // Bounds that keep the final result small and the number of files low.
 const maxPeople, maxExports = 1500, 40

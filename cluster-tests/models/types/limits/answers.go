@@ -31,7 +31,7 @@ func (l *model) CheckResponse(op *history.Op) error {
 	}
 
 	if len(rowsOf(op.Output)) == 0 {
-		return errors.New("a limit applies to the request, but the answer has none")
+		return errors.New("a limit applies to the request, but the response has none")
 	}
 	return nil
 }

@@ -26,7 +26,7 @@ func checkCounters(ops []history.Op) (j models.Judged) {
 	}
 
 	slices.SortFunc(j.Violations, func(a, b models.Violation) int { return cmp.Compare(a.Detail, b.Detail) })
-	j.Looked = map[string]int{"counters compared with the requests of their callers": len(byKey)}
+	j.Looked = map[string]int{"counters compared with the requests of their clients": len(byKey)}
 	return j
 }
 
@@ -51,7 +51,7 @@ func checkCounter(key string, ops []history.Op) (violations []models.Violation) 
 
 		d := o.Output.(limits.Decision)
 		if len(d.Limits) != 1 {
-			violations = append(violations, models.Violationf(models.BrokenSum, "%s: asked at %v: the answer has %d limits, want 1", key, o.Call, len(d.Limits)))
+			violations = append(violations, models.Violationf(models.BrokenSum, "%s: asked at %v: the response has %d limits, want 1", key, o.Call, len(d.Limits)))
 			continue
 		}
 
@@ -88,7 +88,7 @@ func checkCounter(key string, ops []history.Op) (violations []models.Violation) 
 
 		least, most := max(before(acknowledged, a.asked), seen), before(begun, a.told)
 		if a.count < least || a.count > most {
-			violations = append(violations, models.Violationf(models.BrokenSum, "%s: asked at %v and answered at %v: got %d, want at least %d and at most %d",
+			violations = append(violations, models.Violationf(models.BrokenSum, "%s: sent at %v and returned at %v: got %d, want at least %d and at most %d",
 				key, a.asked, a.told, a.count, least, most))
 		}
 	}

@@ -38,7 +38,7 @@ func judgePromises(ops []history.Op, rules map[string]limits.Params, at models.S
 				err = a.known().check()
 			}
 			if err != nil {
-				broken = append(broken, models.Violationf(models.BrokenPromise, "%s of %s: by the answers to callers, %v", key[0], key[1], err))
+				broken = append(broken, models.Violationf(models.BrokenPromise, "%s of %s: according to the responses to clients, %v", key[0], key[1], err))
 			}
 		}
 	}

@@ -121,6 +121,6 @@ func judgeEnd(ops []history.Op, listed []*pb.Link, reached map[string]string) (j
 		}
 	}
 
-	j.Looked = map[string]int{"drawn codes that must be unique": drawn, "renames of links that must have one code": renames}
+	j.Looked = map[string]int{"random codes that must be unique": drawn, "renames of links that must have one code": renames}
 	return j
 }

@@ -64,7 +64,7 @@ func (g *ledger) checkExistence(t *task) {
 	case !must && !may && t.final != nil:
 		g.violate(Twice, t, "the task exists although the call had no effect")
 	case !must && t.response != nil:
-		g.Looked["tasks refused for their unique key"]++
+		g.Looked["tasks rejected for a duplicate unique key"]++
 		h, now := g.byID[t.response.DuplicateOf], timeOf(t.origin)
 		if h == nil || h.UniqueKey != t.UniqueKey || now < millis(h.final.CreatedAt) || now > h.keyFree() {
 			g.violate(Lost, t, "rejected at %d although its key was free: {%v}", now, t.response)
@@ -159,7 +159,7 @@ func (g *ledger) checkToken(t *task, l *lease) {
 		outcome, ends := op.Output.(*pb.Outcome)
 		switch valid := timeOf(op) < until; {
 		case rejected(op) && !valid:
-			g.Looked["stale lease tokens that were refused"]++
+			g.Looked["stale lease tokens that were rejected"]++
 		case rejected(op) && t.final.State != "cancelled", succeeded(op) && (timeOf(op) >= latest || superseded(op)) && !outcome.GetRepeated():
 			g.violate(Fencing, t, "%s got {%v} at %d, and the lease ended at %d", op.Input.Describe(), op.Output, timeOf(op), until)
 		}

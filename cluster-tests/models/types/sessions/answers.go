@@ -170,14 +170,14 @@ func (s *model) Compare(op *history.Op, done []models.Execution) error {
 	out, ok := op.Output.(Answer)
 	switch {
 	case !ok:
-		return fmt.Errorf("unexpected answer of type %T", op.Output)
+		return fmt.Errorf("unexpected response of type %T", op.Output)
 	case len(done) == 0:
 		return fmt.Errorf("acknowledged, but no log has a command for it")
 	}
 
 	x := done[len(done)-1]
 	if x.Result.Code != fsm.OK {
-		return fmt.Errorf("it succeeded, but the model refuses it: %s", x.Result.Code)
+		return fmt.Errorf("it succeeded, but the model rejects it: %s", x.Result.Code)
 	}
 
 	want, err := s.expected(in, &x, out)
@@ -185,7 +185,7 @@ func (s *model) Compare(op *history.Op, done []models.Execution) error {
 		return err
 	}
 	if !want.same(out) {
-		return fmt.Errorf("the answer is %+v, the model says %+v", out, want)
+		return fmt.Errorf("the response is %+v, the model says %+v", out, want)
 	}
 	return nil
 }
@@ -309,13 +309,13 @@ func (s *model) given(k sessions.Key, out Answer) error {
 		named, h, err := presented(text)
 		switch {
 		case err != nil:
-			return fmt.Errorf("the answer has an invalid token: %w", err)
+			return fmt.Errorf("the response has an invalid token: %w", err)
 		case named != k || l == nil:
-			return fmt.Errorf("the answer has a token of another session")
+			return fmt.Errorf("the response has a token of another session")
 		}
 
 		if l.access.of[h] == nil && l.refresh.of[h] == nil && l.ended == 0 { // after a lost response, a session that has ended does not accept the new tokens
-			return fmt.Errorf("the answer has a token that the log does not have")
+			return fmt.Errorf("the response has a token that the log does not have")
 		}
 	}
 
@@ -332,7 +332,7 @@ func (s *model) CheckResponse(op *history.Op) error {
 	case in.Kind == KindValidate && out.Valid == (out.Reason != ""):
 		return fmt.Errorf("valid is %v, but the reason is %q", out.Valid, out.Reason)
 	case out.Age > in.Stale:
-		return fmt.Errorf("the answer is %s old, at most %s is allowed", out.Age, in.Stale)
+		return fmt.Errorf("the response is %s old, at most %s is allowed", out.Age, in.Stale)
 	}
 	return nil
 }
@@ -378,7 +378,7 @@ func (s *model) JudgeLocal(shard uint32, ops []*history.Op, _ func(*history.Op) 
 		}
 
 		if l.ended != 0 && l.endedTold < op.Call-in.Stale {
-			violate("session %s is valid for a call at %s that allows answers up to %s old, but it ended at %s (%s)",
+			violate("session %s is valid for a call at %s that allows results up to %s old, but it ended at %s (%s)",
 				in.Session, op.Call, in.Stale, l.endedTold.Round(time.Millisecond), l.ended)
 		}
 	}

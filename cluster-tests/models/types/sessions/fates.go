@@ -256,7 +256,7 @@ func judgeCreated(ops []history.Op, created int) (j models.Judged) {
 	}
 
 	if !b.Allow(uint64(created)) {
-		j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "%d sessions were created, but callers know of %d to %d logins", created, b.Least, b.Most))
+		j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "%d sessions were created, but clients know of %d to %d logins", created, b.Least, b.Most))
 	}
 	return j
 }

@@ -41,7 +41,7 @@ func (f *fates) judgeMany(j *models.Judged, op *history.Op, in Op, out Answer, m
 	for _, id := range out.List {
 		found[id] = true
 		if one := f.of[id]; one != nil && one.erased < op.Call {
-			report(j, op, "session %s is in the answer, but all data of its user had been erased at %s", id, one.erased)
+			report(j, op, "session %s is in the response, but all data of its user had been erased at %s", id, one.erased)
 		}
 	}
 
@@ -59,7 +59,7 @@ func (f *fates) judgeErased(j *models.Judged, op *history.Op, in Op, id string, 
 
 	j.Looked[lookedErased]++
 	if found {
-		report(j, op, "session %s is in the answer, but all data of its user had been erased at %s", id, one.erased)
+		report(j, op, "session %s is in the response, but all data of its user had been erased at %s", id, one.erased)
 	}
 }
 

@@ -17,7 +17,7 @@ const (
 	lookedSafe     = "validations of sessions that must be valid"
 	lookedForged   = "validations of forged tokens"
 	lookedAtOnce   = "logins of users with a session limit"
-	lookedOld      = "refreshes with tokens whose grace had ended"
+	lookedOld      = "refreshes with tokens whose grace period had ended"
 	lookedRotated  = "refreshes with tokens from before a rotation"
 	lookedVersions = "versions of session attributes"
 	lookedSaved    = "uses of saved sessions after an acknowledged deletion"
@@ -31,7 +31,7 @@ const (
 	lookedWhy      = "reasons why sessions ended"
 	lookedHistory  = "ended sessions that must be in their user's history"
 	lookedWatched  = "session events that watchers received"
-	lookedTold     = "acknowledged starts and ends of sessions that watchers must hear of"
+	lookedTold     = "acknowledged starts and ends of sessions that watchers must receive"
 )
 
 // judgeSessions checks the responses to clients about sessions, without the logs.

@@ -32,7 +32,7 @@ const (
 	Miscounted = "searches miscounted"  // a report is lost, or counts twice
 )
 
-const looked = "answers without removed phrases"
+const looked = "responses checked for removed phrases"
 
 // maxStale is the default. slack is for clocks that run at different speeds.
 const maxStale, slack = 10 * time.Second, time.Second
