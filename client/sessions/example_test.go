@@ -83,10 +83,10 @@ func ExampleSessions_Refresh() {
 	fmt.Println("new tokens:", next.Token != login.Token, next.RefreshToken != login.RefreshToken)
 
 	_, err = c.Sessions().Refresh(ctx, next.Token) // an access token cannot be exchanged
-	fmt.Println("refused:", errors.Is(err, client.ErrToken))
+	fmt.Println("rejected:", errors.Is(err, client.ErrToken))
 	// Prints:
 	// new tokens: true true
-	// refused: true
+	// rejected: true
 }
 
 // End all other sessions of a user, for example after a change of the password.

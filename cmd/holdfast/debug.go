@@ -186,6 +186,6 @@ func logTable(c *cli.CLI, log *datadir.StoredLog) error {
 }
 
 var entryNames = map[fsm.EntryKind]string{
-	fsm.Commands: "commands", fsm.TermStart: "term start", fsm.Sweep: "sweep", fsm.NoopEntry: "nudge",
+	fsm.Commands: "commands", fsm.TermStart: "term start", fsm.Sweep: "sweep", fsm.NoopEntry: "no-op",
 	fsm.Checksum: "checksum", fsm.OldChecksum: "old checksum", fsm.Split: "split", fsm.Skip: "skip", fsm.SetBack: "set back",
 }

@@ -70,7 +70,7 @@ func runDemo(ctx context.Context, c *cli.CLI, cfg *serverConfig, p *process.Proc
 	}
 
 	fmt.Fprintf(c.Stdout, `
-A made-up shop now uses all data types. Three things to try:
+An example shop now uses all data types. Three things to try:
   1. %[1]s
   2. holdfast suggest try shop 'esspreso m' --explain%[2]s
   3. holdfast activity funnel shop 'Product Viewed' 'Product Added' 'Order Completed'%[2]s

@@ -35,7 +35,7 @@ A change is acknowledged when a quorum has it on disk, and takes effect exactly 
 
 Start here:
   holdfast dev           start a node on this machine
-  holdfast dev --demo    the same, with the data and the load of a made-up shop`,
+  holdfast dev --demo    the same, with the data and the load of an example shop`,
 	}), stdout, stderr, slices.Concat(
 		inGroup("run", newDev, newStart),
 		inGroup("types",

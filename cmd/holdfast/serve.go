@@ -50,7 +50,7 @@ func newDev(c *cli.CLI) *cobra.Command {
 		Long: `dev runs a complete node on this machine, with Raft, storage and all APIs. Data persists across restarts
 in the data directory. Stop the node with Ctrl-C.`,
 		Example: `  holdfast dev
-  holdfast dev --demo                                    # with the data and the load of a made-up shop
+  holdfast dev --demo                                    # with the data and the load of an example shop
   holdfast dev --nodes 3 --data /tmp/three
   holdfast dev --http 127.0.0.1:0 --grpc 127.0.0.1:0     # any free ports, printed in the ready line`,
 		Args: cobra.NoArgs,

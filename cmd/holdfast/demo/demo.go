@@ -1,4 +1,4 @@
-// Package demo fills a cluster with the data of a made-up shop, and keeps a light load on it. It uses only the Go SDK.
+// Package demo fills a cluster with the data of an example shop, and keeps a light load on it. It uses only the Go SDK.
 package demo
 
 import (
@@ -19,7 +19,7 @@ const visitInterval = 250 * time.Millisecond
 // filledKey is the counter of the parts that are filled.
 const filledKey = "demo/filled"
 
-// Shop is the made-up shop.
+// Shop is the example shop.
 type Shop struct {
 	Client *client.Client
 	// Addr is the gRPC address of the node.

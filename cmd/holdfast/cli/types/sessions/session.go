@@ -241,7 +241,7 @@ func printValidation(c *cli.CLI, r *pb.ValidateSessionResponse) error {
 	t := &cli.Table{Header: []string{"verdict", "user", "type", "session", "last seen", "expires in"}}
 	verdict := "valid"
 	if !r.Valid {
-		verdict = "refused: " + r.Reason
+		verdict = "rejected: " + r.Reason
 	}
 
 	if s := r.Session; s != nil {

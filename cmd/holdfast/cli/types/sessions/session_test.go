@@ -61,7 +61,7 @@ func TestASessionFromLoginToLogout(t *testing.T) {
 	}
 
 	second := logIn(t, "rotate", first.Token)
-	rejected(t, "refused", "session", "validate", first.Token)
+	rejected(t, "rejected", "session", "validate", first.Token)
 
 	third := logIn(t, "refresh", second.Refresh)
 	if third.Refresh == "" || third.Refresh == second.Refresh || third.Token == second.Token {
