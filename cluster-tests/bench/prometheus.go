@@ -138,7 +138,7 @@ func (s *sampleStore) call(ctx context.Context, method, target string, body []by
 
 	text, err := io.ReadAll(resp.Body)
 	if err != nil || resp.StatusCode >= http.StatusMultipleChoices {
-		return nil, errors.Join(err, fmt.Errorf("%s answers %s: %.300s", s.name, resp.Status, text))
+		return nil, errors.Join(err, fmt.Errorf("%s returned %s: %.300s", s.name, resp.Status, text))
 	}
 	return text, nil
 }

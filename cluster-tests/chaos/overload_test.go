@@ -162,15 +162,15 @@ func page(runs []overload) string {
 		fmt.Fprintf(&b, "| %s | %s |\n", label, fmt.Sprintf(figure, args...))
 	}
 
-	row(fmt.Sprintf("%d times the peak for %v, callers wait %v", overloadFactor, overloadTime, overloadTimeout), "")
+	row(fmt.Sprintf("%d times peak load for %v, client timeout %v", overloadFactor, overloadTime, overloadTimeout), "")
 	row("---", "---")
 	row(fmt.Sprintf("peak before and after: checks with %d frames of %d in flight in each of four shards", peakFrames, frameOps), "%.0f/s; %.0f/s", result.peak, result.peakAfter)
 	row("offered", "%.0f/s", result.due)
 	row("sent", "%.0f/s, %.1f times the peak", result.begun, result.begun/result.peak)
 	row(fmt.Sprintf("served in time (goal: %.0f %% of the mean peak)", 100*minGoodputRatio), "%.0f/s, %.0f %%: %s", result.good, 100*result.ofPeak(), verdict(result.ofPeak() >= minGoodputRatio))
-	row("p99 latency of these", "%v", result.p99.Round(time.Millisecond))
-	row("refused by the cluster", "%d", result.rejected)
-	row("failed or answered too late", "%d", result.late)
+	row("p99 latency of requests served in time", "%v", result.p99.Round(time.Millisecond))
+	row("rejected by the cluster", "%d", result.rejected)
+	row("failed or timed out", "%d", result.late)
 	row(fmt.Sprintf("not sent, because %d frames were in flight in a shard", wireSenders), "%d", result.unsent)
 
 	recoveryTime := fmt.Sprintf("not within %v: missed", recoveryWatchTime)
@@ -178,7 +178,7 @@ func page(runs []overload) string {
 		recoveryTime = fmt.Sprintf("%v: %s", result.recoveryTime.Round(time.Second), verdict(result.recoveryTime <= maxRecoveryTime))
 	}
 
-	row(fmt.Sprintf("latency is normal again after (goal: %v)", maxRecoveryTime), "%s", recoveryTime)
+	row(fmt.Sprintf("time until latency recovers (goal: %v)", maxRecoveryTime), "%s", recoveryTime)
 	if len(runs) > 1 {
 		b.WriteString("\nThis is the worst run. The runs served")
 		separator := ""
@@ -198,7 +198,7 @@ func page(runs []overload) string {
 func TestOverloadPage(t *testing.T) {
 	result := overload{peak: 1100, peakAfter: 900, due: 3300, begun: 1650, good: 700, rejected: 3, late: 4, unsent: 5, recoveryTime: -1}
 	for _, want := range []string{
-		"| 1100/s; 900/s |", "| offered | 3300/s |", "| sent | 1650/s, 1.5 times the peak |", "700/s, 70 %: missed", "| refused by the cluster | 3 |", "| failed or answered too late | 4 |",
+		"| 1100/s; 900/s |", "| offered | 3300/s |", "| sent | 1650/s, 1.5 times the peak |", "700/s, 70 %: missed", "| rejected by the cluster | 3 |", "| failed or timed out | 4 |",
 		"in a shard | 5 |", "| not within 20s: missed |",
 	} {
 		if page := page([]overload{result}); !strings.Contains(page, want) {

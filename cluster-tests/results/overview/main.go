@@ -56,22 +56,22 @@ type source struct {
 }
 
 func sources() []source {
-	const checks = "| check, 256 callers, a million keys | "
+	const checks = "| check, 256 clients, a million keys | "
 	return []source{
 		{workload: "rate-limit checks", peer: "etcd", link: mainPage + "#rate-limits", pattern: checks + "holdfast | # …" + checks + "etcd | #"},
 		{workload: "rate-limit checks", peer: "Redis", link: mainPage + "#rate-limits", pattern: checks + "holdfast | # …" + checks + "redis | #"},
-		{workload: "sessions validated", peer: "etcd", link: mainPage + "#sessions", pattern: "linearizable, 256 callers | holdfast | # …| etcd | #"},
-		{workload: "sessions validated", peer: "Redis", link: mainPage + "#sessions", pattern: "linearizable, 256 callers | holdfast | # …| redis | #"},
+		{workload: "sessions validated", peer: "etcd", link: mainPage + "#sessions", pattern: "linearizable, 256 clients | holdfast | # …| etcd | #"},
+		{workload: "sessions validated", peer: "Redis", link: mainPage + "#sessions", pattern: "linearizable, 256 clients | holdfast | # …| redis | #"},
 		{workload: "links created", peer: "etcd", link: mainPage + "#short-links", pattern: "| create | holdfast | # …| etcd | #"},
 		{workload: "flags evaluated", peer: "flagd", link: mainPage + "#feature-flags", pattern: "| targeting | # ns | …| # ns", isLatency: true},
 		{workload: "tasks completed", peer: "NATS JetStream", link: mainPage + "#task-queues", pattern: "| lifecycle | holdfast | # …| nats | #"},
-		{workload: "additions to counters", peer: "Redis", link: mainPage + "#counters", pattern: "add to a counter | # …INCR | #"},
-		{workload: "mails sent", peer: "Postfix", link: "notifications.md", pattern: "`smtp-sink` at # a second…they do at #"},
+		{workload: "counter increments", peer: "Redis", link: mainPage + "#counters", pattern: "add to a counter | # …INCR | #"},
+		{workload: "emails sent", peer: "Postfix", link: "notifications.md", pattern: "`smtp-sink` at # emails/s…`smtp-source`, delivers #"},
 		{workload: "MiB uploaded to a bucket", peer: "tusd", link: "files.md", pattern: "in a bucket | # MiB/s | tusd | #"},
-		{workload: "activity events", peer: "PostgreSQL", link: "activity.md", pattern: "takes # events a second, and PostgreSQL #"},
-		{workload: "samples of metrics", peer: "three Prometheus", link: "metrics.md", pattern: "takes # samples a second…receivers take #"},
-		{workload: "samples of metrics", peer: "one VictoriaMetrics", link: "metrics.md", pattern: "takes # samples a second…VictoriaMetrics #"},
-		{workload: "lookups of suggestions", peer: "Lucene", link: "autocomplete.md", pattern: "makes # lookups a second, and Lucene #"},
+		{workload: "activity events", peer: "PostgreSQL", link: "activity.md", pattern: "ingests # events/s and PostgreSQL #"},
+		{workload: "metric samples", peer: "three Prometheus", link: "metrics.md", pattern: "ingests # samples/s…receivers ingest #"},
+		{workload: "metric samples", peer: "one VictoriaMetrics", link: "metrics.md", pattern: "ingests # samples/s…VictoriaMetrics #"},
+		{workload: "autocomplete lookups", peer: "Lucene", link: "autocomplete.md", pattern: "serves # lookups/s and Lucene #"},
 	}
 }
 
@@ -116,7 +116,7 @@ func (s source) rate(digits []byte) float64 {
 // one benchmark run.
 func table(rows []row) string {
 	var b strings.Builder
-	b.WriteString("| in a second | Holdfast | peer | its rate | Holdfast compared |\n| --- | ---: | --- | ---: | ---: |\n")
+	b.WriteString("| workload | Holdfast, ops/s | baseline | baseline, ops/s | Holdfast vs. baseline |\n| --- | ---: | --- | ---: | ---: |\n")
 
 	for _, r := range rows {
 		if heading, ok := strings.CutPrefix(r.link, mainPage); ok {

@@ -26,7 +26,7 @@ const (
 )
 
 // Keys of models.Judged.Looked.
-const examinedEvents, examinedErasures = "activity events counted once", "erased people that stayed erased"
+const examinedEvents, examinedErasures = "activity events counted once", "erased users that stayed erased"
 
 // Bounds that keep the final result small and the number of files low.
 const maxPeople, maxExports = 1500, 40

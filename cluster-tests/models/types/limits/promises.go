@@ -38,7 +38,7 @@ func checkOverAdmission(ops []history.Op, rules map[string]limits.Params, shardT
 				err = a.withExactTimes().check()
 			}
 			if err != nil {
-				violations = append(violations, models.Violationf(models.BrokenPromise, "%s of %s: by the answers to callers, %v", key[0], key[1], err))
+				violations = append(violations, models.Violationf(models.BrokenPromise, "%s of %s: according to the responses to clients, %v", key[0], key[1], err))
 			}
 		}
 	}

@@ -66,7 +66,7 @@ func (tc *taskChecker) checkExistence(t *task) {
 	case !mustExist && !mayExist && t.final != nil:
 		tc.violate(Twice, t, "the task exists although the call had no effect")
 	case !mustExist && t.response != nil:
-		tc.Looked["tasks refused for their unique key"]++
+		tc.Looked["tasks rejected for a duplicate unique key"]++
 		keyHolder, now := tc.byID[t.response.DuplicateOf], timeOf(t.origin)
 		if keyHolder == nil || keyHolder.UniqueKey != t.UniqueKey || now < millis(keyHolder.final.CreatedAt) || now > keyHolder.keyReleasedAt() {
 			tc.violate(Lost, t, "rejected at %d although its key was free: {%v}", now, t.response)
@@ -162,7 +162,7 @@ func (tc *taskChecker) checkToken(t *task, l *lease) {
 		outcome, endsLease := op.Output.(*pb.Outcome)
 		switch valid := timeOf(op) < until; {
 		case rejected(op) && !valid:
-			tc.Looked["stale lease tokens that were refused"]++
+			tc.Looked["stale lease tokens that were rejected"]++
 		case rejected(op) && t.final.State != "cancelled", succeeded(op) && (timeOf(op) >= latest || superseded(op)) && !outcome.GetRepeated():
 			tc.violate(Fencing, t, "%s got {%v} at %d, and the lease ended at %d", op.Input.Describe(), op.Output, timeOf(op), until)
 		}

@@ -260,7 +260,7 @@ func judgeCreated(ops []history.Op, created int) (res models.Judged) {
 	}
 
 	if !bounds.Allow(uint64(created)) {
-		res.Violations = append(res.Violations, models.Violationf(models.BrokenSum, "%d sessions were created, but callers know of %d to %d logins", created, bounds.Least, bounds.Most))
+		res.Violations = append(res.Violations, models.Violationf(models.BrokenSum, "%d sessions were created, but clients know of %d to %d logins", created, bounds.Least, bounds.Most))
 	}
 	return res
 }

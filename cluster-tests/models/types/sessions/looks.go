@@ -41,7 +41,7 @@ func (ls *lifetimes) judgeListing(res *models.Judged, op *history.Op, in Op, out
 	for _, id := range out.List {
 		found[id] = true
 		if life := ls.byID[id]; life != nil && life.erasedBy < op.Call {
-			report(res, op, "session %s is in the answer, but all data of its user had been erased at %s", id, life.erasedBy)
+			report(res, op, "session %s is in the response, but all data of its user had been erased at %s", id, life.erasedBy)
 		}
 	}
 
@@ -59,7 +59,7 @@ func (ls *lifetimes) judgeErased(res *models.Judged, op *history.Op, in Op, id s
 
 	res.Looked[examinedAfterErasure]++
 	if found {
-		report(res, op, "session %s is in the answer, but all data of its user had been erased at %s", id, life.erasedBy)
+		report(res, op, "session %s is in the response, but all data of its user had been erased at %s", id, life.erasedBy)
 	}
 }
 

@@ -17,7 +17,7 @@ const (
 	examinedMustBeValid    = "validations of sessions that must be valid"
 	examinedForged         = "validations of forged tokens"
 	examinedLimitedLogins  = "logins of users with a session limit"
-	examinedAfterGrace     = "refreshes with tokens whose grace had ended"
+	examinedAfterGrace     = "refreshes with tokens whose grace period had ended"
 	examinedAfterRotation  = "refreshes with tokens from before a rotation"
 	examinedVersions       = "versions of session attributes"
 	examinedAfterDrop      = "uses of saved sessions after an acknowledged deletion"
@@ -31,7 +31,7 @@ const (
 	examinedEndReasons     = "reasons why sessions ended"
 	examinedHistory        = "ended sessions that must be in their user's history"
 	examinedEvents         = "session events that watchers received"
-	examinedRequiredEvents = "acknowledged starts and ends of sessions that watchers must hear of"
+	examinedRequiredEvents = "acknowledged starts and ends of sessions that watchers must receive"
 )
 
 // judgeSessions checks the responses that clients received, without reading the logs.

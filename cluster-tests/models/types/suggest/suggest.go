@@ -33,7 +33,7 @@ const (
 )
 
 // examinedResults is a key of models.Judged.Looked.
-const examinedResults = "answers without removed phrases"
+const examinedResults = "responses checked for removed phrases"
 
 // maxStale is the default of the index's max_stale setting. clockSlack allows for clock drift.
 const maxStale, clockSlack = 10 * time.Second, time.Second

@@ -241,7 +241,7 @@ func printValidation(c *cli.CLI, resp *pb.ValidateSessionResponse) error {
 	t := &cli.Table{Header: []string{"verdict", "user", "type", "session", "last seen", "expires in"}}
 	verdict := "valid"
 	if !resp.Valid {
-		verdict = "refused: " + resp.Reason
+		verdict = "rejected: " + resp.Reason
 	}
 
 	if s := resp.Session; s != nil {

@@ -61,7 +61,7 @@ func TestSessionFromLoginToLogout(t *testing.T) {
 	}
 
 	second := logIn(t, "rotate", first.Token)
-	expectRejected(t, "refused", "session", "validate", first.Token)
+	expectRejected(t, "rejected", "session", "validate", first.Token)
 
 	third := logIn(t, "refresh", second.Refresh)
 	if third.Refresh == "" || third.Refresh == second.Refresh || third.Token == second.Token {
