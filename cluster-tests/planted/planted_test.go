@@ -33,60 +33,60 @@ import (
 type scenario struct {
 	name   string
 	faults []string
-	// trailing is how many log entries are retained after a snapshot.
-	trailing uint64
-	seeds    []uint64
-	checksum time.Duration // interval between comparisons of the replicas' states; 0 for the default
+	// trailingEntries is how many log entries are retained after a snapshot.
+	trailingEntries  uint64
+	seeds            []uint64
+	checksumInterval time.Duration // interval between comparisons of the replicas' states; 0 for the default
 }
 
 var (
 	// retries: responses are lost and replicas restart.
 	retries = scenario{"retries", []string{"connections reset on a slow network", "kill"}, 4096, []uint64{1, 2, 3, 4}, 0}
-	// queued: the faults of retries, while clients use task queues.
-	queued = scenario{"queued", retries.faults, 4096, retries.seeds, time.Minute}
-	// notified: the faults of retries, while clients send notifications.
-	notified = scenario{"notified", retries.faults, 4096, retries.seeds, time.Minute}
-	// uploaded: the faults of retries, while clients upload files.
-	uploaded = scenario{"uploaded", retries.faults, 4096, []uint64{1, 2}, time.Minute}
-	// tracked: the faults of retries, while clients send activity events and erase users.
-	tracked = scenario{"tracked", retries.faults, 4096, []uint64{1, 2}, time.Minute}
-	// measured: the faults of retries, while clients send and query samples.
-	measured = scenario{"measured", retries.faults, 4096, []uint64{1, 2}, time.Minute}
-	// typed: the faults of retries, while clients import, ban and delete phrases, and report searches.
-	typed = scenario{"typed", retries.faults, 4096, []uint64{1, 2}, time.Minute}
-	// unanswered: clients of limits and task queues retry many frames that were already executed. The retries scenario has
+	// withQueues: the faults of retries, while clients use task queues.
+	withQueues = scenario{"withQueues", retries.faults, 4096, retries.seeds, time.Minute}
+	// withNotifications: the faults of retries, while clients send notifications.
+	withNotifications = scenario{"withNotifications", retries.faults, 4096, retries.seeds, time.Minute}
+	// withFiles: the faults of retries, while clients upload files.
+	withFiles = scenario{"withFiles", retries.faults, 4096, []uint64{1, 2}, time.Minute}
+	// withActivity: the faults of retries, while clients send activity events and erase users.
+	withActivity = scenario{"withActivity", retries.faults, 4096, []uint64{1, 2}, time.Minute}
+	// withMetrics: the faults of retries, while clients send and query samples.
+	withMetrics = scenario{"withMetrics", retries.faults, 4096, []uint64{1, 2}, time.Minute}
+	// withSuggest: the faults of retries, while clients import, ban and delete phrases, and report searches.
+	withSuggest = scenario{"withSuggest", retries.faults, 4096, []uint64{1, 2}, time.Minute}
+	// lostResponses: clients of limits and task queues retry many frames that were already executed. The retries scenario has
 	// only a few such frames.
-	unanswered = scenario{"unanswered", []string{"responses lost"}, 4096, []uint64{1, 2}, time.Minute}
-	// deposed: leaders are replaced without noticing.
-	deposed = scenario{"deposed", []string{"leader replaced without noticing"}, 4096, []uint64{1, 2, 3, 4, 5, 6}, 0}
-	// divided: leaders are partitioned from their followers.
-	divided = scenario{"divided", []string{"partition", "leader replaced without noticing"}, 4096, []uint64{1, 2, 3, 4}, 0}
-	// flagged: the faults of divided, while clients also use feature flags.
-	flagged = scenario{"flagged", divided.faults, 4096, divided.seeds, 0}
-	// moved: leaders become followers that lag behind.
-	moved = scenario{"moved", []string{"leadership transfers on a slow network"}, 4096, []uint64{1, 2, 3}, 0}
-	// hurried: the faults of moved, with many calls on few keys. Porcupine sees a stale read only right after a write of the same key.
-	hurried = scenario{"hurried", moved.faults, 4096, moved.seeds, 0}
-	// behind: replicas restart after the log was compacted. Checksums are rare, because computing one flushes the
+	lostResponses = scenario{"lostResponses", []string{"responses lost"}, 4096, []uint64{1, 2}, time.Minute}
+	// staleLeader: leaders are replaced without noticing.
+	staleLeader = scenario{"staleLeader", []string{"leader replaced without noticing"}, 4096, []uint64{1, 2, 3, 4, 5, 6}, 0}
+	// partitions: leaders are partitioned from their followers.
+	partitions = scenario{"partitions", []string{"partition", "leader replaced without noticing"}, 4096, []uint64{1, 2, 3, 4}, 0}
+	// withFlags: the faults of divided, while clients also use feature flags.
+	withFlags = scenario{"withFlags", partitions.faults, 4096, partitions.seeds, 0}
+	// transfers: leaders become followers that lag behind.
+	transfers = scenario{"transfers", []string{"leadership transfers on a slow network"}, 4096, []uint64{1, 2, 3}, 0}
+	// hotKeys: the faults of moved, with many calls on few keys. Porcupine sees a stale read only right after a write of the same key.
+	hotKeys = scenario{"hotKeys", transfers.faults, 4096, transfers.seeds, 0}
+	// restarts: replicas restart after the log was compacted. Checksums are rare, because computing one flushes the
 	// state to disk, which would hide the bug.
-	behind = scenario{"behind", []string{"kill"}, 16, []uint64{2, 3, 4, 5, 6, 7, 8}, time.Minute}
-	// outrun: replicas fall so far behind that they need a snapshot. The state is flushed often, and each flush compacts the log.
-	outrun = scenario{"outrun", []string{"kill"}, 16, []uint64{2, 3, 4}, 2 * time.Second}
-	// cuts: the power fails right after a write.
-	cuts = scenario{"cuts", []string{"power cut at an entry", "power cut at a vote"}, 4096, []uint64{1, 2}, 0}
-	// halved: shards split, and clients retry frames from before the split.
-	halved = scenario{"halved", []string{"split while responses are lost"}, 4096, []uint64{1, 2}, time.Minute}
-	// anything: all faults, as in the simulation itself.
-	anything = scenario{"anything", nil, 64, []uint64{1, 2, 3}, 0}
+	restarts = scenario{"restarts", []string{"kill"}, 16, []uint64{2, 3, 4, 5, 6, 7, 8}, time.Minute}
+	// snapshots: replicas fall so far behind that they need a snapshot. The state is flushed often, and each flush compacts the log.
+	snapshots = scenario{"snapshots", []string{"kill"}, 16, []uint64{2, 3, 4}, 2 * time.Second}
+	// powerCuts: the power fails right after a write.
+	powerCuts = scenario{"powerCuts", []string{"power cut at an entry", "power cut at a vote"}, 4096, []uint64{1, 2}, 0}
+	// splits: shards split, and clients retry frames from before the split.
+	splits = scenario{"splits", []string{"split while responses are lost"}, 4096, []uint64{1, 2}, time.Minute}
+	// allFaults: all faults, as in the simulation itself.
+	allFaults = scenario{"allFaults", nil, 64, []uint64{1, 2, 3}, 0}
 )
 
 // bugs lists, for each bug, the scenario that exposes it and the checks of which at least one must detect it. Porcupine
 // uses only what clients observed.
 var bugs = []struct {
-	bug    inject.Bug
-	name   string
-	by     scenario // the scenario that exposes the bug
-	checks []string
+	bug      inject.Bug
+	name     string
+	scenario scenario // the scenario that exposes the bug
+	checks   []string
 }{
 	{inject.SkipDedup, "skip dedup", retries, []string{check.KindSum, check.KindResult}},
 	{inject.ApplyTwice, "apply twice after restart", retries, []string{check.KindAgreement}},
@@ -94,27 +94,27 @@ var bugs = []struct {
 	{inject.LoseExpiry, "lose the expiry row", retries, []string{check.KindRows}},
 	{inject.FreeLease, "lease granted without deduction", retries, []string{check.KindResult}},
 	{inject.RefundTwice, "refund counted twice", retries, []string{check.KindSum, check.KindResult}},
-	{inject.ReadUnconfirmed, "read without confirming leadership", deposed, []string{check.KindOrder, check.KindResult}},
-	{inject.FollowerReads, "a follower serves a query", moved, []string{check.KindOrder, check.KindResult}},
-	{inject.FollowerReads, "a follower serves a query, found by porcupine", hurried, []string{check.KindSequence}},
-	{inject.AckBeforeQuorum, "ack before quorum", divided, []string{check.KindLost, check.KindAgreement}},
-	{inject.TruncateEarly, "truncate the log before the state is flushed", behind, []string{check.KindNode}},
-	{inject.SnapshotShort, "snapshot one entry short", outrun, []string{check.KindAgreement, check.KindSum, check.KindResult, check.KindNode}},
-	{inject.VoteUnsynced, "vote not synced", cuts, []string{check.KindDurable}},
-	{inject.VoteApart, "term and vote written apart", cuts, []string{check.KindDurable}},
-	{inject.LogUnsynced, "log not synced", cuts, []string{check.KindDurable}},
-	{inject.CountUnsynced, "the leader counts an entry before its disk has it", cuts, []string{check.KindDurable}},
-	{inject.OverSpend, "lease spent without counting", anything, []string{check.KindLease}},
-	{inject.SpendLate, "lease spent after its end", anything, []string{check.KindLease}},
-	{inject.AllowShort, "allowed with nothing left", anything, []string{check.KindPromise}},
-	{inject.FailOpen, "answered without the limits that apply", anything, []string{check.KindResult}},
-	{inject.WrongClock, "a leader's time is ahead", anything, []string{check.KindTime}},
-	{inject.MissChange, "a node misses changes of policies", anything, []string{check.KindWatch}},
-	{inject.ForgetPolicy, "a change of a policy acknowledged but not made", anything, []string{check.KindPolicy}},
-	{inject.RejectExecuted, "refused after it was executed", anything, []string{check.KindEffect}},
-	{inject.KeepRevoked, "an ended session stays", retries, []string{check.KindResult}},
-	{inject.KeepRevoked, "an ended session stays, found without the logs", retries, []string{check.KindSession}},
-	{inject.KeepRevoked, "an ended session stays, found by porcupine", retries, []string{check.KindSequence}},
+	{inject.ReadUnconfirmed, "read without confirming leadership", staleLeader, []string{check.KindOrder, check.KindResult}},
+	{inject.FollowerReads, "a follower serves a query", transfers, []string{check.KindOrder, check.KindResult}},
+	{inject.FollowerReads, "a follower serves a query, found by porcupine", hotKeys, []string{check.KindSequence}},
+	{inject.AckBeforeQuorum, "ack before quorum", partitions, []string{check.KindLost, check.KindAgreement}},
+	{inject.TruncateEarly, "truncate the log before the state is flushed", restarts, []string{check.KindNode}},
+	{inject.SnapshotShort, "snapshot one entry short", snapshots, []string{check.KindAgreement, check.KindSum, check.KindResult, check.KindNode}},
+	{inject.VoteUnsynced, "vote not synced", powerCuts, []string{check.KindDurable}},
+	{inject.VoteApart, "term and vote written apart", powerCuts, []string{check.KindDurable}},
+	{inject.LogUnsynced, "log not synced", powerCuts, []string{check.KindDurable}},
+	{inject.CountUnsynced, "the leader counts an entry before its disk has it", powerCuts, []string{check.KindDurable}},
+	{inject.OverSpend, "lease spent without counting", allFaults, []string{check.KindLease}},
+	{inject.SpendLate, "lease spent after its end", allFaults, []string{check.KindLease}},
+	{inject.AllowShort, "allowed with nothing left", allFaults, []string{check.KindPromise}},
+	{inject.FailOpen, "responded without the limits that apply", allFaults, []string{check.KindResult}},
+	{inject.WrongClock, "a leader's time is ahead", allFaults, []string{check.KindTime}},
+	{inject.MissChange, "a node misses changes of policies", allFaults, []string{check.KindWatch}},
+	{inject.ForgetPolicy, "a change of a policy acknowledged but not made", allFaults, []string{check.KindPolicy}},
+	{inject.RejectExecuted, "rejected after it was executed", allFaults, []string{check.KindEffect}},
+	{inject.KeepRevoked, "a revoked session stays", retries, []string{check.KindResult}},
+	{inject.KeepRevoked, "a revoked session stays, found without the logs", retries, []string{check.KindSession}},
+	{inject.KeepRevoked, "a revoked session stays, found by porcupine", retries, []string{check.KindSequence}},
 	{inject.ForgiveReuse, "reuse of a refresh token is not noticed", retries, []string{check.KindResult}},
 	{inject.ForgiveReuse, "reuse of a refresh token is not noticed, found without the logs", retries, []string{check.KindSession}},
 	{inject.NoTombstone, "a deleted session is saved again", retries, []string{check.KindSession}},
@@ -126,42 +126,42 @@ var bugs = []struct {
 	{inject.SpareNone, "an excepted session ends", retries, []string{check.KindSession}},
 	{inject.WrongReason, "a session has the wrong end reason", retries, []string{check.KindSession}},
 	{inject.MissBegins, "watchers miss new sessions", retries, []string{check.KindWatch}},
-	{inject.ResumeShort, "a resumed watch of flags skips a change", flagged, []string{check.KindFlag}},
-	{inject.DropFollowUp, "tasks: a follow-up is dropped", queued, []string{queues.Lost}},
-	{inject.CompleteTwice, "tasks: a task is completed twice", queued, []string{queues.Twice}},
-	{inject.ShareKey, "tasks: two share a unique key", queued, []string{queues.Twice}},
-	{inject.SkipDelay, "tasks: delays are ignored", queued, []string{queues.Early}},
-	{inject.SkipParents, "tasks: dependencies are ignored", queued, []string{queues.Early}},
-	{inject.SkipGroup, "tasks: groups are ignored", queued, []string{queues.Disorder}},
-	{inject.SkipLabeledTasks, "tasks: a lease passes over a task", queued, []string{queues.Disorder}},
-	{inject.StaleToken, "tasks: a token outlives its lease", queued, []string{queues.Fencing}},
-	{inject.SkipDedup, "tasks: skip dedup", unanswered, []string{queues.Twice}},
-	{inject.SkipDedup, "skip dedup, found by porcupine", unanswered, []string{check.KindSequence}},
-	{inject.IgnoreCap, "notifications: caps are ignored", notified, []string{notifications.Forbidden}},
-	{inject.IgnoreOptOut, "notifications: opt-outs are ignored", notified, []string{notifications.Forbidden}},
-	{inject.IgnoreJobCancel, "notifications: a cancelled job goes on", notified, []string{notifications.Forbidden}},
-	{inject.IgnoreAck, "notifications: an acknowledged one escalates", notified, []string{notifications.Forbidden}},
-	{inject.ReplaceResult, "files: a step has two results", uploaded, []string{files.Twice}},
-	{inject.LosePart, "files: a part is lost", uploaded, []string{files.Lost}},
-	{inject.OrphanBlob, "files: a blob is orphaned", uploaded, []string{check.KindRows}},
-	{inject.FlushUnread, "activity: sealing skips a page", tracked, []string{activity.Lost}},
-	{inject.KeepCopies, "activity: a copy of a sealed event counts", tracked, []string{activity.Twice}},
-	{inject.KeepDevices, "activity: the devices of an erased user stay", tracked, []string{activity.Back}},
-	{inject.CompactUnread, "metrics: folding skips a page", measured, []string{metrics.Lost}},
-	{inject.LaterWriteWins, "metrics: a later write replaces a sample", measured, []string{metrics.Changed}},
-	{inject.SilentDeletion, "suggest: a deletion enters no page", typed, []string{suggest.Shown}},
-	{inject.IgnoreAnnouncement, "suggest: a node ignores an announcement", typed, []string{suggest.Shown}},
-	{inject.SkipReportDedup, "suggest: a repeated report counts again", typed, []string{suggest.Miscounted}},
-	{inject.NoWindows, "splits: the child has no windows", halved, []string{check.KindSum, check.KindResult}},
-	{inject.AcceptMoved, "splits: the parent accepts moved slots", halved, []string{check.KindSum, check.KindResult}},
-	{inject.KeepMoved, "splits: the parent keeps moved rows", halved, []string{check.KindRows}},
+	{inject.ResumeShort, "a resumed watch of flags skips a change", withFlags, []string{check.KindFlag}},
+	{inject.DropFollowUp, "tasks: a follow-up is dropped", withQueues, []string{queues.Lost}},
+	{inject.CompleteTwice, "tasks: a task is completed twice", withQueues, []string{queues.Twice}},
+	{inject.ShareKey, "tasks: two share a unique key", withQueues, []string{queues.Twice}},
+	{inject.SkipDelay, "tasks: delays are ignored", withQueues, []string{queues.Early}},
+	{inject.SkipParents, "tasks: dependencies are ignored", withQueues, []string{queues.Early}},
+	{inject.SkipGroup, "tasks: groups are ignored", withQueues, []string{queues.Disorder}},
+	{inject.SkipLabeledTasks, "tasks: a lease passes over a task", withQueues, []string{queues.Disorder}},
+	{inject.StaleToken, "tasks: a token outlives its lease", withQueues, []string{queues.Fencing}},
+	{inject.SkipDedup, "tasks: skip dedup", lostResponses, []string{queues.Twice}},
+	{inject.SkipDedup, "skip dedup, found by porcupine", lostResponses, []string{check.KindSequence}},
+	{inject.IgnoreCap, "notifications: caps are ignored", withNotifications, []string{notifications.Forbidden}},
+	{inject.IgnoreOptOut, "notifications: opt-outs are ignored", withNotifications, []string{notifications.Forbidden}},
+	{inject.IgnoreJobCancel, "notifications: a cancelled job goes on", withNotifications, []string{notifications.Forbidden}},
+	{inject.IgnoreAck, "notifications: an acknowledged one escalates", withNotifications, []string{notifications.Forbidden}},
+	{inject.ReplaceResult, "files: a step has two results", withFiles, []string{files.Twice}},
+	{inject.LosePart, "files: a part is lost", withFiles, []string{files.Lost}},
+	{inject.OrphanBlob, "files: a blob is orphaned", withFiles, []string{check.KindRows}},
+	{inject.FlushUnread, "activity: a flush skips a page", withActivity, []string{activity.Lost}},
+	{inject.KeepCopies, "activity: a copy of a flushed event counts", withActivity, []string{activity.Twice}},
+	{inject.KeepDevices, "activity: the devices of an erased user stay", withActivity, []string{activity.Back}},
+	{inject.CompactUnread, "metrics: compaction skips a page", withMetrics, []string{metrics.Lost}},
+	{inject.LaterWriteWins, "metrics: a later write replaces a sample", withMetrics, []string{metrics.Changed}},
+	{inject.SilentDeletion, "suggest: a deletion enters no page", withSuggest, []string{suggest.Shown}},
+	{inject.IgnoreAnnouncement, "suggest: a node ignores an announcement", withSuggest, []string{suggest.Shown}},
+	{inject.SkipReportDedup, "suggest: a repeated report counts again", withSuggest, []string{suggest.Miscounted}},
+	{inject.NoWindows, "splits: the child has no windows", splits, []string{check.KindSum, check.KindResult}},
+	{inject.AcceptMoved, "splits: the parent accepts moved slots", splits, []string{check.KindSum, check.KindResult}},
+	{inject.KeepMoved, "splits: the parent keeps moved rows", splits, []string{check.KindRows}},
 }
 
 // seedsToRun returns the scenario's seeds, or the one in PLANTED_SEED.
-func (by scenario) seedsToRun(t *testing.T) []uint64 {
+func (sc scenario) seedsToRun(t *testing.T) []uint64 {
 	text := os.Getenv("PLANTED_SEED")
 	if text == "" {
-		return by.seeds
+		return sc.seeds
 	}
 
 	seed, err := strconv.ParseUint(text, 10, 64)
@@ -172,45 +172,45 @@ func (by scenario) seedsToRun(t *testing.T) []uint64 {
 }
 
 // options returns the simulation options for a seed in this scenario.
-func (by scenario) options(seed uint64) sim.Options {
+func (sc scenario) options(seed uint64) sim.Options {
 	opts := sim.Options{
-		Seed: seed, Nodes: 3, Shards: 1, Duration: 2 * time.Minute, Think: 150 * time.Millisecond, TrailingEntries: by.trailing,
-		Faults: by.faults, Pause: 5 * time.Second, Checksum: by.checksum, Logger: slog.New(slog.DiscardHandler),
+		Seed: seed, Nodes: 3, Shards: 1, Duration: 2 * time.Minute, Think: 150 * time.Millisecond, TrailingEntries: sc.trailingEntries,
+		Faults: sc.faults, Pause: 5 * time.Second, Checksum: sc.checksumInterval, Logger: slog.New(slog.DiscardHandler),
 	}
 
-	switch by.name {
-	case flagged.name:
+	switch sc.name {
+	case withFlags.name:
 		opts.Types = all.Types()
-	case hurried.name:
+	case hotKeys.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies()}
 		opts.Think = 20 * time.Millisecond
 		opts.Duration = time.Minute
-	case halved.name:
+	case splits.name:
 		opts.Types = all.InBursts(all.SmallBurst)
 		opts.SplitTo = 8
 		opts.Think = time.Second
 		opts.Duration = time.Minute
-	case notified.name:
+	case withNotifications.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), notifications.Type()}
 		opts.Think = time.Second
 		opts.Duration = time.Minute
-	case uploaded.name:
+	case withFiles.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), {ID: queues.Type().ID, Machine: queues.Type().Machine}, files.Type()} // a file's processing steps are queue tasks
 		opts.Think = time.Second
 		opts.Duration = time.Minute
-	case tracked.name:
+	case withActivity.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), activity.Type()}
 		opts.Think = 500 * time.Millisecond
 		opts.Duration = time.Minute
-	case measured.name:
+	case withMetrics.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), metrics.Type()}
 		opts.Think = 500 * time.Millisecond
 		opts.Duration = time.Minute
-	case typed.name:
+	case withSuggest.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), suggest.Type()}
 		opts.Think = 500 * time.Millisecond
 		opts.Duration = time.Minute
-	case queued.name, unanswered.name:
+	case withQueues.name, lostResponses.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), queues.InBatches(20)}
 		opts.Think = time.Second
 	}
@@ -259,9 +259,9 @@ func requireInjection(t *testing.T) {
 func TestEveryInjectedBugIsFound(t *testing.T) {
 	requireInjection(t)
 	type setup struct {
-		bug     inject.Bug
-		trouble string
-		seed    uint64
+		bug      inject.Bug
+		scenario string
+		seed     uint64
 	}
 
 	// Adjacent rows that differ only in their checks share a run.
@@ -272,9 +272,9 @@ func TestEveryInjectedBugIsFound(t *testing.T) {
 			inject.Set(test.bug)
 			defer inject.Set(inject.None)
 
-			for _, seed := range test.by.seedsToRun(t) {
-				if next := (setup{test.bug, test.by.name, seed}); next != last {
-					report, _ = run(t, test.by.options(seed)) // the error repeats the violations
+			for _, seed := range test.scenario.seedsToRun(t) {
+				if next := (setup{test.bug, test.scenario.name, seed}); next != last {
+					report, _ = run(t, test.scenario.options(seed)) // the error repeats the violations
 					last = next
 				}
 
@@ -288,7 +288,7 @@ func TestEveryInjectedBugIsFound(t *testing.T) {
 				t.Logf("seed %d: found by %s\n%s", seed, counts(found), report)
 			}
 
-			t.Errorf("with the seeds %v, none of the checks %v found the bug", test.by.seeds, test.checks)
+			t.Errorf("with the seeds %v, none of the checks %v found the bug", test.scenario.seeds, test.checks)
 		})
 	}
 }
@@ -315,11 +315,16 @@ func counts(found map[string]int) string {
 // Without an injected bug, the same scenarios and seeds must report no violation.
 func TestNothingIsFoundWithoutABug(t *testing.T) {
 	requireInjection(t)
-	for _, by := range []scenario{retries, queued, notified, uploaded, tracked, measured, typed, unanswered, deposed, divided, flagged, moved, hurried, behind, outrun, cuts, halved, anything} {
-		for _, seed := range by.seedsToRun(t) {
-			t.Run(fmt.Sprintf("%s/seed %d", by.name, seed), func(t *testing.T) {
+	scenarios := []scenario{
+		retries, withQueues, withNotifications, withFiles, withActivity, withMetrics, withSuggest, lostResponses,
+		staleLeader, partitions, withFlags, transfers, hotKeys, restarts, snapshots, powerCuts, splits, allFaults,
+	}
+
+	for _, sc := range scenarios {
+		for _, seed := range sc.seedsToRun(t) {
+			t.Run(fmt.Sprintf("%s/seed %d", sc.name, seed), func(t *testing.T) {
 				t.Parallel() // safe, because this test does not set the process-wide injected bug
-				opts := by.options(seed)
+				opts := sc.options(seed)
 
 				report, err := run(t, opts)
 				if report.OnlyIdle() {
