@@ -61,11 +61,11 @@ var (
 	staleLeader = scenario{"staleLeader", []string{"leader replaced without noticing"}, 4096, []uint64{1, 2, 3, 4, 5, 6}, 0}
 	// partitions: leaders are partitioned from their followers.
 	partitions = scenario{"partitions", []string{"partition", "leader replaced without noticing"}, 4096, []uint64{1, 2, 3, 4}, 0}
-	// withFlags: the faults of divided, while clients also use feature flags.
+	// withFlags: the faults of partitions, while clients also use feature flags.
 	withFlags = scenario{"withFlags", partitions.faults, 4096, partitions.seeds, 0}
 	// transfers: leaders become followers that lag behind.
 	transfers = scenario{"transfers", []string{"leadership transfers on a slow network"}, 4096, []uint64{1, 2, 3}, 0}
-	// hotKeys: the faults of moved, with many calls on few keys. Porcupine sees a stale read only right after a write of the same key.
+	// hotKeys: the faults of transfers, with many calls on few keys. Porcupine sees a stale read only right after a write of the same key.
 	hotKeys = scenario{"hotKeys", transfers.faults, 4096, transfers.seeds, 0}
 	// restarts: replicas restart after the log was compacted. Checksums are rare, because computing one flushes the
 	// state to disk, which would hide the bug.
