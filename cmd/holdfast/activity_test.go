@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-func TestActivityOnTheCommandLine(t *testing.T) {
+func TestActivityOnCommandLine(t *testing.T) {
 	dir := t.TempDir()
 	expect := func(line, want string, wantCode int) {
 		t.Helper()

@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-func TestAnApprovedChangeIsInTheAuditLog(t *testing.T) {
+func TestApprovedChangeIsInAuditLog(t *testing.T) {
 	want := func(line, part string) string {
 		t.Helper()
 		out := shell.Must(t, strings.Fields(line)...)
@@ -21,7 +21,7 @@ func TestAnApprovedChangeIsInTheAuditLog(t *testing.T) {
 		return out
 	}
 
-	keyOf := func(person string) string {
+	keyFlagFor := func(person string) string {
 		file := filepath.Join(t.TempDir(), "key")
 		out := want("key create "+person+" --grant admin:limits --owner "+person, "hfk_")
 		if err := os.WriteFile(file, []byte(regexp.MustCompile(`hfk_\S+`).FindString(out)), 0o600); err != nil {
@@ -30,8 +30,8 @@ func TestAnApprovedChangeIsInTheAuditLog(t *testing.T) {
 		return " --api-key-file " + file
 	}
 
-	author := keyOf("author")
-	approver := keyOf("approver")
+	author := keyFlagFor("author")
+	approver := keyFlagFor("approver")
 	want("policy create --name guarded --rate 10 --window 60", "guarded")
 	want("approval protect policy guarded"+author, "guarded")
 	shell.CheckExit(t, cli.ExitRejected, map[string]string{"policy update guarded --rate 20" + author: "approval approve 1"})

@@ -26,7 +26,7 @@ func TestBenchVerifiesAndDeletesItsQueues(t *testing.T) {
 	}
 }
 
-func TestBenchNoticesLostAndDuplicatedTasks(t *testing.T) {
+func TestBenchDetectsLostAndDuplicatedTasks(t *testing.T) {
 	ctx := t.Context()
 	cl, err := client.Dial(ctx, client.Config{Addrs: shell.Addrs()})
 	if err != nil {
@@ -42,7 +42,7 @@ func TestBenchNoticesLostAndDuplicatedTasks(t *testing.T) {
 		}
 	}
 
-	// Task 0 is completed without a response, which is no violation. Task 1 is duplicated, and task 2 is lost.
+	// Task 0 is completed without a response, which is not a violation. Task 1 is duplicated, and task 2 is lost.
 	if b.unconfirmed, err = b.api.Lease(ctx, queues.LeaseRequest{Queue: "faulty"}); err != nil {
 		t.Fatal(err)
 	}

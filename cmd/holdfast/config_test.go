@@ -17,6 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
+// loadConfig builds a server configuration from flags, environment variables and the content of a YAML file.
 func loadConfig(t *testing.T, args []string, env map[string]string, file string) (*serverConfig, error) {
 	t.Helper()
 	var c serverConfig
@@ -37,7 +38,7 @@ func loadConfig(t *testing.T, args []string, env map[string]string, file string)
 	return &c, c.load(cmd, func(k string) (string, bool) { v, ok := env[k]; return v, ok })
 }
 
-func TestFlagsOverrideTheEnvironmentWhichOverridesTheFile(t *testing.T) {
+func TestConfigPrecedenceIsFlagsThenEnvironmentThenFile(t *testing.T) {
 	c, err := loadConfig(t,
 		[]string{"--name", "flag"},
 		map[string]string{"HOLDFAST_NAME": "env", "HOLDFAST_RAFT_LOG": "boltdb", "HOLDFAST_JOIN": "a:1,b:2"},
@@ -46,12 +47,12 @@ func TestFlagsOverrideTheEnvironmentWhichOverridesTheFile(t *testing.T) {
 		t.Fatal(err)
 	}
 	if c.name != "flag" || c.raftLog != "boltdb" || c.zone != "z1" || c.shards != 16 || !c.bootstrap || len(c.join) != 2 {
-		t.Errorf("got %+v", c)
+		t.Errorf("got %+v, want each setting from its highest-priority source", c)
 	}
 }
 
 func TestNodesCompareAccessControlSettings(t *testing.T) {
-	agreed := func(flags string) string {
+	sharedSettings := func(flags string) string {
 		c, err := loadConfig(t, strings.Fields(flags), nil, "")
 		if err != nil {
 			t.Fatal(err)
@@ -63,19 +64,19 @@ func TestNodesCompareAccessControlSettings(t *testing.T) {
 		"--oidc-grant ops=admin", "--oidc-claim sub", "--oidc-person-claim email", "--oidc-jwks https://id.example/keys", "--oidc-client-id console",
 		"--auth", "--anonymous read:cluster", "--trusted-proxies 10.0.0.0/8", "--ofrep-origins *",
 	} {
-		if agreed(flags) == agreed("") {
+		if sharedSettings(flags) == sharedSettings("") {
 			t.Errorf("%s does not differ from the default", flags)
 		}
 	}
 
-	one := agreed("--oidc-grant a=admin --oidc-grant b=read --anonymous read:cluster,read:flags")
-	other := agreed("--oidc-grant b=read --oidc-grant a=admin --anonymous read:flags,read:cluster")
+	one := sharedSettings("--oidc-grant a=admin --oidc-grant b=read --anonymous read:cluster,read:flags")
+	other := sharedSettings("--oidc-grant b=read --oidc-grant a=admin --anonymous read:flags,read:cluster")
 	if one != other {
 		t.Errorf("the order of lists matters:\n%s\n%s", one, other)
 	}
 }
 
-func TestConfigErrorsNameTheSetting(t *testing.T) {
+func TestConfigErrorsNameSetting(t *testing.T) {
 	for name, tt := range map[string]struct {
 		env  map[string]string
 		file string
@@ -91,15 +92,15 @@ func TestConfigErrorsNameTheSetting(t *testing.T) {
 	} {
 		_, err := loadConfig(t, nil, tt.env, tt.file)
 		if err == nil || !strings.Contains(err.Error(), tt.want) || cli.ExitCode(err) != cli.ExitUsage {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("%s: got %v, want a usage error that names the setting", name, err)
 		}
 	}
 }
 
-func TestYAMLKeyWithoutAValueIsIgnored(t *testing.T) {
+func TestYAMLKeyWithoutValueIsIgnored(t *testing.T) {
 	c, err := loadConfig(t, nil, nil, "zone:\nshards: ~\nname: n2\n")
 	if err != nil || c.zone != "" || c.shards != 2 || c.name != "n2" {
-		t.Errorf("%+v, %v", c, err)
+		t.Errorf("got %+v, %v; want the defaults for keys without a value", c, err)
 	}
 }
 
@@ -122,7 +123,7 @@ func TestTimingSettings(t *testing.T) {
 
 	for _, flag := range []string{"--heartbeat=1ms", "--heartbeat=2m", "--trailing-entries=0", "--checksum-interval=1ms"} {
 		if c, err := loadConfig(t, []string{flag}, nil, ""); err != nil || cli.ExitCode(c.check()) != cli.ExitUsage {
-			t.Errorf("%s: %v, %v", flag, err, c.check())
+			t.Errorf("%s: load() = %v, check() = %v; want a usage error from check", flag, err, c.check())
 		}
 	}
 }
@@ -138,12 +139,12 @@ func TestHostNamesAreSetFromYAML(t *testing.T) {
 	}
 }
 
-func TestFlagsWithoutEffectOnAnExistingClusterAreLogged(t *testing.T) {
+func TestFlagsWithoutEffectOnExistingClusterAreLogged(t *testing.T) {
 	existing := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 3}, Shards: append(make([]catalog.Shard, 8), catalog.Shard{Parent: 1})}
 	for _, tt := range []struct {
-		args []string
-		file string
-		says []string
+		args     []string
+		file     string
+		wantText []string
 	}{
 		{nil, "", nil},
 		{[]string{"--shards", "8", "--replicas", "3"}, "", nil},
@@ -158,14 +159,14 @@ func TestFlagsWithoutEffectOnAnExistingClusterAreLogged(t *testing.T) {
 		var log bytes.Buffer
 		c.warnBootstrapOnlyFlags(existing, slog.New(slog.NewTextHandler(&log, nil)))
 
-		for _, words := range tt.says {
+		for _, words := range tt.wantText {
 			if !strings.Contains(log.String(), words) {
 				t.Errorf("%v %s: %q is missing in %q", tt.args, tt.file, words, log.String())
 			}
 		}
 
-		if len(tt.says) == 0 && log.Len() > 0 {
-			t.Errorf("%v: %s", tt.args, log.String())
+		if len(tt.wantText) == 0 && log.Len() > 0 {
+			t.Errorf("%v: got the log %s, want no warning", tt.args, log.String())
 		}
 	}
 }
@@ -192,17 +193,17 @@ func TestSessionKeysComeFromOneSource(t *testing.T) {
 	}
 
 	for name, tt := range map[string]struct {
-		env  map[string]string
-		file string
-		keys bool
-		says string
+		env      map[string]string
+		file     string
+		keys     bool
+		wantText string
 	}{
 		"none":            {},
 		"file":            {env: map[string]string{"HOLDFAST_SESSION_KEYS": path}, keys: true},
 		"YAML":            {file: "session_keys: " + path + "\n", keys: true},
 		"keyset":          {env: map[string]string{"HOLDFAST_SESSION_KEYSET": string(text)}, keys: true},
-		"both":            {env: map[string]string{"HOLDFAST_SESSION_KEYS": path, "HOLDFAST_SESSION_KEYSET": string(text)}, says: "use one of them"},
-		"a broken keyset": {env: map[string]string{"HOLDFAST_SESSION_KEYSET": string(text[:50])}, says: "HOLDFAST_SESSION_KEYSET"},
+		"both":            {env: map[string]string{"HOLDFAST_SESSION_KEYS": path, "HOLDFAST_SESSION_KEYSET": string(text)}, wantText: "use one of them"},
+		"a broken keyset": {env: map[string]string{"HOLDFAST_SESSION_KEYSET": string(text[:50])}, wantText: "HOLDFAST_SESSION_KEYSET"},
 	} {
 		c, err := loadConfig(t, nil, tt.env, tt.file)
 		if err != nil {
@@ -214,8 +215,8 @@ func TestSessionKeysComeFromOneSource(t *testing.T) {
 		if err == nil {
 			err = keysErr
 		}
-		if (tt.says == "" && (err != nil || (keys != nil) != tt.keys)) || (tt.says != "" && (cli.ExitCode(err) != cli.ExitUsage || !strings.Contains(err.Error(), tt.says))) {
-			t.Errorf("%s: %v, %v", name, keys, err)
+		if (tt.wantText == "" && (err != nil || (keys != nil) != tt.keys)) || (tt.wantText != "" && (cli.ExitCode(err) != cli.ExitUsage || !strings.Contains(err.Error(), tt.wantText))) {
+			t.Errorf("%s: unexpected result: keys %v, error %v", name, keys, err)
 		}
 	}
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-func TestCountersOnTheCommandLineAndInTheSDK(t *testing.T) {
+func TestCountersOnCommandLineAndInSDK(t *testing.T) {
 	for _, step := range []struct {
 		line, want string
 		code       int

@@ -10,10 +10,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/keys"
 )
 
-func TestThePrintedAdminKeyManagesKeysAndCanBeReplaced(t *testing.T) {
+func TestPrintedAdminKeyManagesKeysAndCanBeReplaced(t *testing.T) {
 	data := t.TempDir()
 	addr := ""
-	// start returns the line after the ready line.
+
+	// start runs holdfast dev. It returns the line after the ready line, which has the admin key on the first start.
 	start := func(flags ...string) (string, func() int) {
 		stdout, stderr, stop := shell.Start(t, append([]string{"dev", "--auth", "--shards", "1", "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data", data}, flags...)...)
 		go discard(stderr)
@@ -32,21 +33,21 @@ func TestThePrintedAdminKeyManagesKeysAndCanBeReplaced(t *testing.T) {
 		}
 		return path
 	}
-	as := func(file, line, says string) string {
+	runWithKey := func(file, line, want string) string {
 		out, errs, _ := shell.RunAt(t.Context(), addr, append(strings.Fields(line), "--api-key-file", file)...)
-		if !strings.Contains(out+errs, says) {
-			t.Errorf("%s: got %q, want %q in it", line, out+errs, says)
+		if !strings.Contains(out+errs, want) {
+			t.Errorf("%s: got %q, want %q in it", line, out+errs, want)
 		}
 		return out
 	}
 
 	line, stop := start()
 	admin := save(line[strings.LastIndex(line, " ")+1:])
-	old := save(as(admin, "key create shop --role write --scope flags:shop/* --expires-in 90d", "hfk_"))
-	as(old, "key whoami", "write:flags:shop/*")
-	as(old, "key create more --grant read:flags:shop/*", "admin:keys")
-	shop := save(as(admin, "key rotate shop --overlap 0", "hfk_"))
-	as(admin, "key revoke admin", "last admin key")
+	old := save(runWithKey(admin, "key create shop --role write --scope flags:shop/* --expires-in 90d", "hfk_"))
+	runWithKey(old, "key whoami", "write:flags:shop/*")
+	runWithKey(old, "key create more --grant read:flags:shop/*", "admin:keys")
+	shop := save(runWithKey(admin, "key rotate shop --overlap 0", "hfk_"))
+	runWithKey(admin, "key revoke admin", "last admin key")
 	stop()
 
 	recovered := save(keys.Generate())
@@ -55,11 +56,11 @@ func TestThePrintedAdminKeyManagesKeysAndCanBeReplaced(t *testing.T) {
 	if line != "" {
 		t.Errorf("the second start printed %q, want no key", line)
 	}
-	as(recovered, "key revoke admin", "Revoked admin")
-	as(recovered, "key list", "revoked")
-	as(shop, "key whoami", "key:shop")
-	as(old, "key whoami", "not accepted")
-	as(admin, "key whoami", "not accepted")
+	runWithKey(recovered, "key revoke admin", "Revoked admin")
+	runWithKey(recovered, "key list", "revoked")
+	runWithKey(shop, "key whoami", "key:shop")
+	runWithKey(old, "key whoami", "not accepted")
+	runWithKey(admin, "key whoami", "not accepted")
 }
 
 func TestIncompleteCredentialFlagsAreRejected(t *testing.T) {
@@ -74,7 +75,7 @@ func TestIncompleteCredentialFlagsAreRejected(t *testing.T) {
 }
 
 // Service managers save standard output, and the join secret gives access to all data.
-func TestStartDoesNotPrintTheJoinSecret(t *testing.T) {
+func TestStartDoesNotPrintJoinSecret(t *testing.T) {
 	const line = "start --bootstrap --auth --shards 1 --grpc 127.0.0.1:0 --http 127.0.0.1:0 --peer 127.0.0.1:0 --gossip 127.0.0.1:0 --data"
 	data := t.TempDir()
 	printed := ""

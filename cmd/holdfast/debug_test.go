@@ -40,7 +40,7 @@ func runDebug(t *testing.T, args ...string) (stdout, stderr string, code int) {
 	return shell.Run(t, append([]string{"debug"}, args...)...)
 }
 
-func TestDebugLogPrintsAllEntriesOfAStoppedNode(t *testing.T) {
+func TestDebugLogPrintsAllEntriesOfStoppedNode(t *testing.T) {
 	for name, boltLog := range map[string]bool{"pebble": false, "boltdb": true} {
 		t.Run(name, func(t *testing.T) {
 			dir := stoppedNode(t, boltLog, func(dir string) {
@@ -60,10 +60,10 @@ func TestDebugLogPrintsAllEntriesOfAStoppedNode(t *testing.T) {
 				t.Fatal(err)
 			}
 			if h.Shard != 1 || h.First != 1 || h.Last < 3 || h.Applied.Index != h.Last || h.Applied.Term == 0 {
-				t.Errorf("header %+v", h)
+				t.Errorf("got the header %+v, want shard 1 with at least 3 entries, all applied", h)
 			}
 
-			started := false
+			sawTermStart := false
 			for index := h.First; index <= h.Last; index++ {
 				var e logEntry
 				if err := lines.Decode(&e); err != nil {
@@ -78,11 +78,11 @@ func TestDebugLogPrintsAllEntriesOfAStoppedNode(t *testing.T) {
 					if err != nil {
 						t.Errorf("entry %d: %v", index, err)
 					}
-					started = started || decoded.Kind == fsm.TermStart
+					sawTermStart = sawTermStart || decoded.Kind == fsm.TermStart
 				}
 			}
 
-			if lines.More() || !started {
+			if lines.More() || !sawTermStart {
 				t.Errorf("more lines than entries, or no entry that starts a term:\n%s", out)
 			}
 			if out, errs, code := runDebug(t, "log", "--data", dir, "--shard", "0"); code != cli.ExitDone || !strings.Contains(out, "shard 0, applied up to entry ") {

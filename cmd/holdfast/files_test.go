@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-func TestFilesOnTheCommandLine(t *testing.T) {
+func TestFilesOnCommandLine(t *testing.T) {
 	dir := t.TempDir()
 	t.Setenv("XDG_CACHE_HOME", dir)
 

@@ -21,8 +21,8 @@ func startDev(t *testing.T, text string, flags ...string) (http, grpc string) {
 	t.Helper()
 
 	// dev starts the file worker only if it runs as a separate process.
-	cmd := exec.CommandContext(t.Context(), thisProgram(t), append([]string{"dev", "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data", t.TempDir()}, flags...)...)
-	cmd.Env, cmd.Stderr = append(os.Environ(), asProgram+"=1"), t.Output()
+	cmd := exec.CommandContext(t.Context(), testBinary(t), append([]string{"dev", "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data", t.TempDir()}, flags...)...)
+	cmd.Env, cmd.Stderr = append(os.Environ(), runAsHoldfastEnv+"=1"), t.Output()
 	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
 	cmd.WaitDelay = time.Minute
 	pipe, err := cmd.StdoutPipe()
@@ -39,18 +39,18 @@ func startDev(t *testing.T, text string, flags ...string) (http, grpc string) {
 		}
 	}
 
-	t.Fatal("dev has ended")
+	t.Fatal("holdfast dev exited before printing the expected text")
 	return "", ""
 }
 
-func thisProgram(t *testing.T) string {
+func testBinary(t *testing.T) string {
 	program, err := os.Executable()
 	noError(t, err)
 	return program
 }
 
-// example returns the commands in the first block of code after a heading, and the output that it shows.
-func example(t *testing.T, page, heading string) (script, output string) {
+// docExample returns the commands in the first block of code after a heading, and the output that it shows.
+func docExample(t *testing.T, page, heading string) (script, output string) {
 	t.Helper()
 	text, err := os.ReadFile(filepath.Join("..", "..", page))
 	if err != nil {
@@ -73,7 +73,7 @@ func example(t *testing.T, page, heading string) (script, output string) {
 	return script, output
 }
 
-func TestTheFirstExampleOfEachPageWorksAsPrinted(t *testing.T) {
+func TestFirstExampleOfEachPageWorksAsPrinted(t *testing.T) {
 	testenv.Slow(t)
 	testenv.NeedProgram(t, "curl")
 	testenv.NeedProgram(t, "jq")
@@ -86,10 +86,10 @@ func TestTheFirstExampleOfEachPageWorksAsPrinted(t *testing.T) {
 	for page, heading := range pages {
 		t.Run(filepath.Base(page), func(t *testing.T) {
 			http, grpc := startDev(t, "ready")
-			script, output := example(t, page, heading)
+			script, output := docExample(t, page, heading)
 			const prelude = `set -eo pipefail; holdfast() { "$PROGRAM" "$@"; }; curl() { command curl --fail "$@"; }` + "\n"
 			cmd := exec.CommandContext(t.Context(), "bash", "-c", prelude+strings.ReplaceAll(script, "127.0.0.1:7480", http))
-			cmd.Dir, cmd.Env = dirWithCat(t), append(os.Environ(), asProgram+"=1", "PROGRAM="+thisProgram(t), "HOLDFAST_ADDR="+grpc)
+			cmd.Dir, cmd.Env = dirWithSampleImage(t), append(os.Environ(), runAsHoldfastEnv+"=1", "PROGRAM="+testBinary(t), "HOLDFAST_ADDR="+grpc)
 			got, err := cmd.CombinedOutput()
 			if err != nil {
 				t.Fatalf("%v:\n%s\n%s", err, script, got)
@@ -105,8 +105,8 @@ func TestTheFirstExampleOfEachPageWorksAsPrinted(t *testing.T) {
 	}
 }
 
-// dirWithCat returns a directory with the picture that the example in the files documentation uploads.
-func dirWithCat(t *testing.T) string {
+// dirWithSampleImage returns a directory with the picture that the example in the files documentation uploads.
+func dirWithSampleImage(t *testing.T) string {
 	dir := t.TempDir()
 	cat, err := os.Create(filepath.Join(dir, "cat.jpg"))
 	if err != nil {
@@ -120,7 +120,7 @@ func dirWithCat(t *testing.T) string {
 	return dir
 }
 
-func TestTheDemoHasDataOfEveryTypeAndShellsCompleteItsNames(t *testing.T) {
+func TestDemoSeedsEveryDataTypeAndNamesAutocomplete(t *testing.T) {
 	testenv.Slow(t)
 	_, addr := startDev(t, "Three things to try", "--demo")
 	t.Setenv("HOLDFAST_ADDR", addr)

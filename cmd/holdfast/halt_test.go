@@ -16,7 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// withoutTasks copies a backup without the rows of tasks. Their queues still list them.
+// withoutTasks returns a damaged copy of a backup: the task rows are missing, but their queues still list the tasks.
 func withoutTasks(t *testing.T, from string) (dir string) {
 	must := func(err error) {
 		t.Helper()
@@ -56,38 +56,39 @@ func withoutTasks(t *testing.T, from string) (dir string) {
 	return dir
 }
 
-func TestADamagedBackupHaltsOneShardUntilItsCommandIsSkipped(t *testing.T) {
+func TestDamagedBackupHaltsOneShardUntilItsCommandIsSkipped(t *testing.T) {
 	testenv.Slow(t)
-	old, good := *shell, t.TempDir()
+	old, intactBackup := *shell, t.TempDir()
 	old.Cluster = holdfasttest.Start(t, 1)
 	old.Must(t, "queue", "enqueue", "mail", "--type", "t")
-	old.Must(t, "backup", "create", good)
-	bad := withoutTasks(t, good)
+	old.Must(t, "backup", "create", intactBackup)
+	damagedBackup := withoutTasks(t, intactBackup)
 
 	s := *shell
 	s.Cluster = holdfasttest.Start(t, 3)
 	for _, command := range []string{"verify", "restore"} {
-		if _, stderr, code := s.Run(t, "backup", command, bad); code == 0 || !strings.Contains(stderr, "do not agree") {
+		if _, stderr, code := s.Run(t, "backup", command, damagedBackup); code == 0 || !strings.Contains(stderr, "do not agree") {
 			t.Fatalf("%s: exit code %d, %s", command, code, stderr)
 		}
 	}
-	s.Must(t, "backup", "restore", bad, "--type", "queues", "--accept-damaged")
+
+	s.Must(t, "backup", "restore", damagedBackup, "--type", "queues", "--accept-damaged")
 	s.Must(t, "backup", "resume")
-	brief, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+	shortCtx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 	defer cancel()
-	if _, _, code := s.RunAt(brief, s.Cluster.Addrs()[0], "queue", "lease", "mail"); code == 0 {
+	if _, _, code := s.RunAt(shortCtx, s.Cluster.Addrs()[0], "queue", "lease", "mail"); code == 0 {
 		t.Fatal("the lease of a task without a row has succeeded")
 	}
 
 	// Workers poll the damaged queue until the test ends.
-	polling, stopPolling := context.WithCancel(t.Context())
+	pollCtx, stopPolling := context.WithCancel(t.Context())
 	var workers sync.WaitGroup
 	defer workers.Wait()
 	defer stopPolling()
 	for range 4 {
 		workers.Go(func() {
-			for sleep.For(polling, 50*time.Millisecond) == nil {
-				s.RunAt(polling, s.Cluster.Addrs()[0], "queue", "lease", "mail")
+			for sleep.For(pollCtx, 50*time.Millisecond) == nil {
+				s.RunAt(pollCtx, s.Cluster.Addrs()[0], "queue", "lease", "mail")
 			}
 		})
 	}
@@ -98,10 +99,12 @@ func TestADamagedBackupHaltsOneShardUntilItsCommandIsSkipped(t *testing.T) {
 		stdout, stderr, _ := s.Run(t, "cluster", "health")
 		found = advice.FindStringSubmatch(stdout + stderr)
 	}
+
 	s.Must(t, "key", "create", "still-works", "--grant", "read")
 	if _, stderr, code := s.Run(t, "backup", "create", t.TempDir()); code == 0 || !strings.Contains(stderr, "has halted") {
 		t.Errorf("a backup during the halt: exit code %d, %s", code, stderr)
 	}
+
 	skip := strings.Fields(found[1])
 	if _, stderr, code := s.Run(t, skip...); code == 0 || !strings.Contains(stderr, "--yes") {
 		t.Errorf("without confirmation: exit code %d, %s", code, stderr)
@@ -111,6 +114,7 @@ func TestADamagedBackupHaltsOneShardUntilItsCommandIsSkipped(t *testing.T) {
 	if _, stderr, code := s.Run(t, "queue", "lease", "mail"); code == 0 || !strings.Contains(stderr, "blocked for a few minutes") {
 		t.Errorf("a lease after the skip: exit code %d, %s", code, stderr)
 	}
+
 	s.Must(t, "queue", "pause", "mail")
 	s.Must(t, "cluster", "health", "--wait", "1m")
 	if out := s.Must(t, "audit", "list"); !strings.Contains(out, "SkipEntry") {

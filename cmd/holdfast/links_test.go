@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-func TestInvalidLinkSettingsNameTheFlag(t *testing.T) {
+func TestInvalidLinkSettingsNameFlag(t *testing.T) {
 	for flag, value := range map[string]string{
 		"redirect": "0.0.0.0:7480", "trusted-proxies": "proxy", "link-staleness": "1m", "link-cache": "5", "link-misses": "-1", "click-retention": "1h",
 	} {
@@ -27,7 +27,7 @@ func TestPublicListenerNeedsNoOtherFlags(t *testing.T) {
 	}
 }
 
-func TestDevServesOnlyLinksOnThePublicListener(t *testing.T) {
+func TestDevServesOnlyLinksOnPublicListener(t *testing.T) {
 	stdout, stderr, stop := shell.Start(t, "dev", "--shards", "1", "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0", "--redirect", "127.0.0.1:0", "--data", t.TempDir())
 	defer stop()
 
@@ -48,15 +48,15 @@ func TestDevServesOnlyLinksOnThePublicListener(t *testing.T) {
 	}
 
 	for path, want := range map[string]int{"/docs": 302, "/metrics": 404, "/healthz": 404, "/api/v1/links": 404} {
-		q, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+public+path, nil)
-		r, err := http.DefaultTransport.RoundTrip(q)
+		req, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+public+path, nil)
+		resp, err := http.DefaultTransport.RoundTrip(req)
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		_ = r.Body.Close()
-		if r.StatusCode != want {
-			t.Errorf("%s: got %d, want %d", path, r.StatusCode, want)
+		_ = resp.Body.Close()
+		if resp.StatusCode != want {
+			t.Errorf("%s: got %d, want %d", path, resp.StatusCode, want)
 		}
 	}
 }

@@ -17,7 +17,7 @@ func TestLogLinesHaveUniqueKeys(t *testing.T) {
 		logger.With("node", "n1").Info("moved", "node", "n2", "msg", "x", "level", 1, "time", 2, "node", "n3")
 		if format == "json" {
 			for line := range bytes.Lines(out.Bytes()) {
-				if err := objectErr(string(line)); err != nil {
+				if err := checkJSONObject(string(line)); err != nil {
 					t.Errorf("%v: %s", err, line)
 				}
 			}

@@ -21,7 +21,7 @@ func TestBlockedLogDoesNotBlockWritersAndCountsDroppedLines(t *testing.T) {
 		}
 
 		if took := time.Since(begin); took > logWriteTimeout {
-			t.Errorf("logging took %v", took)
+			t.Errorf("logging took %v, want at most logWriteTimeout", took)
 		}
 
 		var read strings.Builder
@@ -36,7 +36,7 @@ func TestBlockedLogDoesNotBlockWritersAndCountsDroppedLines(t *testing.T) {
 	})
 }
 
-func TestALineIsWrittenBeforeTheLoggerReturns(t *testing.T) {
+func TestLineIsWrittenBeforeLoggerReturns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var out strings.Builder
 		if _, err := io.WriteString(&logQueue{out: &out}, "last words\n"); err != nil || out.String() != "last words\n" {

@@ -24,7 +24,7 @@ func TestMemorySharesFlagParsesWeights(t *testing.T) {
 	}
 }
 
-func TestOnlyAnIdleAndSmallProcessReturnsItsMemory(t *testing.T) {
+func TestMemoryIsReturnedToOSOnlyIfIdleWithSmallHeap(t *testing.T) {
 	for name, c := range map[string]struct {
 		perInterval, live uint64
 		want              int

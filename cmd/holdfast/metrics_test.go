@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-func TestMetricsOnTheCommandLine(t *testing.T) {
+func TestMetricsOnCommandLine(t *testing.T) {
 	expect := func(line, want string, wantCode int) {
 		t.Helper()
 		stdout, stderr, code := shell.Run(t, strings.Fields("metric --database=shop "+line)...)

@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/pflag"
 )
 
-func TestSettingsThatAreProbablyMistakesGetAWarning(t *testing.T) {
+func TestSuspiciousSettingsLogWarning(t *testing.T) {
 	for _, c := range []struct{ flags, variable, want string }{
 		{"", "HOLDFAST_ENCRYPTION_KEY=ring.json", "variable=HOLDFAST_ENCRYPTION_KEY"},
 		{"", "HOLDFAST_ENCRYPTION_KEYS=ring.json", ""},
@@ -33,7 +33,7 @@ func TestSettingsThatAreProbablyMistakesGetAWarning(t *testing.T) {
 	}
 }
 
-func TestASecondYAMLDocumentIsRejected(t *testing.T) {
+func TestSecondYAMLDocumentIsRejected(t *testing.T) {
 	for text, valid := range map[string]bool{"": true, "---\nzone: a\n": true, "zone: a\n---\n": true, "zone: a\n---\nauth: true\n": false} {
 		flags := pflag.NewFlagSet("", pflag.ContinueOnError)
 		new(serverConfig).flags(flags)

@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-func TestNotificationsOnTheCommandLine(t *testing.T) {
+func TestNotificationsOnCommandLine(t *testing.T) {
 	run := func(line string) (string, int) {
 		stdout, stderr, code := shell.Run(t, strings.Fields("notify "+line)...)
 		return strings.Join(strings.Fields(stdout+stderr), " "), code

@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// wantQueue runs a subcommand of queue and checks its output, in which any white space counts as one space.
-func wantQueue(t *testing.T, line string, wants ...string) {
+// wantQueueOutput runs a subcommand of queue and checks its output, in which any white space counts as one space.
+func wantQueueOutput(t *testing.T, line string, wants ...string) {
 	t.Helper()
 	out := shell.Must(t, strings.Fields("queue "+line)...)
 	for _, want := range wants {
@@ -35,7 +35,7 @@ func leaseTask(t *testing.T, queue string) (id, lease string) {
 	return id, id + " " + r.Tasks[0]["lease_token"].(string)
 }
 
-func fileWith(t *testing.T, content string) string {
+func writeTempFile(t *testing.T, content string) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "file")
 	if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
@@ -44,65 +44,65 @@ func fileWith(t *testing.T, content string) string {
 	return path
 }
 
-func TestQueueCommandsFollowATask(t *testing.T) {
-	wantQueue(t, `enqueue mail --type welcome --timeout 2h --payload {"to":"ann"}`, "ready")
+func TestQueueCommandsCoverTaskLifecycle(t *testing.T) {
+	wantQueueOutput(t, `enqueue mail --type welcome --timeout 2h --payload {"to":"ann"}`, "ready")
 	id, lease := leaseTask(t, "mail")
-	wantQueue(t, "extend "+lease+" --lease 600", " 600 ")
-	wantQueue(t, "release "+lease+" --delay 1d", "scheduled")
+	wantQueueOutput(t, "extend "+lease+" --lease 600", " 600 ")
+	wantQueueOutput(t, "release "+lease+" --delay 1d", "scheduled")
 	shell.CheckExit(t, cli.ExitRejected, map[string]string{"queue complete " + lease: "lease was lost"})
-	wantQueue(t, "retry "+id, "ready")
+	wantQueueOutput(t, "retry "+id, "ready")
 	_, lease = leaseTask(t, "mail")
-	wantQueue(t, "fail "+lease+" --error bounced --permanent", "dead")
-	wantQueue(t, "dead mail", id, "bounced")
-	wantQueue(t, "discard mail --type other -o json", `"changed": 0`)
-	wantQueue(t, "redrive mail -o json", `"changed": 1`, `"done": true`)
+	wantQueueOutput(t, "fail "+lease+" --error bounced --permanent", "dead")
+	wantQueueOutput(t, "dead mail", id, "bounced")
+	wantQueueOutput(t, "discard mail --type other -o json", `"changed": 0`)
+	wantQueueOutput(t, "redrive mail -o json", `"changed": 1`, `"done": true`)
 	_, lease = leaseTask(t, "mail")
-	wantQueue(t, "complete "+lease+" --result @"+fileWith(t, "\xff")+" --follow-ups "+fileWith(t, "[{type: survey}]"), "completed")
-	wantQueue(t, "task "+id, `payload {"to":"ann"}`, "result base64:/w==")
-	wantQueue(t, "task "+id+" -o json", `"payload": { "to": "ann" }`, `"timeout": 7200`)
-	wantQueue(t, "timeline "+id, "enqueued", "leased running ann")
-	wantQueue(t, "tasks mail --state ready", "survey")
+	wantQueueOutput(t, "complete "+lease+" --result @"+writeTempFile(t, "\xff")+" --follow-ups "+writeTempFile(t, "[{type: survey}]"), "completed")
+	wantQueueOutput(t, "task "+id, `payload {"to":"ann"}`, "result base64:/w==")
+	wantQueueOutput(t, "task "+id+" -o json", `"payload": { "to": "ann" }`, `"timeout": 7200`)
+	wantQueueOutput(t, "timeline "+id, "enqueued", "leased running ann")
+	wantQueueOutput(t, "tasks mail --state ready", "survey")
 	shell.CheckFormats(t, "queue get mail", "queue list", "queue tasks mail")
 }
 
-func TestQueueCommandsControlAQueue(t *testing.T) {
-	wantQueue(t, "configure bulk --max-running 3 --max-running-by-type a=2 --retention 7d", "max running 3", "a=2", "retention 7d")
-	wantQueue(t, "pause bulk", "paused true")
-	wantQueue(t, "resume bulk", "paused false")
-	shell.CheckExit(t, cli.ExitRejected, map[string]string{"queue batch bulk " + fileWith(t, "[{unique_key: a}, {unique_key: a}]"): "1 of 2 tasks"})
+func TestQueueCommandsControlQueue(t *testing.T) {
+	wantQueueOutput(t, "configure bulk --max-running 3 --max-running-by-type a=2 --retention 7d", "max running 3", "a=2", "retention 7d")
+	wantQueueOutput(t, "pause bulk", "paused true")
+	wantQueueOutput(t, "resume bulk", "paused false")
+	shell.CheckExit(t, cli.ExitRejected, map[string]string{"queue batch bulk " + writeTempFile(t, "[{unique_key: a}, {unique_key: a}]"): "1 of 2 tasks"})
 
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{
-		"queue batch bulk " + fileWith(t, "[{typo: a}]"): "typo",
-		"queue enqueue bulk --delay soon":                "duration",
-		"queue discard bulk --type=":                     "--type is empty",
-		"queue job start bulk delete":                    "--all",
+		"queue batch bulk " + writeTempFile(t, "[{typo: a}]"): "typo",
+		"queue enqueue bulk --delay soon":                     "duration",
+		"queue discard bulk --type=":                          "--type is empty",
+		"queue job start bulk delete":                         "--all",
 	})
 
-	wantQueue(t, "batch bulk "+fileWith(t, strings.Repeat("- type: a\n", 1200))+" -o json", `"enqueued": 1200`)
-	wantQueue(t, "job start bulk delete --all -o json", `"changed": 1201`, `"done": true`)
-	wantQueue(t, "remove bulk", "done")
+	wantQueueOutput(t, "batch bulk "+writeTempFile(t, strings.Repeat("- type: a\n", 1200))+" -o json", `"enqueued": 1200`)
+	wantQueueOutput(t, "job start bulk delete --all -o json", `"changed": 1201`, `"done": true`)
+	wantQueueOutput(t, "remove bulk", "done")
 }
 
-func TestQueueWorkflowFromAFile(t *testing.T) {
-	file := fileWith(t, `
+func TestQueueWorkflowFromFile(t *testing.T) {
+	file := writeTempFile(t, `
 tasks:
   - {name: fetch, queue: steps, payload: {day: 2026-01-31}}
   - {name: store, queue: steps, depends_on: [fetch]}`)
 
-	wantQueue(t, "workflow submit "+file+" --id import-1", "import-1", "fetch", "store")
-	wantQueue(t, "workflow submit "+file+" --id import-1 -o json", `"existed": true`)
+	wantQueueOutput(t, "workflow submit "+file+" --id import-1", "import-1", "fetch", "store")
+	wantQueueOutput(t, "workflow submit "+file+" --id import-1 -o json", `"existed": true`)
 	id, _ := leaseTask(t, "steps")
-	wantQueue(t, "task "+id, `{"day":"2026-01-31"}`)
-	wantQueue(t, "workflow get import-1", "waiting")
-	wantQueue(t, "workflow cancel import-1", "cancelled")
+	wantQueueOutput(t, "task "+id, `{"day":"2026-01-31"}`)
+	wantQueueOutput(t, "workflow get import-1", "waiting")
+	wantQueueOutput(t, "workflow cancel import-1", "cancelled")
 }
 
-func TestQueueCronStoresASchedule(t *testing.T) {
-	wantQueue(t, "cron report --schedule @yearly --zone Asia/Tokyo --queue reports --next 1", "-01-01T00:00:00+09:00")
-	wantQueue(t, "schedule list", "report @yearly Asia/Tokyo reports report false")
-	wantQueue(t, "schedule pause report", "true")
-	wantQueue(t, "schedule resume report", "false")
-	wantQueue(t, "schedule delete report", "done")
+func TestQueueCronStoresSchedule(t *testing.T) {
+	wantQueueOutput(t, "cron report --schedule @yearly --zone Asia/Tokyo --queue reports --next 1", "-01-01T00:00:00+09:00")
+	wantQueueOutput(t, "schedule list", "report @yearly Asia/Tokyo reports report false")
+	wantQueueOutput(t, "schedule pause report", "true")
+	wantQueueOutput(t, "schedule resume report", "false")
+	wantQueueOutput(t, "schedule delete report", "done")
 	shell.CheckExit(t, cli.ExitRejected, map[string]string{"queue schedule get report": "schedule"})
 }
 
@@ -121,23 +121,23 @@ func TestQueueCronDryRunNeedsNoCluster(t *testing.T) {
 	})
 }
 
-func TestQueueCronChangesOnlyWhatWasGiven(t *testing.T) {
-	wantQueue(t, `cron digest --schedule @yearly --zone Asia/Tokyo --queue digests --type weekly --payload {"n":1}`)
-	wantQueue(t, "cron digest --schedule @monthly")
-	wantQueue(t, "schedule get digest -o json", `"cron": "@monthly"`, `"zone": "Asia/Tokyo"`, `"queue": "digests"`, `"type": "weekly"`, `"n": 1`)
-	wantQueue(t, "schedule delete digest", "done")
+func TestQueueCronUpdatesOnlyGivenFields(t *testing.T) {
+	wantQueueOutput(t, `cron digest --schedule @yearly --zone Asia/Tokyo --queue digests --type weekly --payload {"n":1}`)
+	wantQueueOutput(t, "cron digest --schedule @monthly")
+	wantQueueOutput(t, "schedule get digest -o json", `"cron": "@monthly"`, `"zone": "Asia/Tokyo"`, `"queue": "digests"`, `"type": "weekly"`, `"n": 1`)
+	wantQueueOutput(t, "schedule delete digest", "done")
 }
 
 func TestFilteredListPaginatesUntilPageIsFull(t *testing.T) {
-	wantQueue(t, "batch haystack "+fileWith(t, strings.Repeat("- type: hay\n", 5100)+"- {type: needle, group: found}\n"))
-	wantQueue(t, "tasks haystack --type needle -o json", `"group": "found"`, `"next_page_token": ""`)
+	wantQueueOutput(t, "batch haystack "+writeTempFile(t, strings.Repeat("- type: hay\n", 5100)+"- {type: needle, group: found}\n"))
+	wantQueueOutput(t, "tasks haystack --type needle -o json", `"group": "found"`, `"next_page_token": ""`)
 }
 
 func TestWarningsGoToStandardError(t *testing.T) {
-	wantQueue(t, "enqueue warned")
+	wantQueueOutput(t, "enqueue warned")
 	out, errs, code := shell.Run(t, "queue", "pause", "warned", "--type", "größe", "-o", "json")
 	if want := `warning: queue "warned" has no tasks of the type "größe"`; code != cli.ExitDone || !json.Valid([]byte(out)) || !strings.Contains(errs, want) {
 		t.Errorf("got exit code %d and %s%s, want %s", code, out, errs, want)
 	}
-	wantQueue(t, "resume warned --type größe")
+	wantQueueOutput(t, "resume warned --type größe")
 }

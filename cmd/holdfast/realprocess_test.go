@@ -21,8 +21,8 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// asProgram is an environment variable that makes the test binary run as holdfast.
-const asProgram = "TEST_AS_HOLDFAST"
+// runAsHoldfastEnv is an environment variable that makes the test binary run as holdfast.
+const runAsHoldfastEnv = "TEST_AS_HOLDFAST"
 
 // server is a node in its own process.
 type server struct {
@@ -38,7 +38,7 @@ func startServer(t *testing.T, files int, args ...string) *server {
 	args = append([]string{"start", "--bootstrap", "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0", "--peer", "127.0.0.1:0", "--gossip", "127.0.0.1:0", "--heartbeat", "250ms", "--shards", "1"}, args...)
 	s := &server{log: new(bytes.Buffer), done: make(chan error, 1)}
 	s.cmd = exec.Command("sh", append([]string{"-c", fmt.Sprintf(`ulimit -n %d; exec "$0" "$@"`, files), os.Args[0]}, args...)...)
-	s.cmd.Env = append(os.Environ(), asProgram+"=1")
+	s.cmd.Env = append(os.Environ(), runAsHoldfastEnv+"=1")
 	s.cmd.Stderr = s.log
 	out, err := s.cmd.StdoutPipe()
 	if err != nil {
@@ -81,7 +81,7 @@ func (s *server) stop(t *testing.T) string {
 func TestIdleConnectionsDoNotBlockRequests(t *testing.T) {
 	s := startServer(t, 256, "--data", t.TempDir())
 	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}, Timeout: 20 * time.Second}
-	for name, test := range map[string]struct{ addr, says string }{
+	for name, test := range map[string]struct{ addr, payload string }{
 		"HTTP":             {s.http, ""},
 		"HTTP, kept alive": {s.http, "GET /openapi.json HTTP/1.1\r\nHost: localhost\r\n\r\n"},
 		"gRPC":             {s.grpc, ""},
@@ -93,7 +93,7 @@ func TestIdleConnectionsDoNotBlockRequests(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			_, _ = io.WriteString(c, test.says) // it may be closed already
+			_, _ = io.WriteString(c, test.payload) // the server may have closed the connection already
 			idle = append(idle, c)
 		}
 
@@ -122,10 +122,10 @@ func TestIdleConnectionsDoNotBlockRequests(t *testing.T) {
 	s.stop(t)
 }
 
-// objectErr returns an error if a line is not a JSON object with unique keys.
-func objectErr(line string) error {
+// checkJSONObject returns an error if a line is not a JSON object with unique keys.
+func checkJSONObject(line string) error {
 	d := json.NewDecoder(strings.NewReader(line))
-	if err := uniqueErr(d); err != nil {
+	if err := checkUniqueKeys(d); err != nil {
 		return err
 	}
 	if !strings.HasPrefix(line, "{") || d.More() {
@@ -134,8 +134,8 @@ func objectErr(line string) error {
 	return nil
 }
 
-// uniqueErr reads a JSON value and returns an error if an object in it has duplicate keys.
-func uniqueErr(d *json.Decoder) error {
+// checkUniqueKeys reads a JSON value and returns an error if an object in it has duplicate keys.
+func checkUniqueKeys(d *json.Decoder) error {
 	token, err := d.Token()
 	if err != nil {
 		return err
@@ -156,7 +156,7 @@ func uniqueErr(d *json.Decoder) error {
 				seen[key] = true
 			}
 
-			if err := uniqueErr(d); err != nil {
+			if err := checkUniqueKeys(d); err != nil {
 				return err
 			}
 		}
@@ -169,7 +169,7 @@ func uniqueErr(d *json.Decoder) error {
 func TestJSONLogLinesAreObjects(t *testing.T) {
 	dir := t.TempDir()
 	s := startServer(t, 1024, "--data", dir, "--log-format", "json", "--log-level", "debug")
-	for _, addr := range []string{s.http, s.grpc} { // gRPC writes a log line for this
+	for _, addr := range []string{s.http, s.grpc} { // a malformed request makes the gRPC library write a log line
 		c, err := net.Dial("tcp", addr)
 		if err != nil {
 			t.Fatal(err)
@@ -179,18 +179,18 @@ func TestJSONLogLinesAreObjects(t *testing.T) {
 		_ = c.Close()
 	}
 
-	var failed []byte
+	var failedOutput []byte
 	for _, test := range []struct {
 		flag, value string
 		code        int
 	}{{"--grpc", s.grpc, cli.ExitRejected}, {"--shards", "0", cli.ExitUsage}} {
 		second := exec.Command(os.Args[0], "start", "--data", dir, "--http", "127.0.0.1:0", "--log-format", "json", test.flag, test.value)
-		second.Env = append(os.Environ(), asProgram+"=1")
+		second.Env = append(os.Environ(), runAsHoldfastEnv+"=1")
 		out, err := second.CombinedOutput()
 		if second.ProcessState.ExitCode() != test.code || !bytes.Contains(out, []byte(test.flag)) {
 			t.Errorf("%s %s: %v\n%s", test.flag, test.value, err, out)
 		}
-		failed = append(failed, out...)
+		failedOutput = append(failedOutput, out...)
 	}
 
 	log := s.stop(t)
@@ -198,8 +198,8 @@ func TestJSONLogLinesAreObjects(t *testing.T) {
 		t.Errorf("gRPC's own log is missing:\n%s", log)
 	}
 
-	for line := range strings.Lines(log + string(failed)) {
-		if err := objectErr(line); err != nil {
+	for line := range strings.Lines(log + string(failedOutput)) {
+		if err := checkJSONObject(line); err != nil {
 			t.Errorf("%v: %s", err, line)
 		}
 	}
@@ -216,13 +216,13 @@ func TestRestartWithAnotherNumberOfShardsWarns(t *testing.T) {
 func TestNodeSurvivesSIGHUP(t *testing.T) {
 	s := startServer(t, 1024, "--data", t.TempDir())
 	noError(t, s.cmd.Process.Signal(syscall.SIGHUP))
-	askAt(t, s.grpc, "counter add visits")
+	runJSON(t, s.grpc, "counter add visits")
 	if log := s.stop(t); !strings.Contains(log, "SIGHUP has no effect") {
 		t.Errorf("the log does not mention the signal:\n%s", log)
 	}
 }
 
-func TestANodeStopsWhenItsDataDirectoryIsMovedAway(t *testing.T) {
+func TestNodeStopsWhenItsDataDirectoryIsMovedAway(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "data")
 	s := startServer(t, 1024, "--data", dir)
 	noError(t, os.Rename(dir, dir+".moved"))

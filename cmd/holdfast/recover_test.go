@@ -20,7 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/shard"
 )
 
-func TestRecoverAnEncryptedDirectoryWithBoltLogs(t *testing.T) {
+func TestRecoverEncryptedDirectoryWithBoltLogs(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
 	defer cancel()
 	must := func(err error) {
@@ -32,6 +32,7 @@ func TestRecoverAnEncryptedDirectoryWithBoltLogs(t *testing.T) {
 	dir := t.TempDir()
 	ring, report := &ringSource{file: filepath.Join(dir, "keys.json")}, filepath.Join(dir, "a.json")
 	shell.Must(t, "encryption", "create", ring.file)
+
 	start := func(name string, voters int, join ...string) *process.Process {
 		const addr = "127.0.0.1:0"
 		p, err := process.Start(ctx, process.Config{GRPC: addr, HTTP: addr, Peer: addr, Node: node.Config{
@@ -48,19 +49,21 @@ func TestRecoverAnEncryptedDirectoryWithBoltLogs(t *testing.T) {
 			}
 		}
 	}
-	plain := "cluster recover --data " + filepath.Join(dir, "a")
-	command := plain + " --encryption-keys " + ring.file
+
+	withoutKeys := "cluster recover --data " + filepath.Join(dir, "a")
+	command := withoutKeys + " --encryption-keys " + ring.file
 	wantError := func(line, want string) {
 		t.Helper()
 		if _, stderr, code := shell.Run(t, strings.Fields(line)...); code == cli.ExitDone || !strings.Contains(stderr, want) {
 			t.Errorf("%s: got code %d and %q, want %q", line, code, stderr, want)
 		}
 	}
+
 	a := start("a", 1)
 	b := start("b", 2, a.Node.GossipAddr())
 	wantError(command, "stop the node first")
 	must(errors.Join(b.Close(ctx), a.Close(ctx)))
-	wantError(plain, "encrypted")
+	wantError(withoutKeys, "encrypted")
 	wantError("cluster recover --data "+dir, "check --data")
 	wantError(command+" --confirm yes", "not the code")
 	wantError(command+" "+ring.file, "not the output")
@@ -77,6 +80,7 @@ func TestRecoverAnEncryptedDirectoryWithBoltLogs(t *testing.T) {
 			t.Errorf("with %q: got %q, want %q", step[0], got, step[1])
 		}
 	}
+
 	a = start("a", 1)
 	if got := a.Node.Topology().Cluster.ID; got != plan.Cluster {
 		t.Errorf("the cluster is %s, want %s", got, plan.Cluster)

@@ -27,9 +27,9 @@ import (
 	"github.com/holdfastdb/holdfast/node/process"
 )
 
-// samples are the commands that fill the data directory of a release, and that read it. $name differs between two
-// rounds. Other variables are fields of earlier responses.
-var samples = []struct{ writes, reads []string }{
+// releaseCommands lists the commands that write sample data to a release and read it back. $name is "stored" in the first
+// round of TestRecordARelease and "logged" in the second. Other variables are fields of earlier responses.
+var releaseCommands = []struct{ writes, reads []string }{
 	{
 		[]string{"policy create --name $name --algorithm fixed_window --rate 100 --calendar month", "policy assign $name $name", "limit check $name --weight 7"},
 		[]string{"policy get $name", "limit status $name"},
@@ -68,10 +68,10 @@ var samples = []struct{ writes, reads []string }{
 
 func sampleFile(name string) string { return filepath.Join("testdata", "releases", "samples", name) }
 
-// volatile are the fields of responses that change with the port, or when a key or a session is used.
-var volatile = []string{"short_url", "last_used_at", "last_seen_at", "expires_at", "url"}
+// volatileFields are the fields of responses that change with the port, or when a key or a session is used.
+var volatileFields = []string{"short_url", "last_used_at", "last_seen_at", "expires_at", "url"}
 
-// recording is what a release returned about its data.
+// recording holds a release's responses to the read commands, and the time when they were recorded.
 type recording struct {
 	Time    time.Time
 	Answers map[string]any // by command line
@@ -101,8 +101,9 @@ func noError(t *testing.T, err error) {
 	}
 }
 
-// The data of the first round is in the stored state. The release is killed after the second, which stays in the log.
-// The backup has both rounds.
+// TestRecordARelease writes the golden files of the binary named by UPGRADE_FROM, in two rounds. The first ends with a clean
+// shutdown, so its data is flushed to the state store. The second ends with a kill, so its data is only in the Raft log. The
+// backup contains both rounds.
 func TestRecordARelease(t *testing.T) {
 	program := os.Getenv("UPGRADE_FROM")
 	if program == "" {
@@ -110,16 +111,16 @@ func TestRecordARelease(t *testing.T) {
 	}
 
 	const grpcAt, httpAt = "127.0.0.1:17600", "127.0.0.1:17680"
-	known := map[string]any{"secret": ""}
-	ask := func(line string) (answer map[string]any) {
+	variables := map[string]any{"secret": ""}
+	runOld := func(line string) (resp map[string]any) {
 		cmd := exec.CommandContext(t.Context(), program, strings.Fields(line+" -o json --addr "+grpcAt)...)
-		cmd.Stderr, cmd.Env = t.Output(), []string{fmt.Sprint("HOLDFAST_API_KEY=", known["secret"])} // approvals need a key
+		cmd.Stderr, cmd.Env = t.Output(), []string{fmt.Sprint("HOLDFAST_API_KEY=", variables["secret"])} // approvals need a key
 
 		out, err := cmd.Output()
-		if err := cmp.Or(err, json.Unmarshal(out, &answer)); err != nil {
+		if err := cmp.Or(err, json.Unmarshal(out, &resp)); err != nil {
 			t.Fatalf("%s: %v\n%s", line, err, out)
 		}
-		return answer
+		return resp
 	}
 
 	dir := t.TempDir()
@@ -131,18 +132,18 @@ func TestRecordARelease(t *testing.T) {
 		noError(t, server.Start())
 		t.Cleanup(func() { _ = server.Wait() })
 
-		known["secret"] = ""
-		ask("cluster health --wait 60s")
-		level = levelAt(t, httpAt)
+		variables["secret"] = ""
+		runOld("cluster health --wait 60s")
+		level = featureLevelOf(t, httpAt)
 
 		expand := func(line string) string {
-			known["name"] = []string{"stored", "logged"}[round]
-			return os.Expand(line, func(field string) string { return fmt.Sprint(known[field]) })
+			variables["name"] = []string{"stored", "logged"}[round]
+			return os.Expand(line, func(field string) string { return fmt.Sprint(variables[field]) })
 		}
 
-		for _, s := range samples {
+		for _, s := range releaseCommands {
 			for _, line := range s.writes {
-				maps.Copy(known, ask(expand(line)))
+				maps.Copy(variables, runOld(expand(line)))
 			}
 			for _, line := range s.reads {
 				recorded.Answers[expand(line)] = nil
@@ -150,11 +151,11 @@ func TestRecordARelease(t *testing.T) {
 		}
 
 		if signal == os.Kill {
-			ask("backup create " + filepath.Join(dir, "backup"))
+			runOld("backup create " + filepath.Join(dir, "backup"))
 		}
 
 		for line := range recorded.Answers {
-			recorded.Answers[line] = ask(line)
+			recorded.Answers[line] = runOld(line)
 		}
 
 		noError(t, server.Process.Signal(signal))
@@ -164,14 +165,14 @@ func TestRecordARelease(t *testing.T) {
 	recorded.Time = time.Now().UTC()
 	var archive bytes.Buffer
 	w := zip.NewWriter(&archive)
-	answers, err := json.MarshalIndent(recorded, "", " ")
+	encoded, err := json.MarshalIndent(recorded, "", " ")
 	noError(t, cmp.Or(err, w.AddFS(os.DirFS(dir)), w.Close()))
 	noError(t, os.WriteFile(releaseFile(levelName(level), ".zip"), archive.Bytes(), 0o644))
-	noError(t, os.WriteFile(releaseFile(levelName(level), ".json"), append(answers, '\n'), 0o644))
+	noError(t, os.WriteFile(releaseFile(levelName(level), ".json"), append(encoded, '\n'), 0o644))
 }
 
-// levelAt returns the feature level of a node, from its metrics.
-func levelAt(t *testing.T, addr string) int {
+// featureLevelOf returns the feature level of a node, from its metrics.
+func featureLevelOf(t *testing.T, addr string) int {
 	t.Helper()
 	r, err := http.Get("http://" + addr + "/metrics")
 	noError(t, err)
@@ -190,9 +191,9 @@ func levelAt(t *testing.T, addr string) int {
 	return level
 }
 
-// inherited names the golden files of a cluster that began at feature level 1, and that b01553cd upgraded. Its logs
+// upgradedRelease names the golden files of a cluster that began at feature level 1, and that commit b01553cd upgraded. Its logs
 // still have old entries.
-const inherited = "inherited"
+const upgradedRelease = "inherited"
 
 // eachRelease runs a test for the golden files of each release, and for those with the given names.
 func eachRelease(t *testing.T, test func(t *testing.T, dir string, recorded recording), names ...string) {
@@ -216,44 +217,44 @@ func eachRelease(t *testing.T, test func(t *testing.T, dir string, recorded reco
 	}
 }
 
-// askAt runs a command line that has to succeed, and returns its response.
-func askAt(t *testing.T, addr, line string) (answer any) {
+// runJSON runs a command line that has to succeed, and returns its response.
+func runJSON(t *testing.T, addr, line string) (resp any) {
 	t.Helper()
 	out, errs, code := shell.RunAt(t.Context(), addr, strings.Fields(line+" -o json")...)
-	if err := json.Unmarshal([]byte(out), &answer); err != nil || code != 0 {
+	if err := json.Unmarshal([]byte(out), &resp); err != nil || code != 0 {
 		t.Fatalf("%s: exit code %d\n%s%s", line, code, out, errs)
 	}
-	return answer
+	return resp
 }
 
 func TestDataOfEveryReleaseGivesTheSameAnswers(t *testing.T) {
 	eachRelease(t, func(t *testing.T, dir string, recorded recording) {
-		addr := startAt(t, filepath.Join(dir, "data"), recorded.Time)
+		addr := startNodeAtTime(t, filepath.Join(dir, "data"), recorded.Time)
 		for line, want := range recorded.Answers {
-			checkIncludes(t, line+": ", askAt(t, addr, line), want)
+			checkIncludes(t, line+": ", runJSON(t, addr, line), want)
 		}
 
-		checkIncludes(t, "a new check: ", askAt(t, addr, "limit check stored"), map[string]any{"remaining_quota": 92.0})
+		checkIncludes(t, "a new check: ", runJSON(t, addr, "limit check stored"), map[string]any{"remaining_quota": 92.0})
 		self := map[string]any{"version": "new", "level": float64(fsm.Level)}
-		checkIncludes(t, "nodes: ", askAt(t, addr, "cluster nodes"), map[string]any{"nodes": []any{self}})
+		checkIncludes(t, "nodes: ", runJSON(t, addr, "cluster nodes"), map[string]any{"nodes": []any{self}})
 	})
 }
 
-func TestBackupOfEveryReleaseGivesTheSameResults(t *testing.T) {
+func TestBackupOfEveryReleaseReturnsRecordedResponses(t *testing.T) {
 	testenv.Slow(t)
 	eachRelease(t, func(t *testing.T, dir string, recorded recording) {
-		addr := startAt(t, t.TempDir(), recorded.Time)
-		askAt(t, addr, "backup restore "+filepath.Join(dir, "backup"))
-		askAt(t, addr, "backup resume")
+		addr := startNodeAtTime(t, t.TempDir(), recorded.Time)
+		runJSON(t, addr, "backup restore "+filepath.Join(dir, "backup"))
+		runJSON(t, addr, "backup resume")
 
 		for line, want := range recorded.Answers {
 			if !strings.HasPrefix(line, "audit list") { // the restore adds records
-				checkIncludes(t, line+": ", askAt(t, addr, line), want)
+				checkIncludes(t, line+": ", runJSON(t, addr, line), want)
 			}
 		}
 
-		checkIncludes(t, "a new check: ", askAt(t, addr, "limit check stored"), map[string]any{"remaining_quota": 92.0})
-	}, inherited)
+		checkIncludes(t, "a new check: ", runJSON(t, addr, "limit check stored"), map[string]any{"remaining_quota": 92.0})
+	}, upgradedRelease)
 }
 
 // describeFiles returns the mode, the time of the last change and a hash of everything in a directory, by path.
@@ -282,7 +283,7 @@ func TestDataThatIsTooOldIsRejectedUntouched(t *testing.T) {
 		checkRejectedUntouched(t, func() string { return unpack(t, "too-old") })
 	})
 	t.Run("old entries in the logs", func(t *testing.T) {
-		checkRejectedUntouched(t, func() string { return filepath.Join(unpack(t, inherited), "data") })
+		checkRejectedUntouched(t, func() string { return filepath.Join(unpack(t, upgradedRelease), "data") })
 	})
 }
 
@@ -313,11 +314,12 @@ func checkRejectedUntouched(t *testing.T, newCopy func() (dir string)) {
 	}
 }
 
-// startAt starts a node, and returns its address when the catalog has its record. An empty directory gets a new cluster.
+// startNodeAtTime starts a node, and returns its address once the catalog has the node's current address and level. An empty
+// directory gets a new cluster.
 // The node's clock continues from the given time, so that nothing has expired.
-func startAt(t *testing.T, dir string, written time.Time) (addr string) {
+func startNodeAtTime(t *testing.T, dir string, recordedAt time.Time) (addr string) {
 	t.Helper()
-	age := time.Since(written)
+	age := time.Since(recordedAt)
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
 
@@ -347,7 +349,7 @@ func checkIncludes(t *testing.T, path string, got, want any) {
 	case map[string]any:
 		fields, _ := got.(map[string]any)
 		for name := range want {
-			if !slices.Contains(volatile, name) {
+			if !slices.Contains(volatileFields, name) {
 				checkIncludes(t, path+"."+name, fields[name], want[name])
 			}
 		}

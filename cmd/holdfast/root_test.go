@@ -16,8 +16,8 @@ import (
 var shell = clitest.New(newRoot)
 
 func TestMain(m *testing.M) {
-	// The worker for files passes no environment to the process that decodes an image.
-	if os.Getenv(asProgram) != "" || slices.Contains(os.Args, "decode-image") {
+	// The file worker starts its image decoder with an empty environment, so that subprocess is recognized by its argument.
+	if os.Getenv(runAsHoldfastEnv) != "" || slices.Contains(os.Args, "decode-image") {
 		main()
 	}
 	os.Exit(shell.Main(m))
@@ -78,15 +78,15 @@ func TestExitCodes(t *testing.T) {
 }
 
 func TestEmptyFlagIsRejectedUnlessAllowed(t *testing.T) {
-	refused := make(map[string]string)
+	wantErrors := make(map[string]string)
 	for _, line := range []string{
 		"session sweep --type web --ip-range=", "flag kill banner --env=", "policy assign api ann --unlimited --to=", "limit reset ann --policy=",
 		"link delete home --domain=", "link create https://example.com --password=", "link export --user=", "notify send welcome --user ann --channel=",
 	} {
-		refused[line] = "is empty"
+		wantErrors[line] = "is empty"
 	}
 
-	shell.CheckExit(t, cli.ExitUsage, refused)
+	shell.CheckExit(t, cli.ExitUsage, wantErrors)
 	for _, line := range []string{
 		"policy create cleared --rate 1 --window 1 --resource /a", "policy update cleared --resource= --description=", "policy delete cleared",
 		"queue configure cleared --rate-policy=", "queue remove cleared", "queue list --page-token=",
@@ -95,7 +95,7 @@ func TestEmptyFlagIsRejectedUnlessAllowed(t *testing.T) {
 	}
 }
 
-func TestMistypedCommandsSayWhatToDo(t *testing.T) {
+func TestMistypedCommandsPrintHint(t *testing.T) {
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{
 		"queue lis": "did you mean list", "help queue nope": `unknown command "nope"`, "counter set c -5": "write -- before a negative number",
 	})
@@ -106,12 +106,12 @@ func TestShellCompletionOfOutputFormats(t *testing.T) {
 	var out strings.Builder
 	run(t.Context(), []string{"__complete", "cluster", "status", "-o", ""}, &out, io.Discard)
 	if !strings.HasPrefix(out.String(), "table\njson\nyaml\n") {
-		t.Errorf("got %q", out.String())
+		t.Errorf("got the completions %q, want table, json and yaml", out.String())
 	}
 }
 
 // Users copy the examples, so each must be an existing command with existing flags.
-func TestExamplesInTheHelpAreValid(t *testing.T) {
+func TestExamplesInHelpAreValid(t *testing.T) {
 	root := newRoot(os.Stdout, os.Stderr)
 	examples := 0
 	var walk func(cmd *cobra.Command)
@@ -150,7 +150,7 @@ func TestExamplesInTheHelpAreValid(t *testing.T) {
 
 	walk(root)
 	if examples < 15 {
-		t.Errorf("only %d examples", examples)
+		t.Errorf("found only %d examples, want at least 15", examples)
 	}
 }
 

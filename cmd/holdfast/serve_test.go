@@ -11,12 +11,12 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-func TestListenErrorsNameTheFlag(t *testing.T) {
+func TestListenErrorsNameFlag(t *testing.T) {
 	taken := shell.Addrs()[0]
 	for _, tt := range []struct {
 		flag, addr string
 		code       int
-		says       string
+		wantText   string
 	}{
 		{"--grpc", "192.0.2.1:0", cli.ExitUsage, "no such address"},
 		{"--http", taken, cli.ExitRejected, "the address is already in use"},
@@ -24,7 +24,7 @@ func TestListenErrorsNameTheFlag(t *testing.T) {
 	} {
 		out, errs, code := shell.Run(t, "start", "--bootstrap", "--insecure", "--data", t.TempDir(), "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0",
 			"--peer", "127.0.0.1:0", "--gossip", "127.0.0.1:0", tt.flag, tt.addr)
-		if code != tt.code || !strings.Contains(errs, "holdfast: "+tt.flag+" "+tt.addr+": ") || !strings.Contains(errs, tt.says) {
+		if code != tt.code || !strings.Contains(errs, "holdfast: "+tt.flag+" "+tt.addr+": ") || !strings.Contains(errs, tt.wantText) {
 			t.Errorf("%s %s: exit code %d\n%s%s", tt.flag, tt.addr, code, out, errs)
 		}
 	}
@@ -56,7 +56,7 @@ func TestStartWithoutSessionKeysWarnsOnce(t *testing.T) {
 		}()
 
 		if !stdout.Scan() || !strings.Contains(stdout.Text(), "ready") {
-			t.Fatalf("%s: %q", name, stdout.Text())
+			t.Fatalf("%s: the first line is %q, want the ready line", name, stdout.Text())
 		}
 		if code := stop(); code != cli.ExitDone {
 			t.Errorf("%s: exit code %d", name, code)

@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-func TestAutocompleteOnTheCommandLine(t *testing.T) {
+func TestAutocompleteOnCommandLine(t *testing.T) {
 	expect := func(line, want string, wantCode int) {
 		t.Helper()
 		stdout, stderr, code := shell.Run(t, strings.Fields("suggest "+line)...)

@@ -28,7 +28,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// tlsCluster is a cluster with certificates from holdfast cert. In its command lines, DIR is their directory.
+// tlsCluster is a cluster with certificates from holdfast cert. In the command lines passed to its methods, DIR
+// stands for the certificate directory.
 type tlsCluster struct {
 	t     *testing.T
 	dir   string
@@ -37,7 +38,7 @@ type tlsCluster struct {
 
 func newTLSCluster(t *testing.T) *tlsCluster {
 	c := &tlsCluster{t: t, dir: t.TempDir()}
-	c.cert("init", "client admin --grant admin")
+	c.runCert("init", "client admin --grant admin")
 	return c
 }
 
@@ -45,21 +46,21 @@ func (c *tlsCluster) args(line string) []string {
 	return strings.Fields(strings.ReplaceAll(line, "DIR", c.dir))
 }
 
-func (c *tlsCluster) cert(lines ...string) {
+func (c *tlsCluster) runCert(lines ...string) {
 	for _, line := range lines {
 		shell.Must(c.t, c.args("cert --dir DIR "+line)...)
 	}
 }
 
-func (c *tlsCluster) check(err error) {
+func (c *tlsCluster) must(err error) {
 	c.t.Helper()
 	if err != nil {
 		c.t.Fatal(err)
 	}
 }
 
-func (c *tlsCluster) save(name, text string) {
-	c.check(os.WriteFile(filepath.Join(c.dir, name), []byte(text), 0o600))
+func (c *tlsCluster) writeFile(name, text string) {
+	c.must(os.WriteFile(filepath.Join(c.dir, name), []byte(text), 0o600))
 }
 
 func (c *tlsCluster) start(flags string) {
@@ -86,7 +87,7 @@ func (c *tlsCluster) start(flags string) {
 	c.nodes = append(c.nodes, addrs)
 }
 
-func (c *tlsCluster) admin(line string) string {
+func (c *tlsCluster) runAsAdmin(line string) string {
 	c.t.Helper()
 	out, errs, code := shell.RunAt(c.t.Context(), c.nodes[0]["grpc"],
 		c.args(line+" --tls-ca DIR/ca.crt --tls-cert DIR/clients/admin/client.crt --tls-key DIR/clients/admin/client.key")...)
@@ -101,15 +102,15 @@ func (c *tlsCluster) files(name string) client.TLSFiles {
 	return client.TLSFiles{CA: filepath.Join(dir, "ca.crt"), Cert: filepath.Join(dir, "client.crt"), Key: filepath.Join(dir, "client.key")}
 }
 
-// config has the current files of a client, or no certificate if name is empty.
+// config returns a TLS configuration with the named client's current certificate, or without one if name is empty.
 func (c *tlsCluster) config(name string) *tls.Config {
 	roots, err := certs.LoadBundle(filepath.Join(c.dir, "ca.crt"))
-	c.check(err)
+	c.must(err)
 
 	config := &tls.Config{RootCAs: roots.Current().Pool}
 	if name != "" {
 		pair, err := certs.LoadPair(c.files(name).Cert, c.files(name).Key, x509.ExtKeyUsageClientAuth)
-		c.check(err)
+		c.must(err)
 		config.Certificates = []tls.Certificate{pair.Current().Certificate}
 	}
 	return config
@@ -128,44 +129,46 @@ func fetchTLS(config *tls.Config, url string) string {
 
 func (c *tlsCluster) await(what string, ok func() bool) {
 	c.t.Helper()
-	for end := time.Now().Add(time.Minute); !ok(); time.Sleep(100 * time.Millisecond) {
-		if time.Now().After(end) {
+	for deadline := time.Now().Add(time.Minute); !ok(); time.Sleep(100 * time.Millisecond) {
+		if time.Now().After(deadline) {
 			c.t.Fatalf("timed out waiting until %s", what)
 		}
 	}
 }
 
-func (c *tlsCluster) awaitAllNodes(what string, config *tls.Config, answer string) {
+func (c *tlsCluster) awaitAllNodes(what string, config *tls.Config, wantPrefix string) {
 	c.t.Helper()
 	for _, n := range c.nodes {
-		c.await(what, func() bool { return strings.HasPrefix(fetchTLS(config, "https://"+n["http"]+"/metrics"), answer) })
+		c.await(what, func() bool { return strings.HasPrefix(fetchTLS(config, "https://"+n["http"]+"/metrics"), wantPrefix) })
 	}
 }
 
-func TestKeysAndCertificatesRotateUnderLoadWithoutAFailedCall(t *testing.T) {
+func TestKeysAndCertificatesRotateUnderLoadWithoutFailedCall(t *testing.T) {
 	testenv.Slow(t)
 	c := newTLSCluster(t)
 	ctx := t.Context()
-	c.cert("node n1 n2 n3", "client shop --grant write:limits --owner before")
+	c.runCert("node n1 n2 n3", "client shop --grant write:limits --owner before")
 	c.start("--bootstrap")
 	c.start("--join " + c.nodes[0]["gossip"])
 	c.start("--join " + c.nodes[0]["gossip"])
-	c.admin("cluster health --wait 60s")
-	c.admin("policy create --name api --algorithm sliding_log --rate 10000 --window 86400")
-	c.admin("policy assign api *")
-	c.save("key", c.admin("key create app --grant write:limits"))
+	c.runAsAdmin("cluster health --wait 60s")
+	c.runAsAdmin("policy create --name api --algorithm sliding_log --rate 10000 --window 86400")
+	c.runAsAdmin("policy assign api *")
+	c.writeFile("key", c.runAsAdmin("key create app --grant write:limits"))
+
 	dial := func(cfg client.Config) *client.Client {
 		cfg.Addrs = []string{c.nodes[0]["grpc"]}
 		cfg.Timeout = time.Minute
 		cl, err := client.Dial(ctx, cfg)
-		c.check(err)
+		c.must(err)
 		t.Cleanup(func() { _ = cl.Close() })
 		return cl
 	}
+
 	ca := client.TLSFiles{CA: filepath.Join(c.dir, "ca.crt")}
 	token := client.TokenFile(filepath.Join(c.dir, "key"))
 	oldKey, err := token(ctx)
-	c.check(err)
+	c.must(err)
 	byKey := dial(client.Config{TLSFiles: ca, Token: token})
 	byCert := dial(client.Config{TLSFiles: c.files("shop")})
 	stale := dial(client.Config{TLSFiles: ca, APIKey: oldKey})
@@ -191,63 +194,66 @@ func TestKeysAndCertificatesRotateUnderLoadWithoutAFailedCall(t *testing.T) {
 			}
 		})
 	}
-	progress := func() {
+
+	awaitMoreCalls := func() {
 		for i := range calls {
 			before := calls[i].Load()
 			c.await("every caller has made more calls", func() bool { return t.Failed() || calls[i].Load() > before+1 })
 		}
 	}
-	progress()
-	c.save("key", c.admin("key rotate app --overlap 5s"))
+	awaitMoreCalls()
+	c.writeFile("key", c.runAsAdmin("key rotate app --overlap 5s"))
 
 	old := c.config("admin")
-	c.cert("rotate-ca", "client admin --grant admin")
+	c.runCert("rotate-ca", "client admin --grant admin")
 	c.awaitAllNodes("the nodes trust the new CA", c.config("admin"), "200")
-	c.cert("node n1 n2 n3", "client shop --grant write:limits --owner after")
+	c.runCert("node n1 n2 n3", "client shop --grant write:limits --owner after")
 	c.awaitAllNodes("the nodes have new certificates", old, "Get")
 	c.await("the client uses its new certificate", func() bool {
 		who, err := keyspb.NewKeysClient(byCert.Conn()).WhoAmI(ctx, &keyspb.WhoAmIRequest{})
-		c.check(err)
+		c.must(err)
 		return strings.Contains(who.String(), "after")
 	})
-	c.cert("retire-ca")
+
+	c.runCert("retire-ca")
 	old.RootCAs = c.config("").RootCAs
 	c.awaitAllNodes("the old CA is rejected", old, "401")
 	c.await("the old key is rejected", func() bool {
 		_, err := stale.Limits().Check(ctx, limits.Request{Client: "stale"})
 		return errors.Is(err, client.ErrUnauthenticated)
 	})
-	progress()
+	awaitMoreCalls()
 }
 
 func TestAllListenersUseTLS(t *testing.T) {
 	c := newTLSCluster(t)
 	other := newTLSCluster(t)
-	c.cert("node n1 --days 20", "client reader --grant read", "client worker --grant write:queues")
+	c.runCert("node n1 --days 20", "client reader --grant read", "client worker --grant write:queues")
 	c.start("--bootstrap --replicas 1 --redirect 127.0.0.1:0 --beanstalk :0 --beanstalk-key-file DIR/key")
 	n := c.nodes[0]
-	c.save("key", c.admin("key create jobs --grant write:queues"))
+	c.writeFile("key", c.runAsAdmin("key create jobs --grant write:queues"))
+
 	expect := func(what, got, want string) {
 		t.Helper()
 		if !strings.Contains(got, want) {
 			t.Errorf("%s: got %.500q, want %q in it", what, got, want)
 		}
 	}
-	expect("status", c.admin("cluster status"), "a certificate of n1 expires at")
-	expect("short URL", c.admin("link create https://example.com"), "https://"+n["http"])
-	expect("bench", c.admin("bench link-redirect --keys 1 --clients 1 --warmup 0s --duration 100ms -o json"), `"errors": 0`)
+	expect("status", c.runAsAdmin("cluster status"), "a certificate of n1 expires at")
+	expect("short URL", c.runAsAdmin("link create https://example.com"), "https://"+n["http"])
+	expect("bench", c.runAsAdmin("bench link-redirect --keys 1 --clients 1 --warmup 0s --duration 100ms -o json"), `"errors": 0`)
 	expect("metrics", fetchTLS(c.config("reader"), "https://"+n["http"]+"/metrics"), "holdfast_certificate_expiry_timestamp_seconds{")
 	expect("metrics for an unauthenticated client", fetchTLS(c.config(""), "https://"+n["http"]+"/metrics"), "401")
 	expect("public listener", fetchTLS(c.config(""), "https://"+n["redirect"]+"/none"), "404")
 	expect("plain HTTP", fetchTLS(nil, "http://"+n["http"]+"/healthz"), "uses TLS")
 	secret, err := os.ReadFile(filepath.Join(c.dir, "join-secret"))
-	c.check(err)
-	kept, _ := os.ReadFile(filepath.Join(c.dir, "data1", "join-secret"))
-	expect("join secret", string(kept), string(secret))
+	c.must(err)
+	storedSecret, _ := os.ReadFile(filepath.Join(c.dir, "data1", "join-secret"))
+	expect("join secret", string(storedSecret), string(secret))
 
 	for name, want := range map[string]bool{"worker": true, "reader": false, "": false} {
 		conn, err := tls.Dial("tcp", n["beanstalk"], c.config(name))
-		c.check(err)
+		c.must(err)
 		_, _ = io.WriteString(conn, "reserve-with-timeout 0\r\nput 0 0 60 1\r\nx\r\n")
 		in := bufio.NewScanner(conn)
 
@@ -257,7 +263,7 @@ func TestAllListenersUseTLS(t *testing.T) {
 		}
 
 		if want {
-			c.admin("key revoke worker --certificate")
+			c.runAsAdmin("key revoke worker --certificate")
 			_ = conn.SetReadDeadline(time.Now().Add(time.Minute))
 			if in.Scan() || errors.Is(in.Err(), os.ErrDeadlineExceeded) {
 				t.Error("the beanstalk connection has outlived its revoked certificate")
@@ -267,7 +273,7 @@ func TestAllListenersUseTLS(t *testing.T) {
 	}
 
 	foreign := other.files("admin")
-	for _, test := range []struct{ addr, flags, says string }{
+	for _, test := range []struct{ addr, flags, wantText string }{
 		{n["grpc"], "--tls-ca DIR/ca.crt", "--api-key-file"},
 		{n["grpc"], "--tls-ca " + foreign.CA, "a CA that this client does not trust"},
 		{n["grpc"], "--tls-ca DIR/ca.crt --tls-cert " + foreign.Cert + " --tls-key " + foreign.Key, "a CA that the node does not trust"},
@@ -278,8 +284,9 @@ func TestAllListenersUseTLS(t *testing.T) {
 		{"192.0.2.1:7400", "--api-key-file DIR/key", "--allow-plaintext-key"},
 	} {
 		_, errs, _ := shell.RunAt(t.Context(), test.addr, c.args("cluster status "+test.flags)...)
-		expect(test.flags, errs, test.says)
+		expect(test.flags, errs, test.wantText)
 	}
+
 	_, port, _ := net.SplitHostPort(n["grpc"])
 	_, err = client.Dial(t.Context(), client.Config{Addrs: []string{"localhost:" + port}, TLSFiles: c.files("admin"), TLS: &tls.Config{ServerName: "elsewhere"}})
 	expect("wrong host", fmt.Sprint(err), "is for another host")
@@ -287,16 +294,16 @@ func TestAllListenersUseTLS(t *testing.T) {
 
 func TestCertKeepsHostsAndSecrets(t *testing.T) {
 	c := newTLSCluster(t)
-	c.cert("node n1=10.0.0.1,db.example.com", "rotate-ca", "node n1", "retire-ca")
+	c.runCert("node n1=10.0.0.1,db.example.com", "rotate-ca", "node n1", "retire-ca")
 	pair, err := tls.LoadX509KeyPair(c.dir+"/nodes/n1/node.crt", c.dir+"/nodes/n1/node.key")
-	c.check(err)
+	c.must(err)
 
 	for _, host := range []string{"10.0.0.1", "db.example.com", "localhost"} {
 		_, err := pair.Leaf.Verify(x509.VerifyOptions{DNSName: host, Roots: c.config("").RootCAs})
-		c.check(err)
+		c.must(err)
 	}
 
-	c.check(filepath.Walk(c.dir, func(path string, info os.FileInfo, err error) error {
+	c.must(filepath.Walk(c.dir, func(path string, info os.FileInfo, err error) error {
 		text, _ := os.ReadFile(path)
 		if secret := strings.Contains(string(text), "PRIVATE") || info.Name() == "join-secret"; secret && info.Mode().Perm() != 0o600 {
 			t.Errorf("%s has mode %v, want 0600", path, info.Mode())
@@ -307,7 +314,7 @@ func TestCertKeepsHostsAndSecrets(t *testing.T) {
 	shell.CheckExit(t, cli.ExitRejected, map[string]string{"cert init --dir " + c.dir: "exists already", "cert node n1 --dir " + t.TempDir(): "cert init"})
 }
 
-func TestUnprotectedListenersNeedAFlag(t *testing.T) {
+func TestUnprotectedListenersNeedFlag(t *testing.T) {
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{
 		"dev --redirect :1":                                    "--plaintext redirect",
 		"dev --beanstalk :1 --insecure":                        "--beanstalk-open",
@@ -355,7 +362,7 @@ func TestEachPublicListenerCanHaveCertificatesForBrowsers(t *testing.T) {
 func TestEachPublicListenerServesItsOwnCertificate(t *testing.T) {
 	testenv.Slow(t)
 	c := newTLSCluster(t)
-	c.cert("node n1 links=go.example routes=notify.example")
+	c.runCert("node n1 links=go.example routes=notify.example")
 	c.start("--bootstrap --replicas 1 " +
 		"--redirect 127.0.0.1:0 --redirect-cert DIR/nodes/links/node.crt --redirect-key DIR/nodes/links/node.key " +
 		"--public 127.0.0.1:0 --public-cert DIR/nodes/routes/node.crt --public-key DIR/nodes/routes/node.key")
@@ -363,15 +370,15 @@ func TestEachPublicListenerServesItsOwnCertificate(t *testing.T) {
 	// Without a name in the handshake, the listener's first certificate is the default.
 	for listener, want := range map[string]string{"redirect": "go.example", "public": "notify.example"} {
 		conn, err := tls.Dial("tcp", c.nodes[0][listener], c.config(""))
-		c.check(err)
+		c.must(err)
 		if got := conn.ConnectionState().PeerCertificates[0].DNSNames; !slices.Contains(got, want) {
 			t.Errorf("--%s: got a certificate for %v, want %s", listener, got, want)
 		}
-		c.check(conn.Close())
+		c.must(conn.Close())
 	}
 }
 
-func TestTheStartsInTheDocumentationAreAccepted(t *testing.T) {
+func TestStartCommandsInTLSDocsAreValid(t *testing.T) {
 	page, err := os.ReadFile("../../docs/security/tls.md")
 	starts := regexp.MustCompile(`(?m)^holdfast start (--name .*)`).FindAllStringSubmatch(string(page), -1)
 	if len(starts) != 6 {

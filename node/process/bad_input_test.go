@@ -26,7 +26,7 @@ func TestBadInput(t *testing.T) {
 		method, path, body string
 		code               int
 		reason             string
-		says               string
+		wantDetail         string
 	}{
 		"not JSON":                      {"POST", "/api/v1/ratelimit/check", `{`, 400, "INVALID", "EOF"},
 		"misspelled parameter":          {"GET", "/api/v1/ratelimit/status?client=a", "", 400, "INVALID", "takes client_id, "},
@@ -74,13 +74,13 @@ func TestBadInput(t *testing.T) {
 		"envoy without domain":          {"POST", "/json", `{"descriptors":[{}]}`, 400, "INVALID", "domain"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			code, h, p := rest{t, r.url}.do(tt.method, tt.path, tt.body)
-			if code != tt.code || h.Get("Content-Type") != "application/problem+json" || p["status"] != json.Number(fmt.Sprint(code)) {
-				t.Fatalf("got %d %s %v, want %d", code, h.Get("Content-Type"), p, tt.code)
+			code, h, problem := rest{t, r.url}.do(tt.method, tt.path, tt.body)
+			if code != tt.code || h.Get("Content-Type") != "application/problem+json" || problem["status"] != json.Number(fmt.Sprint(code)) {
+				t.Fatalf("got %d %s %v, want %d", code, h.Get("Content-Type"), problem, tt.code)
 			}
 
-			if reason, _ := p["reason"].(string); reason != tt.reason || !strings.Contains(fmt.Sprint(p["detail"]), tt.says) || p["retryable"] != false {
-				t.Fatalf("got problem %v, want reason %q and %q", p, tt.reason, tt.says)
+			if reason, _ := problem["reason"].(string); reason != tt.reason || !strings.Contains(fmt.Sprint(problem["detail"]), tt.wantDetail) || problem["retryable"] != false {
+				t.Fatalf("got problem %v, want reason %q and %q", problem, tt.reason, tt.wantDetail)
 			}
 		})
 	}
@@ -92,15 +92,15 @@ func TestBadInput(t *testing.T) {
 
 	r.ok("PATCH", "/api/v1/policies/taken", `{"policy_id":"taken","shadow":true}`) // a body may repeat values of the path
 	const form = "application/x-www-form-urlencoded"                               // curl sends this with every body
-	if code, _, p := r.do("POST", "/api/v1/ratelimit/status", `{"client_id":"a"}`, "Content-Type", form); code != http.StatusMethodNotAllowed {
-		t.Errorf("POST to a path that only supports GET: got %d %v, want 405", code, p)
+	if code, _, problem := r.do("POST", "/api/v1/ratelimit/status", `{"client_id":"a"}`, "Content-Type", form); code != http.StatusMethodNotAllowed {
+		t.Errorf("POST to a path that only supports GET: got %d %v, want 405", code, problem)
 	}
 
 	// The gateway only forwards ASCII headers, so these requests would be executed without their keys.
 	for _, key := range []string{"a\xff", "schlüssel", "a\tb"} {
-		code, _, p := r.do("POST", "/api/v1/ratelimit/check", `{"client_id":"a"}`, "Idempotency-Key", key)
-		if code != http.StatusBadRequest || p["reason"] != "INVALID" || !strings.Contains(fmt.Sprint(p["detail"]), "printable ASCII") {
-			t.Errorf("with key %q: got %d %v, want INVALID", key, code, p)
+		code, _, problem := r.do("POST", "/api/v1/ratelimit/check", `{"client_id":"a"}`, "Idempotency-Key", key)
+		if code != http.StatusBadRequest || problem["reason"] != "INVALID" || !strings.Contains(fmt.Sprint(problem["detail"]), "printable ASCII") {
+			t.Errorf("with key %q: got %d %v, want INVALID", key, code, problem)
 		}
 	}
 }
@@ -108,7 +108,7 @@ func TestBadInput(t *testing.T) {
 func TestUndecodableFrameIsInvalid(t *testing.T) {
 	c := holdfasttest.Start(t, 1)
 	conn := dial(t, c)
-	st, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, pb.Data_Frames_FullMethodName, grpc.ForceCodec(garbage{}))
+	st, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, pb.Data_Frames_FullMethodName, grpc.ForceCodec(garbageCodec{}))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -126,15 +126,15 @@ func TestUndecodableFrameIsInvalid(t *testing.T) {
 	}
 }
 
-// garbage is a codec that encodes every message as invalid bytes.
-type garbage struct{}
+// garbageCodec is a codec that encodes every message as invalid bytes.
+type garbageCodec struct{}
 
-func (garbage) Marshal(any) ([]byte, error) { return []byte("\xff\xff\xff"), nil }
-func (garbage) Unmarshal(b []byte, v any) error {
+func (garbageCodec) Marshal(any) ([]byte, error) { return []byte("\xff\xff\xff"), nil }
+func (garbageCodec) Unmarshal(b []byte, v any) error {
 	*v.(*[]byte) = bytes.Clone(b)
 	return nil
 }
-func (garbage) Name() string { return "proto" }
+func (garbageCodec) Name() string { return "proto" }
 
 func TestDataAfterBodyIsRejected(t *testing.T) {
 	c := holdfasttest.Start(t, 1)
@@ -143,8 +143,8 @@ func TestDataAfterBodyIsRejected(t *testing.T) {
 	r.ok("PUT", "/api/v1/policies/api/clients", `{"client_ids":["a"]}`)
 
 	for _, body := range []string{`{"client_id":"a"} {"client_id":"a"}`, `{"client_id":"a"}x`} {
-		if code, _, p := r.do("POST", "/api/v1/ratelimit/check", body); code != http.StatusBadRequest || p["reason"] != "INVALID" {
-			t.Errorf("%s: got %d %v, want INVALID", body, code, p)
+		if code, _, problem := r.do("POST", "/api/v1/ratelimit/check", body); code != http.StatusBadRequest || problem["reason"] != "INVALID" {
+			t.Errorf("%s: got %d %v, want INVALID", body, code, problem)
 		}
 	}
 

@@ -26,7 +26,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Every injected secret and personal value contains one of these.
+// Canaries are marker values. Every secret and personal value in the test's requests contains one, so a leak can be found by searching.
 const canary, canaryIP, canaryNumber = "canary", "203.0.113.77", "770077007700"
 
 // canaryRequests has one request per line: method, path, body and, if an error is expected, a prefix of the status code.
@@ -108,37 +108,37 @@ var publicFields = strings.Fields(`action algorithm alias area audience backup_i
 	outcome owner pattern policy_id project protocol queue rate_policy reason reasons scope service short_code split state task_id task_ids
 	time_zone to_env type types variant who zone`)
 
-// publicOfNotifications and the lists below are public in one service only. Elsewhere, these fields may hold personal
+// publicNotificationFields and the lists below are public in one service only. Elsewhere, these fields may hold personal
 // data.
-var publicOfNotifications = strings.Fields(`category channel channels filter_type from hosts local_time platform provider route template_id version`)
+var publicNotificationFields = strings.Fields(`category channel channels filter_type from hosts local_time platform provider route template_id version`)
 
-var publicOfFiles = strings.Fields(`clear format space steps storage_class`)
+var publicFileFields = strings.Fields(`clear format space steps storage_class`)
 
-var publicOfActivity = strings.Fields(`drop_properties file format kind mode project`)
+var publicActivityFields = strings.Fields(`drop_properties file format kind mode project`)
 
-var publicOfMetrics = strings.Fields(`database groups match metric priority unit`)
+var publicMetricFields = strings.Fields(`database groups match metric priority unit`)
 
-var publicOfSuggest = strings.Fields(`index language prefix text`)
+var publicSuggestFields = strings.Fields(`index language prefix text`)
 
 // publicScopes are fields that hold the resource names to which grants refer, like the field queue.
 var publicScopes = strings.Fields(`dead_letter_queue namespace`)
 
 func isPublic(f protoreflect.FieldDescriptor) bool {
 	name := string(f.Name())
-	if f.ParentFile().Package() == "holdfast.suggest.v1" && slices.Contains(publicOfSuggest, name) {
+	if f.ParentFile().Package() == "holdfast.suggest.v1" && slices.Contains(publicSuggestFields, name) {
 		return true
 	}
-	if f.ParentFile().Package() == "holdfast.notifications.v1" && slices.Contains(publicOfNotifications, name) {
+	if f.ParentFile().Package() == "holdfast.notifications.v1" && slices.Contains(publicNotificationFields, name) {
 		return true
 	}
-	if f.ParentFile().Package() == "holdfast.files.v1" && slices.Contains(publicOfFiles, name) {
+	if f.ParentFile().Package() == "holdfast.files.v1" && slices.Contains(publicFileFields, name) {
 		return true
 	}
-	if f.ParentFile().Package() == "holdfast.activity.v1" && slices.Contains(publicOfActivity, name) {
+	if f.ParentFile().Package() == "holdfast.activity.v1" && slices.Contains(publicActivityFields, name) {
 		return true
 	}
 
-	if f.ParentFile().Package() == "holdfast.metrics.v1" && slices.Contains(publicOfMetrics, name) {
+	if f.ParentFile().Package() == "holdfast.metrics.v1" && slices.Contains(publicMetricFields, name) {
 		return true
 	}
 	if slices.Contains(publicScopes, name) {
@@ -177,7 +177,8 @@ func fillWithCanaries(m protoreflect.Message, depth int) {
 	}
 }
 
-func (g *authNode) withCanaries(method, path, body, key string) (status int, respBody string) {
+// sendWithCanaries sends an HTTP request with canaries in its headers.
+func (g *authNode) sendWithCanaries(method, path, body, key string) (status int, respBody string) {
 	req, err := http.NewRequestWithContext(g.t.Context(), method, "http://"+g.HTTPAddr()+path, strings.NewReader(body))
 	if err != nil {
 		g.t.Fatal(err)
@@ -198,14 +199,15 @@ func (g *authNode) withCanaries(method, path, body, key string) (status int, res
 	return r.StatusCode, string(text)
 }
 
-// sendCanariesOverHTTP sends the canary requests, also malformed and without the grant. It returns the secrets in the responses.
+// sendCanariesOverHTTP sends each canary request three times: as is, with a key that lacks the grant, and with a
+// malformed body. It returns the secrets in the responses.
 func (g *authNode) sendCanariesOverHTTP(admin, tenant string) (secrets []string) {
-	form := regexp.MustCompile(`^(\S+) (\S+) ?(.*?)(?: (4\d*))?$`)
+	linePattern := regexp.MustCompile(`^(\S+) (\S+) ?(.*?)(?: (4\d*))?$`)
 	fields := regexp.MustCompile(`"(token|refresh_token|lease_token|secret|session_id|task_id|file_id)": ?"([^"]+)"`)
 	values := []string(nil)
 	for line := range strings.SplitSeq(canaryRequests, "\n") {
-		match := form.FindStringSubmatch(strings.NewReplacer(values...).Replace(line))
-		status, respBody := g.withCanaries(match[1], match[2], match[3], admin)
+		match := linePattern.FindStringSubmatch(strings.NewReplacer(values...).Replace(line))
+		status, respBody := g.sendWithCanaries(match[1], match[2], match[3], admin)
 		if want := cmp.Or(match[4], "2"); !strings.HasPrefix(fmt.Sprint(status), want) {
 			g.t.Errorf("%s: got %d %.300s, want a status that begins with %s", line, status, respBody, want)
 		}
@@ -216,8 +218,8 @@ func (g *authNode) sendCanariesOverHTTP(admin, tenant string) (secrets []string)
 			}
 		}
 
-		g.withCanaries(match[1], match[2], match[3], tenant)
-		g.withCanaries(match[1], match[2], canary+match[3], admin)
+		g.sendWithCanaries(match[1], match[2], match[3], tenant)
+		g.sendWithCanaries(match[1], match[2], canary+match[3], admin)
 	}
 
 	return secrets
@@ -281,14 +283,14 @@ func TestSecretsAndPersonalValuesReachNoLogMetricSpanOrAuditRecord(t *testing.T)
 
 	g.sendCanariesOverGRPC(admin)
 	g.sendCanariesOverGRPC(tenant)
-	g.want("401", "GET /metrics", wrong)
-	g.want("401", "GET /metrics", "hfk_"+canary)
+	g.wantVerdict("401", "GET /metrics", wrong)
+	g.wantVerdict("401", "GET /metrics", "hfk_"+canary)
 
 	for _, addr := range []string{g.HTTPAddr(), g.GRPCAddr()} {
 		firstLine(t, addr, strings.Repeat(canary, 9)+"\r\n\r\n")
 	}
 
-	_, metrics := g.withCanaries("GET", "/metrics", "", admin)
+	_, metrics := g.sendWithCanaries("GET", "/metrics", "", admin)
 	records := g.auditExport(admin)
 	if err := g.Close(t.Context()); err != nil {
 		t.Fatal(err)
@@ -306,7 +308,7 @@ func TestSecretsAndPersonalValuesReachNoLogMetricSpanOrAuditRecord(t *testing.T)
 
 	for line := range strings.Lines(all) {
 		if i := slices.IndexFunc(secrets, func(s string) bool { return strings.Contains(line, s) }); i >= 0 {
-			t.Errorf("%s is in: %s", secrets[i], line)
+			t.Errorf("%s leaked into the line: %s", secrets[i], line)
 		}
 	}
 }
@@ -319,7 +321,7 @@ func TestInstalledKeysAndDenialsOfOFREPAreRecorded(t *testing.T) {
 	}
 
 	for _, grant := range []string{"read:links", "read:flags:other/*"} {
-		g.withCanaries("POST", "/ofrep/v1/evaluate/flags", "{}", g.key(grant))
+		g.sendWithCanaries("POST", "/ofrep/v1/evaluate/flags", "{}", g.key(grant))
 	}
 
 	want := regexp.MustCompile(`(?s)OFREP shop/default PERMISSION_DENIED.*OFREP  PERMISSION_DENIED.*InstallKey admin-\w+ OK`)

@@ -15,10 +15,10 @@ import (
 	queuespb "github.com/holdfastdb/holdfast/api/pb/queues"
 )
 
-func TestRevokingAKeyListsAndPausesWhatItHasSetUp(t *testing.T) {
+func TestRevokeKeyListsAndPausesResourcesCreatedByKey(t *testing.T) {
 	g := startAuthNode(t, nil)
 	admin := keyspb.NewKeysClient(g.local)
-	as := func(key string) context.Context {
+	withKey := func(key string) context.Context {
 		return metadata.AppendToOutgoingContext(t.Context(), "x-api-key", key)
 	}
 	must := func(_ any, err error) {
@@ -27,26 +27,28 @@ func TestRevokingAKeyListsAndPausesWhatItHasSetUp(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	shop := g.key("write:queues:shop/*", "admin:keys")
 	bank := g.key("write:queues:bank/*")
-	child, err := keyspb.NewKeysClient(g.conn).CreateKey(as(shop), &keyspb.CreateKeyRequest{Name: "child", Grants: []string{"write:queues:shop/*"}})
+	child, err := keyspb.NewKeysClient(g.conn).CreateKey(withKey(shop), &keyspb.CreateKeyRequest{Name: "child", Grants: []string{"write:queues:shop/*"}})
 	must(nil, err)
+
 	schedules := queuespb.NewSchedulesClient(g.conn)
 	for name, key := range map[string]string{"shop/a": shop, "shop/b": child.Secret, "bank/a": bank} {
-		ctx := metadata.AppendToOutgoingContext(as(key), "idempotency-key", name)
+		ctx := metadata.AppendToOutgoingContext(withKey(key), "idempotency-key", name)
 		must(schedules.PutSchedule(ctx, &queuespb.PutScheduleRequest{Name: name, Queue: name, Cron: "@daily"}))
 	}
 
-	_, err = keyspb.NewKeysClient(g.conn).StopEffects(as(shop), &keyspb.StopEffectsRequest{Name: "k0", FreeRecords: true})
+	_, err = keyspb.NewKeysClient(g.conn).StopEffects(withKey(shop), &keyspb.StopEffectsRequest{Name: "k0", FreeRecords: true})
 	if status.Code(err) != codes.PermissionDenied {
-		t.Errorf("a tenant frees its own records: %v", err)
+		t.Errorf("StopEffects(FreeRecords) by a tenant = %v, want PermissionDenied", err)
 	}
 
-	// A tenant cannot hide a schedule by revoking the key that has put it.
-	gone, err := keyspb.NewKeysClient(g.conn).CreateKey(as(shop), &keyspb.CreateKeyRequest{Name: "gone", Grants: []string{"write:queues:shop/*"}})
+	// A tenant cannot hide a schedule by revoking the key that created it.
+	gone, err := keyspb.NewKeysClient(g.conn).CreateKey(withKey(shop), &keyspb.CreateKeyRequest{Name: "gone", Grants: []string{"write:queues:shop/*"}})
 	must(nil, err)
-	must(schedules.PutSchedule(as(gone.Secret), &queuespb.PutScheduleRequest{Name: "shop/c", Queue: "shop/c", Cron: "@daily"}))
-	must(keyspb.NewKeysClient(g.conn).RevokeKey(as(shop), &keyspb.RevokeKeyRequest{Name: "gone"}))
+	must(schedules.PutSchedule(withKey(gone.Secret), &queuespb.PutScheduleRequest{Name: "shop/c", Queue: "shop/c", Cron: "@daily"}))
+	must(keyspb.NewKeysClient(g.conn).RevokeKey(withKey(shop), &keyspb.RevokeKeyRequest{Name: "gone"}))
 
 	revoked, err := admin.RevokeKey(t.Context(), &keyspb.RevokeKeyRequest{Name: "k0", Pause: true, FreeRecords: true})
 	must(nil, err)

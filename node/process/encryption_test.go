@@ -27,15 +27,15 @@ const canaryValue = "planted-Hf9rT1xNe5"
 
 // encryptedNode is a node that is restarted with different key rings.
 type encryptedNode struct {
-	t     *testing.T
-	dir   string
-	bolt  bool
-	ring  atomic.Pointer[storagetest.Ring]
-	saved atomic.Int64 // number of acknowledged values
+	t            *testing.T
+	dir          string
+	bolt         bool
+	ring         atomic.Pointer[storagetest.Ring]
+	acknowledged atomic.Int64 // number of acknowledged values
 }
 
 // run starts the node, checks all acknowledged values, calls f while more are written, and stops the node. It returns
-// the error of the start.
+// the error from process.Start.
 func (n *encryptedNode) run(ring storagetest.Ring, f func(*process.Process)) error {
 	t := n.t
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
@@ -73,7 +73,7 @@ func (n *encryptedNode) run(ring storagetest.Ring, f func(*process.Process)) err
 
 	store := cl.Sessions().Saved()
 	value := strings.Repeat(canaryValue, 200)
-	for i := range n.saved.Load() {
+	for i := range n.acknowledged.Load() {
 		if got, _, err := store.Find(ctx, fmt.Sprint(i)); err != nil || string(got) != value {
 			t.Fatalf("value %d: got %d bytes, %v; want %d bytes", i, len(got), err, len(value))
 		}
@@ -84,11 +84,11 @@ func (n *encryptedNode) run(ring storagetest.Ring, f func(*process.Process)) err
 	go func() {
 		defer close(stopped)
 		for i := 0; i < 20 || !stop.Load(); i++ {
-			if err := store.Save(ctx, sessions.KeyOf(fmt.Sprint(n.saved.Load())), []byte(value), time.Now().Add(time.Hour)); err != nil {
+			if err := store.Save(ctx, sessions.KeyOf(fmt.Sprint(n.acknowledged.Load())), []byte(value), time.Now().Add(time.Hour)); err != nil {
 				t.Errorf("a write failed: %v", err)
 				return
 			}
-			n.saved.Add(1)
+			n.acknowledged.Add(1)
 		}
 	}()
 
@@ -104,8 +104,8 @@ func (n *encryptedNode) reload(p *process.Process, ring storagetest.Ring, line s
 	n.t.Helper()
 	n.ring.Store(&ring)
 
-	enough := n.saved.Load() + 20
-	for end := time.Now().Add(time.Minute); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
+	enough := n.acknowledged.Load() + 20
+	for deadline := time.Now().Add(time.Minute); time.Now().Before(deadline); time.Sleep(10 * time.Millisecond) {
 		req, _ := http.NewRequestWithContext(n.t.Context(), http.MethodGet, "http://"+p.HTTPAddr()+"/metrics", nil)
 		resp, err := http.DefaultClient.Do(req)
 		if err != nil {
@@ -114,7 +114,7 @@ func (n *encryptedNode) reload(p *process.Process, ring storagetest.Ring, line s
 
 		text, _ := io.ReadAll(resp.Body)
 		_ = resp.Body.Close()
-		if strings.Contains(string(text), "\n"+line+"\n") && n.saved.Load() >= enough {
+		if strings.Contains(string(text), "\n"+line+"\n") && n.acknowledged.Load() >= enough {
 			return
 		}
 	}
@@ -122,7 +122,7 @@ func (n *encryptedNode) reload(p *process.Process, ring storagetest.Ring, line s
 	n.t.Fatalf("with the ring %v, writes stopped or the metrics never had %s", ring, line)
 }
 
-func TestADataDirectoryIsEncryptedAndRotatedUnderLoad(t *testing.T) {
+func TestDataDirectoryIsEncryptedAndRotatedUnderLoad(t *testing.T) {
 	for name, bolt := range map[string]bool{"pebble": false, "boltdb": true} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -131,7 +131,7 @@ func TestADataDirectoryIsEncryptedAndRotatedUnderLoad(t *testing.T) {
 			err := n.run(nil, func(p *process.Process) {
 				canaries["join-secret"] = p.Node.JoinSecret()
 				err := n.run(storagetest.Ring{1}, nil)
-				if _, missing := os.Stat(filepath.Join(n.dir, crypt.KeysFile)); err == nil || missing == nil {
+				if _, statErr := os.Stat(filepath.Join(n.dir, crypt.KeysFile)); err == nil || statErr == nil {
 					t.Fatalf("a second node began to encrypt a directory that is in use: %v", err)
 				}
 			})

@@ -6,27 +6,27 @@ import (
 	"testing"
 )
 
-// rest is the number of other files that a node has open, including its connections to other nodes.
-const rest = 50
+// otherFiles is the number of other files that a node has open, including its connections to other nodes.
+const otherFiles = 50
 
-func TestSharesOfFileDescriptorsFitIntoLimit(t *testing.T) {
-	const reserves = 3 * 4 // connections for health checks
+func TestFileDescriptorBudgetFitsWithinLimit(t *testing.T) {
+	const healthCheckConns = 3 * 4 // connections for health checks
 	for _, limit := range []int{256, 1024, 4096, 65536, 1 << 20} {
 		s := newFileBudget(limit)
-		if sum := 2*s.tables + s.grpc + s.http + s.peer + reserves + rest; sum > limit || min(s.tables, s.grpc, s.http, s.peer) < 10 {
-			t.Errorf("limit %d: got %+v, which is too much with %d other files, or a share below 10", limit, s, reserves+rest)
+		if sum := 2*s.tables + s.grpc + s.http + s.peer + healthCheckConns + otherFiles; sum > limit || min(s.tables, s.grpc, s.http, s.peer) < 10 {
+			t.Errorf("limit %d: got %+v, which is too much with %d other files, or a share below 10", limit, s, healthCheckConns+otherFiles)
 		}
 	}
 }
 
-func TestALowFileLimitIsReportedWithAdvice(t *testing.T) {
+func TestLowFileLimitIsReportedWithAdvice(t *testing.T) {
 	for _, tt := range []struct {
-		limit, nodes int
-		fails, warns bool
+		limit, nodes           int
+		wantError, wantWarning bool
 	}{{255, 1, true, false}, {256, 1, false, true}, {512, 3, true, false}, {4096, 3, false, false}} {
 		var log strings.Builder
 		err := checkFiles(tt.limit, tt.nodes, slog.New(slog.NewTextHandler(&log, nil)))
-		if fails := err != nil && strings.Contains(err.Error(), "ulimit -n"); fails != tt.fails || strings.Contains(log.String(), "ulimit -n") != tt.warns {
+		if wantError := err != nil && strings.Contains(err.Error(), "ulimit -n"); wantError != tt.wantError || strings.Contains(log.String(), "ulimit -n") != tt.wantWarning {
 			t.Errorf("%+v: got the error %v and the log %q", tt, err, log.String())
 		}
 	}

@@ -51,7 +51,7 @@ func (e envoy) shouldRateLimit(ds ...*ratelimit.RateLimitDescriptor) *rls.RateLi
 	return resp
 }
 
-const users = `
+const envoyUsersConfig = `
 domain: api
 descriptors:
   - {key: tokens, rate_limit: {unit: year, requests_per_unit: 1000}}
@@ -61,7 +61,7 @@ descriptors:
 
 // A proxy may know the cost of a request only afterwards. It first asks with 0 hits, and reports the cost later.
 func TestEnvoyCanReportCostAfterRequest(t *testing.T) {
-	e := startEnvoy(t, users)
+	e := startEnvoy(t, envoyUsersConfig)
 	for i, want := range []rls.RateLimitResponse_Code{envoyOK, envoyOK, envoyOver, envoyOver} {
 		if resp := e.shouldRateLimit(withHits(entry("tokens", "a"), 0)); resp.OverallCode != want {
 			t.Errorf("request %d: got %v, want %v", i, resp, want)
@@ -75,24 +75,23 @@ func TestEnvoyCanReportCostAfterRequest(t *testing.T) {
 }
 
 func TestEnvoyCanReturnHits(t *testing.T) {
-	e := startEnvoy(t, users)
+	e := startEnvoy(t, envoyUsersConfig)
 	e.shouldRateLimit(withHits(entry("user", "a"), 5))
-	back := withHits(entry("user", "a"), 5)
-
-	back.IsNegativeHits = true
-	if resp := e.shouldRateLimit(back); resp.OverallCode != envoyOK || resp.Statuses[0].LimitRemaining != 10 {
+	refund := withHits(entry("user", "a"), 5)
+	refund.IsNegativeHits = true
+	if resp := e.shouldRateLimit(refund); resp.OverallCode != envoyOK || resp.Statuses[0].LimitRemaining != 10 {
 		t.Errorf("after returning all hits: got %v, want 10 left", resp)
 	}
 
 	e.shouldRateLimit(withHits(entry("user", "a"), 100))
-	if resp := e.shouldRateLimit(back); resp.OverallCode != envoyOK || resp.Statuses[0].LimitRemaining != 0 {
+	if resp := e.shouldRateLimit(refund); resp.OverallCode != envoyOK || resp.Statuses[0].LimitRemaining != 0 {
 		t.Errorf("after returning hits beyond the limit: got %v, want 0 left", resp)
 	}
 }
 
 func TestUnusualEnvoyRequestsAreLimited(t *testing.T) {
-	e := startEnvoy(t, users)
-	own := func(limit *ratelimit.RateLimitDescriptor_RateLimitOverride) *ratelimit.RateLimitDescriptor {
+	e := startEnvoy(t, envoyUsersConfig)
+	withOverride := func(limit *ratelimit.RateLimitDescriptor_RateLimitOverride) *ratelimit.RateLimitDescriptor {
 		d := entry("own", "x")
 		d.Limit = limit
 		return d
@@ -110,9 +109,9 @@ func TestUnusualEnvoyRequestsAreLimited(t *testing.T) {
 	}
 
 	for name, ds := range map[string][]*ratelimit.RateLimitDescriptor{
-		"a limit without a unit":        {own(&ratelimit.RateLimitDescriptor_RateLimitOverride{RequestsPerUnit: 1})},
-		"a limit for several units":     {own(&ratelimit.RateLimitDescriptor_RateLimitOverride{RequestsPerUnit: 1, Unit: typev3.RateLimitUnit_DAY, UnitMultiplier: wrapperspb.UInt32(300)})},
-		"a limit for too many units":    {own(&ratelimit.RateLimitDescriptor_RateLimitOverride{RequestsPerUnit: 1, Unit: typev3.RateLimitUnit_MONTH, UnitMultiplier: wrapperspb.UInt32(1<<32 - 1)})},
+		"a limit without a unit":        {withOverride(&ratelimit.RateLimitDescriptor_RateLimitOverride{RequestsPerUnit: 1})},
+		"a limit for several units":     {withOverride(&ratelimit.RateLimitDescriptor_RateLimitOverride{RequestsPerUnit: 1, Unit: typev3.RateLimitUnit_DAY, UnitMultiplier: wrapperspb.UInt32(300)})},
+		"a limit for too many units":    {withOverride(&ratelimit.RateLimitDescriptor_RateLimitOverride{RequestsPerUnit: 1, Unit: typev3.RateLimitUnit_MONTH, UnitMultiplier: wrapperspb.UInt32(1<<32 - 1)})},
 		"seventeen descriptors":         many,
 		"forty descriptors with limits": counted,
 	} {
@@ -130,7 +129,7 @@ func TestUnusualEnvoyRequestsAreLimited(t *testing.T) {
 
 // Envoy copies the bytes of headers without checking them.
 func TestEnvoyRequestsWithoutUTF8AreLimited(t *testing.T) {
-	e := startEnvoy(t, users)
+	e := startEnvoy(t, envoyUsersConfig)
 	valid, err := proto.Marshal(&rls.RateLimitRequest{Domain: "api", Descriptors: []*ratelimit.RateLimitDescriptor{entry("once", "ab")}})
 	if err != nil {
 		t.Fatal(err)
@@ -140,7 +139,7 @@ func TestEnvoyRequestsWithoutUTF8AreLimited(t *testing.T) {
 	for i, last := range []byte{0xff, 0xff, 0xfe} {
 		valid[at] = last
 		var encoded []byte
-		if err := e.conn.Invoke(t.Context(), "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", valid, &encoded, grpc.ForceCodec(rawBytes{})); err != nil {
+		if err := e.conn.Invoke(t.Context(), "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", valid, &encoded, grpc.ForceCodec(rawCodec{})); err != nil {
 			t.Fatal(err)
 		}
 

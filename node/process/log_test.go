@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/process"
 )
 
-// failOnceListener is a listener that fails once, as if there were no file descriptors.
+// failOnceListener is a listener that fails once, as if the process had run out of file descriptors.
 type failOnceListener struct {
 	net.Listener
 	failed bool

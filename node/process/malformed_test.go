@@ -12,12 +12,12 @@ import (
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 )
 
-// rawBytes is a codec for messages of type []byte, which are sent unchanged.
-type rawBytes struct{}
+// rawCodec is a codec for messages of type []byte, which are sent unchanged.
+type rawCodec struct{}
 
-func (rawBytes) Marshal(v any) ([]byte, error)   { return v.([]byte), nil }
-func (rawBytes) Unmarshal(b []byte, v any) error { *v.(*[]byte) = b; return nil }
-func (rawBytes) Name() string                    { return "proto" }
+func (rawCodec) Marshal(v any) ([]byte, error)   { return v.([]byte), nil }
+func (rawCodec) Unmarshal(b []byte, v any) error { *v.(*[]byte) = b; return nil }
+func (rawCodec) Name() string                    { return "proto" }
 
 func TestUndecodableRequestIsInvalid(t *testing.T) {
 	conn := dial(t, holdfasttest.Start(t, 1))
@@ -26,7 +26,7 @@ func TestUndecodableRequestIsInvalid(t *testing.T) {
 		"/grpc.health.v1.Health/Check",
 	} {
 		var resp []byte
-		err := conn.Invoke(t.Context(), method, []byte{0xff, 0xff, 0xff}, &resp, grpc.ForceCodec(rawBytes{}))
+		err := conn.Invoke(t.Context(), method, []byte{0xff, 0xff, 0xff}, &resp, grpc.ForceCodec(rawCodec{}))
 		if status.Code(err) != codes.InvalidArgument {
 			t.Errorf("%s: got error %v, want INVALID_ARGUMENT", method, err)
 		}
@@ -38,7 +38,7 @@ func TestUndecodableStreamRequestIsInvalid(t *testing.T) {
 	for _, method := range []string{
 		"/holdfast.v1.Data/Frames", "/holdfast.v1.Sessions/Follow", "/grpc.health.v1.Health/Watch", "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
 	} {
-		st, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method, grpc.ForceCodec(rawBytes{}))
+		st, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method, grpc.ForceCodec(rawCodec{}))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -59,7 +59,7 @@ func TestChecksWithoutUTF8CanHaveIdempotencyKey(t *testing.T) {
 	for _, key := range []string{"", "once", "once"} {
 		var resp []byte
 		ctx := metadata.AppendToOutgoingContext(t.Context(), "idempotency-key", key)
-		if err := conn.Invoke(ctx, "/holdfast.v1.Limits/Check", []byte("\x0a\x02\xff\xfe"), &resp, grpc.ForceCodec(rawBytes{})); err != nil {
+		if err := conn.Invoke(ctx, "/holdfast.v1.Limits/Check", []byte("\x0a\x02\xff\xfe"), &resp, grpc.ForceCodec(rawCodec{})); err != nil {
 			t.Errorf("with key %q: %v", key, err)
 		}
 	}

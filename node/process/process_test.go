@@ -31,6 +31,7 @@ type rest struct {
 	url string
 }
 
+// do sends a request, and returns the status, headers and JSON body of the response. headers alternates names and values.
 func (r rest) do(method, path, body string, headers ...string) (int, http.Header, map[string]any) {
 	r.t.Helper()
 	req, err := http.NewRequestWithContext(r.t.Context(), method, r.url+path, strings.NewReader(body))
@@ -62,6 +63,7 @@ func (r rest) do(method, path, body string, headers ...string) (int, http.Header
 	return resp.StatusCode, resp.Header, fields
 }
 
+// ok sends a request that must return status 200, and returns the JSON body of the response.
 func (r rest) ok(method, path, body string, headers ...string) map[string]any {
 	r.t.Helper()
 	code, _, fields := r.do(method, path, body, headers...)
@@ -367,7 +369,7 @@ func TestEnvoyRateLimitService(t *testing.T) {
 		return d
 	}
 
-	ask := func(domain string, ds ...*ratelimit.RateLimitDescriptor) *rls.RateLimitResponse {
+	shouldRateLimit := func(domain string, ds ...*ratelimit.RateLimitDescriptor) *rls.RateLimitResponse {
 		t.Helper()
 		resp, err := envoy.ShouldRateLimit(t.Context(), &rls.RateLimitRequest{Domain: domain, Descriptors: ds})
 		if err != nil {
@@ -384,7 +386,7 @@ func TestEnvoyRateLimitService(t *testing.T) {
 		code rls.RateLimitResponse_Code
 		left uint32
 	}{{ok, 1}, {ok, 0}, {over, 0}} {
-		resp := ask("shop", descriptor("user", "alice"))
+		resp := shouldRateLimit("shop", descriptor("user", "alice"))
 		s := resp.Statuses[0]
 		if resp.OverallCode != want.code || s.LimitRemaining != want.left || s.CurrentLimit.RequestsPerUnit != 2 || s.CurrentLimit.Name != "per-user" ||
 			s.CurrentLimit.Unit != rls.RateLimitResponse_RateLimit_YEAR || s.DurationUntilReset.AsDuration() <= 0 {
@@ -393,52 +395,52 @@ func TestEnvoyRateLimitService(t *testing.T) {
 	}
 
 	// A denied request takes nothing from its other descriptors.
-	if resp := ask("shop", descriptor("user", "alice"), descriptor("path", "/api/a")); resp.OverallCode != over || resp.Statuses[1].LimitRemaining != 3 {
+	if resp := shouldRateLimit("shop", descriptor("user", "alice"), descriptor("path", "/api/a")); resp.OverallCode != over || resp.Statuses[1].LimitRemaining != 3 {
 		t.Fatalf("one of two descriptors over its limit: got %v, want 3 left for the other", resp)
 	}
 
 	for i, path := range []string{"/api/a", "/api/b", "/api/c", "/api/d"} {
-		if resp := ask("shop", descriptor("path", path)); (resp.OverallCode == over) != (i == 3) {
+		if resp := shouldRateLimit("shop", descriptor("path", path)); (resp.OverallCode == over) != (i == 3) {
 			t.Fatalf("shared wildcard, request %d: got %v", i, resp)
 		}
 	}
 
-	if resp := ask("shop", descriptor("user", "vip")); resp.OverallCode != ok || resp.Statuses[0].LimitRemaining != 1<<32-1 {
+	if resp := shouldRateLimit("shop", descriptor("user", "vip")); resp.OverallCode != ok || resp.Statuses[0].LimitRemaining != 1<<32-1 {
 		t.Fatalf("unlimited: got %v", resp)
 	}
-	if resp := ask("shop", descriptor("banned", "x")); resp.OverallCode != over {
+	if resp := shouldRateLimit("shop", descriptor("banned", "x")); resp.OverallCode != over {
 		t.Fatalf("requests_per_unit 0: got %v, want OVER_LIMIT", resp)
 	}
 
 	for range 3 {
-		if resp := ask("shop", descriptor("watched", "x")); resp.OverallCode != ok {
+		if resp := shouldRateLimit("shop", descriptor("watched", "x")); resp.OverallCode != ok {
 			t.Fatalf("shadow mode: got %v, want OK", resp)
 		}
 	}
 
-	if resp := ask("shop", descriptor("tenant", "t", "op", "write")); resp.OverallCode != ok || resp.Statuses[0].CurrentLimit == nil {
+	if resp := shouldRateLimit("shop", descriptor("tenant", "t", "op", "write")); resp.OverallCode != ok || resp.Statuses[0].CurrentLimit == nil {
 		t.Fatalf("nested descriptor: got %v, want a limit", resp)
 	}
-	if resp := ask("shop", descriptor("tenant", "t")); resp.OverallCode != ok || resp.Statuses[0].CurrentLimit != nil {
+	if resp := shouldRateLimit("shop", descriptor("tenant", "t")); resp.OverallCode != ok || resp.Statuses[0].CurrentLimit != nil {
 		t.Fatalf("descriptor above the nested rule: got %v, want no limit", resp)
 	}
 
-	// This is the same if the descriptors have different numbers of hits.
+	// A denied request also takes nothing if its descriptors have different numbers of hits.
 	withHits := func(n uint64, d *ratelimit.RateLimitDescriptor) *ratelimit.RateLimitDescriptor {
 		d.HitsAddend = wrapperspb.UInt64(n)
 		return d
 	}
-	if resp := ask("shop", withHits(2, descriptor("user", "bob")), withHits(1, descriptor("path", "/api/z"))); resp.OverallCode != over || resp.Statuses[0].LimitRemaining != 2 {
+	if resp := shouldRateLimit("shop", withHits(2, descriptor("user", "bob")), withHits(1, descriptor("path", "/api/z"))); resp.OverallCode != over || resp.Statuses[0].LimitRemaining != 2 {
 		t.Fatalf("one of two descriptors with own hits over its limit: got %v, want 2 left for the other", resp)
 	}
 
-	if resp := ask("shop", withHits(2, descriptor("user", "bob")), withHits(1, descriptor("tenant", "u", "op", "write"))); resp.OverallCode != ok || resp.Statuses[0].LimitRemaining != 0 {
+	if resp := shouldRateLimit("shop", withHits(2, descriptor("user", "bob")), withHits(1, descriptor("tenant", "u", "op", "write"))); resp.OverallCode != ok || resp.Statuses[0].LimitRemaining != 0 {
 		t.Fatalf("descriptors with own hits: got %v, want OK", resp)
 	}
-	if resp := ask("shop", descriptor("user", "carol"), descriptor("watched", "x")); resp.OverallCode != ok || resp.Statuses[0].LimitRemaining != 1 {
+	if resp := shouldRateLimit("shop", descriptor("user", "carol"), descriptor("watched", "x")); resp.OverallCode != ok || resp.Statuses[0].LimitRemaining != 1 {
 		t.Fatalf("with an exceeded shadow rule: got %v, want OK", resp)
 	}
-	if resp := ask("elsewhere", descriptor("user", "alice")); resp.OverallCode != ok || resp.Statuses[0].CurrentLimit != nil {
+	if resp := shouldRateLimit("elsewhere", descriptor("user", "alice")); resp.OverallCode != ok || resp.Statuses[0].CurrentLimit != nil {
 		t.Fatalf("unknown domain: got %v, want OK without a limit", resp)
 	}
 	if _, err := envoy.ShouldRateLimit(t.Context(), &rls.RateLimitRequest{Domain: "shop"}); status.Code(err) != codes.InvalidArgument {

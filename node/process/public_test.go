@@ -36,7 +36,7 @@ func (d sizedDisk) GetDiskUsage(string) (vfs.DiskUsage, error) {
 	return vfs.DiskUsage{TotalBytes: total, AvailBytes: d.free.Load(), UsedBytes: total - d.free.Load()}, nil
 }
 
-// expect sends a request to the listener of the API, and returns the body of the response.
+// expect sends a request to the API listener and checks the status. It returns the response body followed by the Location header.
 func (g *authNode) expect(status int, route, body string, header ...string) string {
 	g.t.Helper()
 	method, path, _ := strings.Cut(route, " ")
@@ -53,13 +53,14 @@ func (g *authNode) expect(status int, route, body string, header ...string) stri
 		g.t.Fatal(err)
 	}
 	defer resp.Body.Close()
-	text, _ := io.ReadAll(resp.Body) // a part of it is enough for the message
+	text, _ := io.ReadAll(resp.Body) // a partial body is enough for the failure message
 	if resp.StatusCode != status {
 		g.t.Fatalf("%s: got %d %s, want %d", route, resp.StatusCode, text, status)
 	}
 	return string(text) + resp.Header.Get("Location")
 }
 
+// between returns the part of text between the first occurrence of before and the next occurrence of after.
 func between(text, before, after string) string {
 	_, rest, _ := strings.Cut(text, before)
 	found, _, _ := strings.Cut(rest, after)
@@ -95,7 +96,7 @@ func TestLowDiskSpaceRejectsPublicWritesFirst(t *testing.T) {
 	g.expect(http.StatusTooManyRequests, "POST /api/v1/spaces/s/files"+ticket, "hello")
 	g.expect(http.StatusInsufficientStorage, upload, "hello", tus...)
 
-	// Public clients can still read and delete, and those with a key can write, also to the URL of an upload.
+	// Public clients can still read and delete, and clients with an API key can still write, even to an upload URL.
 	g.expect(http.StatusOK, "GET /api/v1/files/"+file+"/content"+ticket, "")
 	g.expect(http.StatusOK, "DELETE /api/v1/files/"+file+ticket, "")
 	g.expect(http.StatusOK, "POST /api/v1/queues/q/tasks", `{"type": "t"}`, key...)
@@ -105,7 +106,7 @@ func TestLowDiskSpaceRejectsPublicWritesFirst(t *testing.T) {
 	g.expect(http.StatusOK, "POST /v1/track", event)
 }
 
-func TestTheResultsOfAFrameOfScansAreBounded(t *testing.T) {
+func TestResultsOfFrameOfScansAreBounded(t *testing.T) {
 	const sessionsType, saveMethod, scanMethod = 3, 9, 69
 	g := startAuthNode(t, nil)
 	stream, err := pb.NewDataClient(g.conn).Frames(metadata.AppendToOutgoingContext(t.Context(), "x-api-key", g.key("admin")), grpc.MaxCallRecvMsgSize(1<<30))
@@ -136,14 +137,14 @@ func TestTheResultsOfAFrameOfScansAreBounded(t *testing.T) {
 	}
 
 	size := 0
-	postponed := 0
+	retryable := 0
 	for _, r := range send(true, scanMethod, &sessionspb.ScanSavedRequest{}, fsm.MaxOps) {
 		size += len(r.Response)
 		if r.Reason == serve.FrameFull.Reason {
-			postponed++
+			retryable++
 		}
 	}
-	if size < fsm.MaxResultBytes || size > 3*fsm.MaxResultBytes || postponed < fsm.MaxOps-10 {
-		t.Errorf("got %d bytes, and %d scans to repeat; want a few pages, and the rest to repeat", size, postponed)
+	if size < fsm.MaxResultBytes || size > 3*fsm.MaxResultBytes || retryable < fsm.MaxOps-10 {
+		t.Errorf("got %d bytes, and %d scans to retry; want a few pages, and the other scans rejected because the frame is full", size, retryable)
 	}
 }

@@ -13,9 +13,9 @@ import (
 	counterspb "github.com/holdfastdb/holdfast/api/pb/counters"
 )
 
-// rejections sends a frame of 500 queries, and then one request over each protocol. It returns how many of the latter were
-// rejected as overloaded.
-func (g *authNode) rejections(key string) (n int) {
+// countOverloadRejections uses up the key's quota with a frame of 500 queries, and then sends a frame, a gRPC call and an HTTP
+// request. It returns how many of those three were rejected as overloaded.
+func (g *authNode) countOverloadRejections(key string) (n int) {
 	frame := &corepb.FrameRequest{Client: []byte(rand.Text()[:16]), Shard: 1, Query: true}
 	for range 500 {
 		frame.Ops = append(frame.Ops, &corepb.Op{Type: counterspb.TypeID, Method: counterspb.OpGet})
@@ -42,7 +42,7 @@ func (g *authNode) rejections(key string) (n int) {
 	return n
 }
 
-func TestAQuotaAppliesToItsKeyOverAllProtocols(t *testing.T) {
+func TestQuotaAppliesToItsKeyOverAllProtocols(t *testing.T) {
 	g := startAuthNode(t, nil)
 	shop := g.key("write:*:shop/*")
 	bank := g.key("write:*:bank/*")
@@ -55,8 +55,8 @@ func TestAQuotaAppliesToItsKeyOverAllProtocols(t *testing.T) {
 		if _, err := keyspb.NewKeysClient(g.local).SetKeyQuota(t.Context(), req); err != nil {
 			t.Fatal(err)
 		}
-		if got := g.rejections(tt.key); got != tt.want {
-			t.Errorf("%d a second for shop, key of shop: %v: got %d rejections, want %d", tt.perSecond, tt.key == shop, got, tt.want)
+		if got := g.countOverloadRejections(tt.key); got != tt.want {
+			t.Errorf("shop quota %d/s, using the shop key %v: got %d rejections, want %d", tt.perSecond, tt.key == shop, got, tt.want)
 		}
 	}
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 )
 
-// createPolicyForAll creates a policy for every client. rules has more fields of the request, as JSON.
+// createPolicyForAll creates a policy for every client. rules holds further request fields, as JSON.
 func (r rest) createPolicyForAll(name, rules string) {
 	r.t.Helper()
 	r.ok("POST", "/api/v1/policies", fmt.Sprintf(`{"name":%q,%s}`, name, rules))
@@ -22,7 +22,7 @@ func (r rest) check(body string) map[string]any {
 	return r.ok("POST", "/api/v1/ratelimit/check", body)
 }
 
-func TestAllSpellingsOfAddressShareLimit(t *testing.T) {
+func TestEquivalentIPNotationsShareLimit(t *testing.T) {
 	r := rest{t, holdfasttest.Start(t, 1).URL(0)}
 	r.createPolicyForAll("address", `"algorithm":"fixed_window","rate_limit":1,"calendar":"year","scope":"ip"`)
 
@@ -51,22 +51,22 @@ func TestUnusualValuesDoNotBypassLimits(t *testing.T) {
 	r.createPolicyForAll("all", `"algorithm":"fixed_window","rate_limit":1,"calendar":"year"`)
 
 	long := strings.Repeat("x", 600)
-	for name, odd := range map[string]string{"long": long, "a NUL": `a\u0000b`, "everyone's name": "*"} {
+	for name, unusual := range map[string]string{"long": long, "a NUL": `a\u0000b`, "everyone's name": "*"} {
 		for i := range 2 {
-			if got := r.check(fmt.Sprintf(`{"client_id":"%s"}`, odd)); got["allowed"] != (i == 0) {
+			if got := r.check(fmt.Sprintf(`{"client_id":"%s"}`, unusual)); got["allowed"] != (i == 0) {
 				t.Errorf("client id %s, check %d: got %v, want allowed %v", name, i, got, i == 0)
 			}
 		}
 
-		r.check(fmt.Sprintf(`{"client_id":"c-%d"}`, len(odd)))
-		if got := r.check(fmt.Sprintf(`{"client_id":"c-%d","resource":"/%s"}`, len(odd), odd)); got["allowed"] != false {
+		r.check(fmt.Sprintf(`{"client_id":"c-%d"}`, len(unusual)))
+		if got := r.check(fmt.Sprintf(`{"client_id":"c-%d","resource":"/%s"}`, len(unusual), unusual)); got["allowed"] != false {
 			t.Errorf("resource %s: got %v, want denied", name, got)
 		}
 	}
 
-	for name, odd := range map[string]string{"not UTF-8": "\xff", "half a character": `\ud800`} {
+	for name, unusual := range map[string]string{"not UTF-8": "\xff", "half a character": `\ud800`} {
 		for i := range 2 {
-			if got := r.check(fmt.Sprintf(`{"client_id":"%d %s"}`, len(odd), odd)); got["allowed"] != (i == 0) {
+			if got := r.check(fmt.Sprintf(`{"client_id":"%d %s"}`, len(unusual), unusual)); got["allowed"] != (i == 0) {
 				t.Errorf("client id with %s, check %d: got %v, want allowed %v", name, i, got, i == 0)
 			}
 		}
@@ -130,7 +130,7 @@ func TestMostSpecificPolicyApplies(t *testing.T) {
 
 func TestDefaultBurstFollowsOverriddenRate(t *testing.T) {
 	r := rest{t, holdfasttest.Start(t, 1).URL(0)}
-	own := func(policy, client string, rate int) {
+	overrideRate := func(policy, client string, rate int) {
 		t.Helper()
 		r.ok("PUT", "/api/v1/policies/"+policy+"/clients", fmt.Sprintf(`{"client_ids":[%q],"override_rate_limit":%d}`, client, rate))
 	}
@@ -146,19 +146,19 @@ func TestDefaultBurstFollowsOverriddenRate(t *testing.T) {
 		{"burst", `"algorithm":"token_bucket","rate_limit":10,"time_window":3600,"burst_capacity":10`, "10", "10"},
 	} {
 		r.createPolicyForAll(tt.name, tt.rules+fmt.Sprintf(`,"resource":%q`, tt.name))
-		own(tt.name, "a", 50)
+		overrideRate(tt.name, "a", 50)
 		if got := peek(tt.name); got != json.Number(tt.left) {
 			t.Errorf("%s with rate 50: got burst %v, want %s", tt.name, got, tt.left)
 		}
 
-		own(tt.name, "a", 70)
+		overrideRate(tt.name, "a", 70)
 		if got := peek(tt.name); got != json.Number(tt.raised) {
 			t.Errorf("%s with rate 70: got burst %v, want %s", tt.name, got, tt.raised)
 		}
 	}
 }
 
-func TestNamedPolicyHasSameRateAsMatchingOne(t *testing.T) {
+func TestStatusAppliesRateOverrideWithOrWithoutPolicyID(t *testing.T) {
 	r := rest{t, holdfasttest.Start(t, 1).URL(0)}
 	r.ok("POST", "/api/v1/policies", `{"name":"p","algorithm":"fixed_window","rate_limit":5,"calendar":"year"}`)
 	r.ok("PUT", "/api/v1/policies/p/clients", `{"client_ids":["*"],"override_rate_limit":2}`)

@@ -55,7 +55,7 @@ type authNode struct {
 	t     testing.TB
 	conn  *grpc.ClientConn
 	local serve.Local
-	keys  map[string]string // by their grants
+	keys  map[string]string // API key secrets, by their grants
 }
 
 func startAuthNode(t testing.TB, change func(*process.Config)) *authNode {
@@ -102,7 +102,7 @@ func connectTo(t testing.TB, addr string, creds credentials.TransportCredentials
 	return conn
 }
 
-// key returns an API key with the grants. The first one has the name k0.
+// key returns an API key with the grants. Keys are cached, and named k0, k1 and so on in order of creation.
 func (g *authNode) key(grants ...string) string {
 	id := fmt.Sprint(grants)
 	if g.keys[id] == "" {
@@ -134,14 +134,15 @@ func firstResponse(ctx context.Context, conn *grpc.ClientConn, method string, re
 	return st.RecvMsg(resp)
 }
 
-// admitted is the verdict for every response except 401 and 403. Other errors are expected, because the requests are
-// empty.
+// A verdict is the outcome of authorization: "401", "403" or admitted. Any other error counts as admitted, because the
+// test's requests are empty and therefore often invalid.
 const admitted = "yes"
 
 func verdictOf(reason string) string {
 	return cmp.Or(map[string]string{"UNAUTHENTICATED": "401", "PERMISSION_DENIED": "403"}[reason], admitted)
 }
 
+// overGRPC calls a gRPC method with an API key, and returns the verdict.
 func (g *authNode) overGRPC(method, key string, req, resp proto.Message) string {
 	err := firstResponse(g.t.Context(), g.conn, method, req, resp, "authorization", "Bearer "+key)
 	if err == nil || errors.Is(err, io.EOF) {
@@ -156,6 +157,7 @@ func (g *authNode) overGRPC(method, key string, req, resp proto.Message) string 
 	return verdictOf(strings.ToUpper(strings.Replace(status.Code(err).String(), "Denied", "_Denied", 1)))
 }
 
+// inFrame sends an operation in a frame with an API key, and returns the verdict.
 func (g *authNode) inFrame(op serve.Info, key string) string {
 	req := &corepb.FrameRequest{
 		Client: []byte(rand.Text()[:16]), Shard: 1, Seq: 1, Query: op.Number >= serve.FirstQuery,
@@ -190,6 +192,7 @@ func (g *authNode) send(route string, header ...string) *http.Response {
 	return resp
 }
 
+// overHTTP requests a route such as "GET /metrics" with an API key, and returns the verdict.
 func (g *authNode) overHTTP(route, key string, header ...string) string {
 	resp := g.send(route, append(header, "X-API-Key", key)...)
 	defer resp.Body.Close()
@@ -257,13 +260,13 @@ func routesOf(op serve.Info) (routes []string) {
 // verdicts calls an operation with each key over each transport (gRPC, HTTP, frame). It maps each distinct row of verdicts
 // to the transports that produced it.
 func (g *authNode) verdicts(op serve.Info, keys ...string) map[string][]string {
-	ways := make(map[string][]string)
-	try := func(way string, call func(key string) string) {
+	transports := make(map[string][]string)
+	try := func(transport string, call func(key string) string) {
 		row := ""
 		for _, key := range keys {
 			row += fmt.Sprintf("%-6s", call(key))
 		}
-		ways[row] = slices.Compact(append(ways[row], way))
+		transports[row] = slices.Compact(append(transports[row], transport))
 	}
 
 	if op.Method != "" {
@@ -277,7 +280,7 @@ func (g *authNode) verdicts(op serve.Info, keys ...string) map[string][]string {
 	if op.Number != 0 {
 		try("frame", func(key string) string { return g.inFrame(op, key) })
 	}
-	return ways
+	return transports
 }
 
 const rolesHeader = `# Who may call what? Written by: go test ./node/process -run TestEveryOperation -update
@@ -301,8 +304,8 @@ func TestEveryOperationRespondsToEveryRoleAsListed(t *testing.T) {
 			rows[op.Area] = make(map[string]string)
 		}
 
-		for row, ways := range g.verdicts(op, "", g.key(others...), g.key("read:"+area), g.key("write:"+area), g.key("admin:"+area)) {
-			rows[op.Area][name+" "+row] = fmt.Sprintf("%s%-9s%-16s%s\n", row, area, strings.Join(ways, ","), name)
+		for row, transports := range g.verdicts(op, "", g.key(others...), g.key("read:"+area), g.key("write:"+area), g.key("admin:"+area)) {
+			rows[op.Area][name+" "+row] = fmt.Sprintf("%s%-9s%-16s%s\n", row, area, strings.Join(transports, ","), name)
 		}
 
 		if op.Role != 0 && op.Scope == serve.WholeArea {
@@ -346,7 +349,7 @@ func compareRoles(t *testing.T, golden string, rows map[string]string) {
 	}
 }
 
-func (g *authNode) want(verdict, route, key string, header ...string) {
+func (g *authNode) wantVerdict(verdict, route, key string, header ...string) {
 	g.t.Helper()
 	if got := g.overHTTP(route, key, header...); got != verdict {
 		g.t.Errorf("%s %q: got %s, want %s", route, header, got, verdict)
@@ -355,11 +358,11 @@ func (g *authNode) want(verdict, route, key string, header ...string) {
 
 func TestKeyIsEnforcedEvenIfAuthIsOptional(t *testing.T) {
 	g := startAuthNode(t, func(c *process.Config) { c.Auth = false })
-	g.want(admitted, "POST /api/v1/policies", "")
-	g.want(admitted, "POST /api/v1/policies", "meant for a proxy")
-	g.want("401", "POST /api/v1/policies", g.key("read"), "X-API-Key", "another")
-	g.want("403", "POST /api/v1/policies", g.key("read"))
-	g.want("401", "POST /api/v1/policies", keys.Generate())
+	g.wantVerdict(admitted, "POST /api/v1/policies", "")
+	g.wantVerdict(admitted, "POST /api/v1/policies", "meant for a proxy")
+	g.wantVerdict("401", "POST /api/v1/policies", g.key("read"), "X-API-Key", "another")
+	g.wantVerdict("403", "POST /api/v1/policies", g.key("read"))
+	g.wantVerdict("401", "POST /api/v1/policies", keys.Generate())
 }
 
 func TestAnonymousCallersHaveOnlyTheirGrants(t *testing.T) {
@@ -367,19 +370,19 @@ func TestAnonymousCallersHaveOnlyTheirGrants(t *testing.T) {
 		c.Anonymous = []access.Grant{{Role: access.Read, Area: access.Flags, Pattern: "web/*"}}
 	})
 
-	g.want(admitted, "POST /ofrep/v1/evaluate/flags", "", "Flagd-Selector", "flagSetId=web")
-	g.want("401", "POST /ofrep/v1/evaluate/flags", "wrong", "Flagd-Selector", "flagSetId=web")
-	g.want("401", "POST /ofrep/v1/evaluate/flags", "", "Flagd-Selector", "flagSetId=bank")
-	g.want("401", "GET /metrics", "")
+	g.wantVerdict(admitted, "POST /ofrep/v1/evaluate/flags", "", "Flagd-Selector", "flagSetId=web")
+	g.wantVerdict("401", "POST /ofrep/v1/evaluate/flags", "wrong", "Flagd-Selector", "flagSetId=web")
+	g.wantVerdict("401", "POST /ofrep/v1/evaluate/flags", "", "Flagd-Selector", "flagSetId=bank")
+	g.wantVerdict("401", "GET /metrics", "")
 }
 
-func TestOFREPAndTheGuardCheckTheFlagSet(t *testing.T) {
+func TestOFREPAndGuardEnforceFlagSetScope(t *testing.T) {
 	g := startAuthNode(t, nil)
 	key := g.key("write:flags:shop/test")
 	for env, verdict := range map[string]string{"test": admitted, "prod": "403"} {
-		g.want(verdict, "POST /ofrep/v1/evaluate/flags/f", key, "Flagd-Selector", "flagSetId=shop/"+env)
-		g.want(verdict, "GET /ofrep/v1/sse?selector=flagSetId%3Dshop/"+env, key)
-		g.want(verdict, "POST /api/v1/flags/shop/f/guard?env="+env, key)
+		g.wantVerdict(verdict, "POST /ofrep/v1/evaluate/flags/f", key, "Flagd-Selector", "flagSetId=shop/"+env)
+		g.wantVerdict(verdict, "GET /ofrep/v1/sse?selector=flagSetId%3Dshop/"+env, key)
+		g.wantVerdict(verdict, "POST /api/v1/flags/shop/f/guard?env="+env, key)
 	}
 
 	for method, want := range map[string]int{"OPTIONS": http.StatusNoContent, "POST": http.StatusUnauthorized} {
@@ -415,14 +418,14 @@ func TestStreamsEndWhenTheirKeyIsRevoked(t *testing.T) {
 		streams[method] = st
 	}
 
-	g.want(admitted, "DELETE /api/v1/keys/k0", g.key("admin"))
+	g.wantVerdict(admitted, "DELETE /api/v1/keys/k0", g.key("admin"))
 	for method, st := range streams {
 		var err error
 		for err == nil {
 			err = st.RecvMsg(new(emptypb.Empty))
 		}
 		if !strings.Contains(err.Error(), "revoked") {
-			t.Errorf("%s: got %v, want the end of the credential", method, err)
+			t.Errorf("%s: got %v, want an error about the revoked key", method, err)
 		}
 	}
 
@@ -449,7 +452,7 @@ func beanstalkAt(addr, keyFile string) []serve.Listener {
 	return (&beanstalk.Flags{Addr: addr, KeyFile: keyFile}).Listeners()
 }
 
-func TestBeanstalkFollowsItsKeyFile(t *testing.T) {
+func TestBeanstalkReloadsKeyFile(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "key")
 	g := startAuthNode(t, func(c *process.Config) { c.Auth, c.Listeners = false, beanstalkAt("127.0.0.1:0", file) })
 	for _, step := range [][2]string{{g.key("write:queues"), "INSERTED"}, {"", "PERMISSION_DENIED"}} {
@@ -457,8 +460,8 @@ func TestBeanstalkFollowsItsKeyFile(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		for end := time.Now().Add(time.Minute); !strings.HasPrefix(firstLine(t, g.Addr("beanstalk"), "put 0 0 1 1\r\nx\r\n"), step[1]); time.Sleep(100 * time.Millisecond) {
-			if time.Now().After(end) {
+		for deadline := time.Now().Add(time.Minute); !strings.HasPrefix(firstLine(t, g.Addr("beanstalk"), "put 0 0 1 1\r\nx\r\n"), step[1]); time.Sleep(100 * time.Millisecond) {
+			if time.Now().After(deadline) {
 				t.Fatalf("put never got the response %s", step[1])
 			}
 		}
@@ -474,12 +477,12 @@ func TestDelayedRequestBodyIsRejectedAfterKeyRevocation(t *testing.T) {
 	g := startAuthNode(t, nil)
 	key := g.key("write")
 
-	type held struct {
+	type pendingRequest struct {
 		net.Conn
 		responses *bufio.Reader
 	}
 
-	requests := make(map[string]held)
+	requests := make(map[string]pendingRequest)
 	for _, path := range []string{"/api/v1/queues/q/tasks", "/api/v1/flags/shop/f/guard", "/ofrep/v1/evaluate/flags"} {
 		c, err := new(net.Dialer).DialContext(t.Context(), "tcp", g.HTTPAddr())
 		if err != nil {
@@ -487,7 +490,7 @@ func TestDelayedRequestBodyIsRejectedAfterKeyRevocation(t *testing.T) {
 		}
 		defer c.Close()
 
-		requests[path] = held{c, bufio.NewReader(c)}
+		requests[path] = pendingRequest{c, bufio.NewReader(c)}
 		_, _ = fmt.Fprintf(c, "POST %s HTTP/1.1\r\nHost: localhost\r\nX-API-Key: %s\r\nExpect: 100-continue\r\nConnection: close\r\nContent-Length: 2\r\n\r\n", path, key)
 		if line, err := requests[path].responses.ReadString('\n'); !strings.Contains(line, "100 Continue") {
 			t.Fatalf("%s: got %q, %v, want a request for the body", path, line, err)
@@ -500,16 +503,16 @@ func TestDelayedRequestBodyIsRejectedAfterKeyRevocation(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	g.want(admitted, "DELETE /api/v1/keys/k0", g.key("admin"))
+	g.wantVerdict(admitted, "DELETE /api/v1/keys/k0", g.key("admin"))
 	for path, c := range requests {
 		_, _ = io.WriteString(c, "{}")
 		if resp, _ := io.ReadAll(c.responses); !strings.Contains(string(resp), "revoked") {
-			t.Errorf("%s: got %s, want the end of the credential", path, resp)
+			t.Errorf("%s: got %s, want an error about the revoked key", path, resp)
 		}
 	}
 
 	_ = st.SendMsg(new(emptypb.Empty)) // RecvMsg returns the error
 	if err := st.RecvMsg(new(emptypb.Empty)); !strings.Contains(fmt.Sprint(err), "revoked") {
-		t.Errorf("gRPC: got %v, want the end of the credential", err)
+		t.Errorf("gRPC: got %v, want an error about the revoked key", err)
 	}
 }

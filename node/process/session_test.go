@@ -13,30 +13,30 @@ import (
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 )
 
-// pair is the result of a login or a refresh.
-type pair struct{ id, access, refresh string }
+// tokenPair is the session id and the tokens that a login or a refresh returns.
+type tokenPair struct{ id, access, refresh string }
 
-func pairOf(m map[string]any) pair {
+func tokenPairOf(m map[string]any) tokenPair {
 	refresh, _ := m["refresh_token"].(string)
-	return pair{m["session_id"].(string), m["token"].(string), refresh}
+	return tokenPair{m["session_id"].(string), m["token"].(string), refresh}
 }
 
-// login creates a session with a refresh token. more has more fields of the request, as JSON.
-func (r rest) login(user, more string) pair {
+// login creates a session with a refresh token. extraFields holds further request fields, as JSON.
+func (r rest) login(user, extraFields string) tokenPair {
 	r.t.Helper()
-	return pairOf(r.ok("POST", "/api/v1/sessions", fmt.Sprintf(`{"user_id":%q,"remember_me":true%s}`, user, more)))
+	return tokenPairOf(r.ok("POST", "/api/v1/sessions", fmt.Sprintf(`{"user_id":%q,"remember_me":true%s}`, user, extraFields)))
 }
 
-func (r rest) refresh(token string) pair {
+func (r rest) refresh(token string) tokenPair {
 	r.t.Helper()
-	return pairOf(r.ok("POST", "/api/v1/sessions/refresh", fmt.Sprintf(`{"refresh_token":%q}`, token)))
+	return tokenPairOf(r.ok("POST", "/api/v1/sessions/refresh", fmt.Sprintf(`{"refresh_token":%q}`, token)))
 }
 
-// reason validates a token and returns the reason why it is not valid, or "". more has more fields of the request, as
+// reason validates a token and returns the reason why it is not valid, or "". extraFields holds further request fields, as
 // JSON.
-func (r rest) reason(token, more string) string {
+func (r rest) reason(token, extraFields string) string {
 	r.t.Helper()
-	return r.ok("POST", "/api/v1/sessions/validate", fmt.Sprintf(`{"token":%q%s}`, token, more))["reason"].(string)
+	return r.ok("POST", "/api/v1/sessions/validate", fmt.Sprintf(`{"token":%q%s}`, token, extraFields))["reason"].(string)
 }
 
 func TestTabsCanShareRefreshToken(t *testing.T) {
@@ -44,24 +44,24 @@ func TestTabsCanShareRefreshToken(t *testing.T) {
 	login := r.login("ann", "")
 	last := r.refresh(r.refresh(login.refresh).refresh)
 	late := r.refresh(login.refresh) // two generations old
-	for name, one := range map[string]pair{"newest token": last, "token of the late tab": late} {
-		if why := r.reason(one.access, ""); why != "" {
-			t.Errorf("%s: got reason %s, want it valid", name, why)
+	for name, tokens := range map[string]tokenPair{"newest token": last, "token of the late tab": late} {
+		if reason := r.reason(tokens.access, ""); reason != "" {
+			t.Errorf("%s: got reason %s, want it valid", name, reason)
 		}
-		r.refresh(one.refresh)
+		r.refresh(tokens.refresh)
 	}
 
-	tabs := make([]pair, 40)
+	tabs := make([]tokenPair, 40)
 	var all sync.WaitGroup
 	for i := range tabs {
 		all.Go(func() { tabs[i] = r.refresh(late.refresh) })
 	}
 	all.Wait()
-	for i, one := range tabs {
-		if why := r.reason(one.access, ""); why != "" {
-			t.Errorf("tab %d: got reason %s, want its token valid", i, why)
+	for i, tokens := range tabs {
+		if reason := r.reason(tokens.access, ""); reason != "" {
+			t.Errorf("tab %d: got reason %s, want its token valid", i, reason)
 		}
-		r.refresh(one.refresh)
+		r.refresh(tokens.refresh)
 	}
 }
 
@@ -79,9 +79,9 @@ func TestRefreshGraceComesFromPolicy(t *testing.T) {
 
 	old := r.login("ann", "")
 	r.refresh(old.refresh)
-	about := r.ok("POST", "/api/v1/sessions/validate", fmt.Sprintf(`{"token":%q}`, old.access))["session"].(map[string]any)
+	session := r.ok("POST", "/api/v1/sessions/validate", fmt.Sprintf(`{"token":%q}`, old.access))["session"].(map[string]any)
 
-	end, err := time.Parse(time.RFC3339Nano, about["expires_at"].(string))
+	end, err := time.Parse(time.RFC3339Nano, session["expires_at"].(string))
 	if left := time.Until(end); err != nil || left < 40*time.Second || left > 60*time.Second {
 		t.Errorf("the old token expires in %s, error %v; want 40s to 60s", left, err)
 	}
@@ -132,43 +132,43 @@ func TestDeviceIDsMustBeStrings(t *testing.T) {
 }
 
 // Many users switch between IPv4 and IPv6 all the time. This must not be suspicious.
-func TestSessionHasAddressOfEachFamily(t *testing.T) {
+func TestSessionTracksIPv4AndIPv6AddressSeparately(t *testing.T) {
 	r := rest{t, holdfasttest.Start(t, 1).URL(0)}
 	login := r.login("ann", `,"ip":"192.0.2.7"`)
-	about := func() map[string]any { return r.ok("GET", "/api/v1/sessions/"+login.id, "") }
+	session := func() map[string]any { return r.ok("GET", "/api/v1/sessions/"+login.id, "") }
 	use := func(ip string) {
 		t.Helper()
-		if why := r.reason(login.access, fmt.Sprintf(`,"ip":%q`, ip)); why != "" {
-			t.Errorf("use from %s: got reason %s, want none", ip, why)
+		if reason := r.reason(login.access, fmt.Sprintf(`,"ip":%q`, ip)); reason != "" {
+			t.Errorf("use from %s: got reason %s, want none", ip, reason)
 		}
 	}
 	for range 3 {
 		use("192.0.2.7")
 		use("2001:db8:1::7")
 	}
-	eventually(t, "the IPv6 address is stored", func() bool { return about()["other_ip"] == "2001:db8:1::7" })
+	eventually(t, "the IPv6 address is stored", func() bool { return session()["other_ip"] == "2001:db8:1::7" })
 	for range 3 {
 		use("192.0.2.8")
 		use("2001:db8:1:9::8")
 	}
-	time.Sleep(time.Second) // a flag would be stored by then
-	if got := about(); got["flagged"] != false || got["ip"] != "192.0.2.7" {
+	time.Sleep(time.Second) // long enough for the session to be flagged, if that were to happen
+	if got := session(); got["flagged"] != false || got["ip"] != "192.0.2.7" {
 		t.Errorf("with one network of each family: got %v, want no flag", got)
 	}
 	use("2001:db8:2::1")
-	eventually(t, "another network is flagged", func() bool { return about()["flagged"] == true })
-	if got := about(); got["ip"] != "192.0.2.7" || got["other_ip"] != "2001:db8:2::1" {
+	eventually(t, "another network is flagged", func() bool { return session()["flagged"] == true })
+	if got := session(); got["ip"] != "192.0.2.7" || got["other_ip"] != "2001:db8:2::1" {
 		t.Errorf("after another network: got %v, want its address in other_ip", got)
 	}
 
 	r.ok("DELETE", "/api/v1/sessions/"+login.id+"/flag", "")
-	if about()["flagged"] != false {
+	if session()["flagged"] != false {
 		t.Error("the flag is still set after it was cleared")
 	}
 	use("203.0.113.9")
-	eventually(t, "the next sign is flagged", func() bool { return about()["flagged"] == true })
-	login.access = pairOf(r.ok("POST", "/api/v1/sessions/rotate", fmt.Sprintf(`{"token":%q,"step_up_done":true}`, login.access))).access
-	if about()["flagged"] != false {
+	eventually(t, "the next sign is flagged", func() bool { return session()["flagged"] == true })
+	login.access = tokenPairOf(r.ok("POST", "/api/v1/sessions/rotate", fmt.Sprintf(`{"token":%q,"step_up_done":true}`, login.access))).access
+	if session()["flagged"] != false {
 		t.Error("the flag is still set after a step-up")
 	}
 	if code, _, p := r.do("DELETE", "/api/v1/sessions/"+strings.Repeat("A", 5)+"/flag", ""); code != http.StatusBadRequest {
@@ -177,24 +177,24 @@ func TestSessionHasAddressOfEachFamily(t *testing.T) {
 }
 
 // eventually waits for a change that nodes store shortly after a request.
-func eventually(t *testing.T, what string, is func() bool) {
+func eventually(t *testing.T, what string, condition func() bool) {
 	t.Helper()
-	for end := time.Now().Add(time.Minute); !is(); time.Sleep(50 * time.Millisecond) {
+	for end := time.Now().Add(time.Minute); !condition(); time.Sleep(50 * time.Millisecond) {
 		if time.Now().After(end) {
-			t.Fatalf("not within a minute: %s", what)
+			t.Fatalf("timed out waiting until %s", what)
 		}
 	}
 }
 
 func TestAnyTokenCanLogOut(t *testing.T) {
 	r := rest{t, holdfasttest.Start(t, 1).URL(0)}
-	for name, token := range map[string]func(p pair) string{
-		"access":                    func(p pair) string { return fmt.Sprintf(`"token":%q`, p.access) },
-		"refresh":                   func(p pair) string { return fmt.Sprintf(`"refresh_token":%q`, p.refresh) },
-		"refresh in place of token": func(p pair) string { return fmt.Sprintf(`"token":%q`, p.refresh) },
-		"both":                      func(p pair) string { return fmt.Sprintf(`"token":%q,"refresh_token":%q`, p.access, p.refresh) },
-		"exchanged refresh":         func(p pair) string { r.refresh(p.refresh); return fmt.Sprintf(`"refresh_token":%q`, p.refresh) },
-		"expired access": func(p pair) string {
+	for name, token := range map[string]func(p tokenPair) string{
+		"access":                    func(p tokenPair) string { return fmt.Sprintf(`"token":%q`, p.access) },
+		"refresh":                   func(p tokenPair) string { return fmt.Sprintf(`"refresh_token":%q`, p.refresh) },
+		"refresh in place of token": func(p tokenPair) string { return fmt.Sprintf(`"token":%q`, p.refresh) },
+		"both":                      func(p tokenPair) string { return fmt.Sprintf(`"token":%q,"refresh_token":%q`, p.access, p.refresh) },
+		"exchanged refresh":         func(p tokenPair) string { r.refresh(p.refresh); return fmt.Sprintf(`"refresh_token":%q`, p.refresh) },
+		"expired access": func(p tokenPair) string {
 			time.Sleep(1100 * time.Millisecond)
 			return fmt.Sprintf(`"token":%q`, p.access)
 		},

@@ -31,14 +31,14 @@ type logBuffer struct {
 	text bytes.Buffer
 }
 
-func (j *logBuffer) Write(b []byte) (int, error) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	return j.text.Write(b)
+func (logs *logBuffer) Write(b []byte) (int, error) {
+	logs.mu.Lock()
+	defer logs.mu.Unlock()
+	return logs.text.Write(b)
 }
 
 // withNode starts a node with a data directory, calls f, and stops the node.
-func withNode(t *testing.T, dir string, keys fieldcrypt.AEAD, j *logBuffer, f func(ctx context.Context, cl *client.Client)) {
+func withNode(t *testing.T, dir string, keys fieldcrypt.AEAD, logs *logBuffer, f func(ctx context.Context, cl *client.Client)) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
@@ -48,7 +48,7 @@ func withNode(t *testing.T, dir string, keys fieldcrypt.AEAD, j *logBuffer, f fu
 		Node: node.Config{
 			Name: "n1", Dir: dir, Gossip: "127.0.0.1:0", Shards: 2, Replicas: 1, Bootstrap: true,
 			Timing: shard.Timing{Heartbeat: 250 * time.Millisecond, Commit: 50 * time.Millisecond},
-			Logger: slog.New(slog.NewTextHandler(j, &slog.HandlerOptions{Level: slog.LevelDebug})),
+			Logger: slog.New(slog.NewTextHandler(logs, &slog.HandlerOptions{Level: slog.LevelDebug})),
 		},
 	})
 	if err != nil {
@@ -135,11 +135,11 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 	}{"with keys": {keys, false}, "without": {nil, true}} {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()
-			j := &logBuffer{}
+			logs := &logBuffer{}
 			secrets := make(map[string][]byte)
-			withNode(t, dir, tt.keys, j, func(ctx context.Context, cl *client.Client) {
+			withNode(t, dir, tt.keys, logs, func(ctx context.Context, cl *client.Client) {
 				api := cl.Sessions()
-				made, err := api.Create(ctx, sessions.Login{
+				tokens, err := api.Create(ctx, sessions.Login{
 					UserID: canaries["user"], Type: sessions.API, IP: canaries["ip"], Device: map[string]any{"fingerprint": canaries["device"]},
 					Attributes: map[string]any{canaries["attribute's name"]: canaries["attribute"]}, RememberMe: true,
 					Login: canaries["login"], Service: canaries["service"], Impersonator: canaries["impersonator"],
@@ -148,7 +148,7 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 					t.Fatal(err)
 				}
 
-				if _, err := api.SetAttributes(ctx, made.SessionID, sessions.AttributeChange{Set: map[string]any{"later": canaries["attribute later"]}}); err != nil {
+				if _, err := api.SetAttributes(ctx, tokens.SessionID, sessions.AttributeChange{Set: map[string]any{"later": canaries["attribute later"]}}); err != nil {
 					t.Fatal(err)
 				}
 				if err := api.Saved().Save(ctx, sessions.KeyOf("a token"), []byte(canaries["saved session"]), time.Now().Add(time.Hour)); err != nil {
@@ -157,43 +157,42 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 
 				// A use on another device flags the session, which then also stores that device.
 				for flagged := false; !flagged; {
-					v, err := api.Validate(ctx, made.Token, sessions.OnDevice(map[string]any{"fingerprint": canaries["device later"]}))
+					v, err := api.Validate(ctx, tokens.Token, sessions.OnDevice(map[string]any{"fingerprint": canaries["device later"]}))
 					if err != nil || !v.Valid {
 						t.Fatal(v, err)
 					}
 					flagged = v.Session.Flagged
 				}
 
-				access, err := sessiontoken.Parse(made.Token, sessiontoken.Access, sessiontoken.Cluster{})
+				access, err := sessiontoken.Parse(tokens.Token, sessiontoken.Access, sessiontoken.Cluster{})
 				if err != nil {
 					t.Fatal(err)
 				}
 
-				refresh, err := sessiontoken.Parse(made.RefreshToken, sessiontoken.Refresh, sessiontoken.Cluster{})
+				refresh, err := sessiontoken.Parse(tokens.RefreshToken, sessiontoken.Refresh, sessiontoken.Cluster{})
 				if err != nil {
 					t.Fatal(err)
 				}
 
 				secrets["access token"], secrets["refresh token"], secrets["family"] = access.Secret[:], refresh.Secret[:], refresh.Family[:]
-				secrets["access token's text"], secrets["refresh token's text"] = []byte(made.Token[20:]), []byte(made.RefreshToken[20:])
+				secrets["access token's text"], secrets["refresh token's text"] = []byte(tokens.Token[20:]), []byte(tokens.RefreshToken[20:])
 			})
 
 			for what, text := range canaries {
 				found := strings.Join(filesContaining(t, dir, []byte(text)), " ")
 				inLog := strings.Contains(found, "/raft/")
-
 				inState := strings.Contains(found, "/state/")
 				replaced := what == "device" || what == "attribute" // the old value may no longer be in the state
 				if (tt.found && (!inLog || (!inState && !replaced))) || (!tt.found && found != "") {
 					t.Errorf("got the %s in files %q, want found %v", what, found, tt.found)
 				}
-				if strings.Contains(j.text.String(), text) {
+				if strings.Contains(logs.text.String(), text) {
 					t.Errorf("the %s is in the log output", what)
 				}
 			}
 
 			for what, secret := range secrets {
-				if found := filesContaining(t, dir, secret); len(found) > 0 || bytes.Contains(j.text.Bytes(), secret) {
+				if found := filesContaining(t, dir, secret); len(found) > 0 || bytes.Contains(logs.text.Bytes(), secret) {
 					t.Errorf("the %s is in files %q or in the log output", what, found)
 				}
 			}
@@ -203,32 +202,32 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 
 func TestMissingKeysAreReported(t *testing.T) {
 	dir := t.TempDir()
-	j := &logBuffer{}
+	logs := &logBuffer{}
 	ring, keys := newKeys(t)
 	rotated, err := ring.Rotate()
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	var made sessions.Tokens
-	withNode(t, dir, keys, j, func(ctx context.Context, cl *client.Client) {
-		if made, err = cl.Sessions().Create(ctx, sessions.Login{UserID: "ann"}); err != nil {
+	var tokens sessions.Tokens
+	withNode(t, dir, keys, logs, func(ctx context.Context, cl *client.Client) {
+		if tokens, err = cl.Sessions().Create(ctx, sessions.Login{UserID: "ann"}); err != nil {
 			t.Fatal(err)
 		}
 	})
 
 	_, others := newKeys(t)
 	for name, wrong := range map[string]fieldcrypt.AEAD{"other keys": others, "no keys": nil} {
-		withNode(t, dir, wrong, j, func(ctx context.Context, cl *client.Client) {
-			_, err := sessionspb.NewSessionsClient(cl.Conn()).Validate(ctx, &sessionspb.ValidateSessionRequest{Token: made.Token})
+		withNode(t, dir, wrong, logs, func(ctx context.Context, cl *client.Client) {
+			_, err := sessionspb.NewSessionsClient(cl.Conn()).Validate(ctx, &sessionspb.ValidateSessionRequest{Token: tokens.Token})
 			if !strings.Contains(status.Convert(err).Message(), "configure the same keys on all nodes") {
 				t.Errorf("with %s: got error %v, want one about the keys", name, err)
 			}
 		})
 	}
 
-	withNode(t, dir, aead(t, rotated), j, func(ctx context.Context, cl *client.Client) {
-		if v, err := cl.Sessions().Validate(ctx, made.Token); err != nil || !v.Valid || v.Session.UserID != "ann" {
+	withNode(t, dir, aead(t, rotated), logs, func(ctx context.Context, cl *client.Client) {
+		if v, err := cl.Sessions().Validate(ctx, tokens.Token); err != nil || !v.Valid || v.Session.UserID != "ann" {
 			t.Errorf("after a rotation of keys: got %+v, error %v; want a valid session", v, err)
 		}
 		if _, err := cl.Sessions().Create(ctx, sessions.Login{UserID: "ann"}); err != nil {
@@ -236,8 +235,8 @@ func TestMissingKeysAreReported(t *testing.T) {
 		}
 	})
 
-	// Ending sessions needs no key.
-	withNode(t, dir, nil, j, func(ctx context.Context, cl *client.Client) {
+	// Revoking sessions needs no key.
+	withNode(t, dir, nil, logs, func(ctx context.Context, cl *client.Client) {
 		if n, err := cl.Sessions().RevokeUser(ctx, "ann"); err != nil || n != 2 {
 			t.Errorf("revoke without keys: got %d sessions, error %v; want 2", n, err)
 		}

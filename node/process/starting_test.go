@@ -27,7 +27,7 @@ import (
 func TestWaitingNodeServesHealthChecks(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	listening := make(chan string, 3)
-	ended := make(chan error, 1)
+	startErr := make(chan error, 1)
 	go func() {
 		_, err := process.Start(ctx, process.Config{
 			GRPC: "127.0.0.1:0", HTTP: "127.0.0.1:0", Peer: "127.0.0.1:0", Hosts: []string{"db.example"}, Advertise: "localhost",
@@ -41,7 +41,7 @@ func TestWaitingNodeServesHealthChecks(t *testing.T) {
 			Node: node.Config{Name: "n2", Dir: t.TempDir(), Gossip: "127.0.0.1:0", Join: []string{"127.0.0.1:1"}, Logger: slog.New(slog.DiscardHandler)},
 		})
 
-		ended <- err
+		startErr <- err
 	}()
 
 	grpcAddr, httpAddr := <-listening, <-listening
@@ -125,7 +125,7 @@ func TestWaitingNodeServesHealthChecks(t *testing.T) {
 	}
 
 	stop()
-	if err := <-ended; err == nil || !strings.Contains(err.Error(), "127.0.0.1:1") {
+	if err := <-startErr; err == nil || !strings.Contains(err.Error(), "127.0.0.1:1") {
 		t.Errorf("Start returned %v, want an error with the address", err)
 	}
 }

@@ -126,9 +126,9 @@ func (c *collector) received() []span {
 	return slices.Clone(c.spans)
 }
 
-// want waits for a chain of descendants of a traceparent, each given as node:name. Two spans that link to each other
-// count as parent and child.
-func (c *collector) want(traceparent string, chain ...string) span {
+// waitForChain waits for a chain of spans that descends from traceparent, and returns the last span. Each span is given as
+// node:name. Two spans that link to each other count as parent and child.
+func (c *collector) waitForChain(traceparent string, chain ...string) span {
 	c.t.Helper()
 	parts := strings.Split(traceparent, "-")
 	root := span{Span: &tracepb.Span{}}
@@ -138,7 +138,7 @@ func (c *collector) want(traceparent string, chain ...string) span {
 	for begun := time.Now(); time.Since(begun) < time.Minute; time.Sleep(5 * time.Millisecond) {
 		found := []span{root}
 		for _, name := range chain {
-			found = slices.DeleteFunc(c.received(), func(s span) bool { return s.node+":"+s.Name != name || !slices.ContainsFunc(found, s.follows) })
+			found = slices.DeleteFunc(c.received(), func(s span) bool { return s.node+":"+s.Name != name || !slices.ContainsFunc(found, s.isChildOf) })
 		}
 		if len(found) > 0 {
 			return found[0]
@@ -149,7 +149,7 @@ func (c *collector) want(traceparent string, chain ...string) span {
 	return span{}
 }
 
-func (s span) follows(p span) bool {
+func (s span) isChildOf(p span) bool {
 	return (bytes.Equal(s.TraceId, p.TraceId) && bytes.Equal(s.ParentSpanId, p.SpanId)) || (s.linksTo(p) && p.linksTo(s))
 }
 
@@ -160,8 +160,8 @@ func (s span) linksTo(p span) bool {
 // text returns all spans that have ended, one in each line.
 func (c *collector) text() string {
 	last := newTraceparent()
-	record(c.t.Context(), c.Tracer("", ""), last)
-	c.want(last, ":test")
+	recordTestSpan(c.t.Context(), c.Tracer("", ""), last)
+	c.waitForChain(last, ":test")
 
 	var b strings.Builder
 	for _, s := range c.received() {
@@ -170,7 +170,7 @@ func (c *collector) text() string {
 	return b.String()
 }
 
-func record(ctx context.Context, tracer *tracing.Tracer, traceparent string) {
+func recordTestSpan(ctx context.Context, tracer *tracing.Tracer, traceparent string) {
 	ctx, r := tracing.Accept(ctx, "test", traceparent)
 	tracer.Begin(ctx, "test")
 	r.End("OK", false)
@@ -201,7 +201,7 @@ func (g *authNode) enqueueTraced(header ...string) (traceparent, id string) {
 	return traceparent, r.TaskId
 }
 
-func TestATraceLeadsFromTheSDKToApplyAndToTheWorker(t *testing.T) {
+func TestTracePropagatesFromSDKToApplyAndWorker(t *testing.T) {
 	c := newCollector(t)
 	g := startAuthNode(t, func(cfg *process.Config) { cfg.Auth, cfg.Node.Tracer = false, c.Tracer("n1", "") })
 	exporter, err := otlptracehttp.New(t.Context())
@@ -214,6 +214,7 @@ func TestATraceLeadsFromTheSDKToApplyAndToTheWorker(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer cl.Close()
+
 	parent := newTraceparent()
 	ctx := propagation.TraceContext{}.Extract(t.Context(), propagation.MapCarrier{"traceparent": parent})
 
@@ -222,8 +223,8 @@ func TestATraceLeadsFromTheSDKToApplyAndToTheWorker(t *testing.T) {
 		t.Fatal(err)
 	}
 	entry := []string{":holdfast.queues.v1.NewTask", "n1:queues.Enqueue", "n1:propose", "n1:entry"}
-	replicate := c.want(parent, append(entry, "n1:replicate")...)
-	apply := c.want(parent, append(entry, "n1:apply")...)
+	replicate := c.waitForChain(parent, append(entry, "n1:replicate")...)
+	apply := c.waitForChain(parent, append(entry, "n1:apply")...)
 	if replicate.EndTimeUnixNano != apply.StartTimeUnixNano {
 		t.Errorf("got %v and %v, want the second to start when the first ends", replicate, apply)
 	}
@@ -236,20 +237,21 @@ func TestATraceLeadsFromTheSDKToApplyAndToTheWorker(t *testing.T) {
 	if err := errors.Join(errTask, errList, errBatch, errFlow); err != nil {
 		t.Fatal(err)
 	}
-	c.want(parent, ":holdfast.queues.v1.Tasks/GetTask", "n1:queues.GetTask", "n1:read")
-	c.want(parent, ":holdfast.v1.ListSessions", "n1:sessions.List", "n1:read")
+	c.waitForChain(parent, ":holdfast.queues.v1.Tasks/GetTask", "n1:queues.GetTask", "n1:read")
+	c.waitForChain(parent, ":holdfast.v1.ListSessions", "n1:sessions.List", "n1:read")
 
 	names := []string{"single", "batch", "flow"}
 	w := cl.Queues().NewWorker(queues.WorkerConfig{Queues: names, Logger: slog.New(slog.DiscardHandler)})
 	w.Use(tracer.Middleware)
 	w.Handle("send", func(context.Context, *queues.Task) error { return errors.New(canary) })
+
 	var running sync.WaitGroup
 	defer running.Wait()
-	working, stop := context.WithCancel(t.Context())
+	workerCtx, stop := context.WithCancel(t.Context())
 	defer stop()
-	running.Go(func() { _ = w.Run(working) })
+	running.Go(func() { _ = w.Run(workerCtx) })
 	for _, queue := range names {
-		if s := c.want(parent, ":process "+queue); s.Status.GetCode() != tracepb.Status_STATUS_CODE_ERROR {
+		if s := c.waitForChain(parent, ":process "+queue); s.Status.GetCode() != tracepb.Status_STATUS_CODE_ERROR {
 			t.Errorf("got %v, want a failed span", s)
 		}
 	}
@@ -271,31 +273,31 @@ func (g *authNode) wantExemplars(traceparent string, histograms ...string) {
 	}
 }
 
-func TestATraceFollowsARequestToTheLeader(t *testing.T) {
-	// This sampler would drop entries, which have no parent.
+func TestTraceFollowsRequestToLeader(t *testing.T) {
+	// The sampler drops root spans. The spans of Raft entries have no parent, but must still be recorded.
 	c := newCollector(t, "EXPORTER_OTLP_PROTOCOL=grpc", "TRACES_SAMPLER=parentbased_always_off")
 	_, other := startPair(t, c.Tracer("n1", ""), c.Tracer("n2", ""))
 	write := []string{"n2:queues.Enqueue", "n2:forward", "n1:propose", "n1:entry", "n1:apply"}
 	parent, _ := other.enqueueTraced("idempotency-key", "k")
-	c.want(parent, write...)
+	c.waitForChain(parent, write...)
 	parent, id := other.enqueueTraced()
-	c.want(parent, write...)
+	c.waitForChain(parent, write...)
 	other.wantExemplars(parent, "grpc", "request")
 
 	parent = newTraceparent()
 	other.send("GET /api/v1/tasks/"+id, "traceparent", parent).Body.Close()
-	c.want(parent, "n2:queues.GetTask", "n2:forward", "n1:read")
+	c.waitForChain(parent, "n2:queues.GetTask", "n2:forward", "n1:read")
 	other.wantExemplars(parent, "http", "request")
 }
 
-func TestALeaderWithoutTracingServesTracedRequests(t *testing.T) {
+func TestLeaderWithoutTracingServesTracedRequests(t *testing.T) {
 	c := newCollector(t)
 	_, other := startPair(t, nil, c.Tracer("n2", ""))
 	parent, _ := other.enqueueTraced()
-	c.want(parent, "n2:queues.Enqueue", "n2:forward")
+	c.waitForChain(parent, "n2:queues.Enqueue", "n2:forward")
 }
 
-func TestOnlyAuthorizedRequestsWithASampledTraceparentJoinATrace(t *testing.T) {
+func TestOnlyAuthorizedRequestsWithSampledTraceparentJoinTrace(t *testing.T) {
 	c := newCollector(t)
 	g := startAuthNode(t, func(cfg *process.Config) { cfg.Node.Tracer = c.Tracer("n1", "") })
 	p := newTraceparent()
@@ -313,11 +315,11 @@ func TestOnlyAuthorizedRequestsWithASampledTraceparentJoinATrace(t *testing.T) {
 	}
 
 	g.overHTTP("GET /api/v1/policies", g.key("read"), "traceparent", p)
-	c.want(p, "n1:limits.ListPolicies")
+	c.waitForChain(p, "n1:limits.ListPolicies")
 }
 
-// The timeouts of the export are a day, so the test would hang if anything waited for them.
-func TestASilentCollectorBlocksNeitherRequestsNorClose(t *testing.T) {
+// The export timeouts are set to a day, so the test would hang if anything waited for them.
+func TestUnresponsiveCollectorBlocksNeitherRequestsNorClose(t *testing.T) {
 	l, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -331,7 +333,7 @@ func TestASilentCollectorBlocksNeitherRequestsNorClose(t *testing.T) {
 
 		tracer := e.Tracer("n1", "")
 		for range 1000 {
-			record(t.Context(), tracer, "")
+			recordTestSpan(t.Context(), tracer, "")
 		}
 
 		e.Close()
@@ -341,7 +343,7 @@ func TestASilentCollectorBlocksNeitherRequestsNorClose(t *testing.T) {
 	}
 }
 
-func TestVariablesTurnTracingOn(t *testing.T) {
+func TestOTELVariablesEnableTracing(t *testing.T) {
 	const endpoint = "EXPORTER_OTLP_ENDPOINT=http://localhost:1 "
 	for settings, want := range map[string]string{
 		"":                                "off",

@@ -155,13 +155,13 @@ func TestEveryPortRejectsUnauthenticatedClients(t *testing.T) {
 	})
 }
 
-// signedLinks need a signature in their URL. No credential would help.
+// signedLinks are the paths that are authorized by a signature in the URL, so they return 403 instead of 401.
 var signedLinks = []string{
 	"/api/v1/notifications/unsubscribe", "/api/v1/notifications/click", "/api/v1/notifications/callback",
 	"/api/v1/uploads/1", "/api/v1/shares/1", "/api/v1/activity/1/files/1/1",
 }
 
-// tryEvents sends whole requests, because a write key may be in the body.
+// tryEvents sends activity events with a guessed write key. It includes the body, because a write key may be in the body.
 func (g *authNode) tryEvents(t *testing.T) {
 	const body = `{"writeKey":"hfw_guessed","batch":[{"type":"track","event":"Paid","userId":"ann"}]}`
 	for _, head := range bypassAttempts("POST /v1/batch") {
@@ -170,7 +170,7 @@ func (g *authNode) tryEvents(t *testing.T) {
 	}
 }
 
-func TestAWriteKeySendsALargeBatchToThePublicPort(t *testing.T) {
+func TestPublicPortAcceptsLargeBatchWithWriteKey(t *testing.T) {
 	g := startAuthNode(t, func(c *process.Config) { c.Listeners = (&public.Flags{Addr: "0.0.0.0:0"}).Listeners() })
 	project, err := activitypb.NewActivityClient(g.local).PutProject(t.Context(), &activitypb.ActivityProject{Project: "shop"})
 	if err != nil {
@@ -317,7 +317,7 @@ func (g *authNode) tryPeer(t *testing.T) {
 	}
 }
 
-func TestAnUnauthenticatedClientOnTheSameMachineCannotJoin(t *testing.T) {
+func TestUnauthenticatedClientOnSameMachineCannotJoin(t *testing.T) {
 	ctx, rejected := context.WithCancel(t.Context())
 	defer rejected()
 

@@ -27,10 +27,10 @@ func TestKernelSendBufferIsBoundedForStalledClient(t *testing.T) {
 	}
 	defer server.Close()
 
-	// On a busy machine the write takes even less.
+	// A slow machine writes fewer bytes before the deadline, so it cannot make the test fail.
 	_ = server.SetWriteDeadline(time.Now().Add(100 * time.Millisecond))
-	taken, err := server.Write(make([]byte, 16<<20))
-	if !errors.Is(err, os.ErrDeadlineExceeded) || taken > 512<<10 {
-		t.Errorf("the kernel has taken %d bytes, %v; want little more than the client's window", taken, err)
+	written, err := server.Write(make([]byte, 16<<20))
+	if !errors.Is(err, os.ErrDeadlineExceeded) || written > 512<<10 {
+		t.Errorf("the kernel accepted %d bytes, %v; want little more than the client's window", written, err)
 	}
 }

@@ -27,12 +27,12 @@ const (
 	// Small is the maximum size of a small reservation, in bytes. Larger reservations may use only three quarters of the
 	// budget, so that an account's bulk requests cannot starve its own small ones, such as rate limit checks.
 	Small = 128 << 10
-	// floor is the number of bytes that each non-public account may use for small reservations even if the budget is
+	// guaranteedBytes is the number of bytes that each non-public account may use for small reservations even if the budget is
 	// exhausted.
-	floor = 1 << 20
-	// maxWait is how long a reservation waits for memory, and maxWaiting is how many reservations per account may wait.
-	maxWait    = 2 * time.Second
-	maxWaiting = 256
+	guaranteedBytes = 1 << 20
+	// maxWait is how long a reservation waits for memory, and maxWaitersPerAccount is how many reservations per account may wait.
+	maxWait              = 2 * time.Second
+	maxWaitersPerAccount = 256
 )
 
 // ErrFull means that the memory for a request is not available right now. The request can be retried.
@@ -41,8 +41,8 @@ var ErrFull = fmt.Errorf("%w: the requests in progress use this client's share o
 // Budget tracks the memory of in-flight requests. It is safe for concurrent use.
 type Budget struct {
 	mu          sync.Mutex
-	all         pool
-	public      pool                      // the part of all that public accounts use
+	total       pool
+	public      pool                      // the part of total that public accounts use
 	shares      map[access.Account]*share // only accounts that have claims
 	waiting     []*waiter                 // oldest claim first
 	lastClaimID uint64
@@ -52,43 +52,43 @@ type Budget struct {
 	evicted   uint64
 }
 
-// use is an amount of memory in bytes.
-type use struct {
+// memoryUse is the memory reserved by an account or in a pool, in bytes.
+type memoryUse struct {
 	used    int64
 	lasting int64 // the part of used that streams have reserved with TryLasting
 }
 
-// forRequests returns the usage without the streams' long-lived reservations, which have their own threshold. Otherwise
+// requestBytes returns the usage without the streams' long-lived reservations, which have their own threshold. Otherwise
 // other accounts' streams could leave an account that has streams with no memory for requests.
-func (u *use) forRequests() int64 { return u.used - u.lasting }
+func (u *memoryUse) requestBytes() int64 { return u.used - u.lasting }
 
-// pool is memory that several parties share by the dynamic threshold.
+// pool is memory that is divided by the dynamic threshold. Its parties are accounts, or all public accounts taken as one.
 type pool struct {
-	use
+	memoryUse
 	size int64
-	// floor is what each party may use for small reservations even if the pool is exhausted.
-	floor int64
+	// guaranteedBytes is what each party may use for small reservations even if the pool is exhausted.
+	guaranteedBytes int64
 }
 
-// forLarge returns the part of the pool that large reservations may use.
-func (p *pool) forLarge() int64 { return p.size / 4 * 3 }
+// largeLimit returns the part of the pool that large reservations may use.
+func (p *pool) largeLimit() int64 { return p.size / 4 * 3 }
 
 // fits reports whether a party's requests, after growing by n bytes, would use no more than remains free in the pool.
-func (p *pool) fits(own *use, n int64) bool {
+func (p *pool) fits(party *memoryUse, n int64) bool {
 	if n > Small {
-		return own.forRequests()+n <= p.forLarge()-(p.used+n)
+		return party.requestBytes()+n <= p.largeLimit()-(p.used+n)
 	}
-	return own.forRequests()+n <= max(p.floor, p.size-(p.used+n))
+	return party.requestBytes()+n <= max(p.guaranteedBytes, p.size-(p.used+n))
 }
 
-// fitsLasting is like fits, for the two thirds of the pool that streams may use.
-func (p *pool) fitsLasting(own *use, n int64) bool {
-	return own.lasting+n <= max(p.floor, p.size/3*2-(p.lasting+n))
+// fitsLasting applies the dynamic threshold to a party's stream reservations, within the two thirds of the pool that streams may use.
+func (p *pool) fitsLasting(party *memoryUse, n int64) bool {
+	return party.lasting+n <= max(p.guaranteedBytes, p.size/3*2-(p.lasting+n))
 }
 
 // share is the usage of one account.
 type share struct {
-	use
+	memoryUse
 	account       access.Account
 	claims        int
 	waiting       int
@@ -108,8 +108,8 @@ type waiter struct {
 // New returns a budget of the given size in bytes.
 func New(size int64) *Budget {
 	return &Budget{
-		all:       pool{size: size, floor: floor},
-		public:    pool{size: size / 3}, // no floor: public accounts are unlimited in number, so their floors would be too
+		total:     pool{size: size, guaranteedBytes: guaranteedBytes},
+		public:    pool{size: size / 3}, // no guaranteed minimum, because the number of public accounts is unbounded
 		shares:    make(map[access.Account]*share),
 		evictable: make(map[*Claim]struct{}),
 	}
@@ -134,7 +134,7 @@ func (b *Budget) Usage() Usage {
 	defer b.mu.Unlock()
 
 	u := Usage{
-		Size: b.all.size, Used: b.all.used,
+		Size: b.total.size, Used: b.total.used,
 		PublicSize: b.public.size, PublicUsed: b.public.used,
 		Rejected: b.rejected, Evicted: b.evicted,
 	}
@@ -154,7 +154,7 @@ type Claim struct {
 	lasting int64 // its part of share.lasting
 	ended   bool
 
-	client *client // nil unless the request can be evicted
+	client *clientState // nil unless the request can be evicted
 	// evicted is set once the request has been evicted. The claim then holds nothing, and every reservation fails.
 	evicted bool
 }
@@ -233,7 +233,7 @@ func (c *Claim) End() {
 	c.leave()
 	delete(b.evictable, c)
 	c.ended = true
-	b.grant()
+	b.grantWaiters()
 }
 
 // Add records n bytes that are already allocated, even if that exceeds the account's share. A negative n releases memory.
@@ -245,7 +245,7 @@ func (c *Claim) Add(n int64) {
 
 	c.add(n)
 	if n < 0 {
-		c.budget.grant()
+		c.budget.grantWaiters()
 	}
 }
 
@@ -267,7 +267,8 @@ func (c *Claim) Try(n int64) error {
 	return nil
 }
 
-// TrySpare is like Try, for optional memory. It never evicts, and a failure does not count as a rejection.
+// TrySpare reserves n more bytes that the request can do without, or returns ErrFull. It never waits or evicts, and a failure
+// does not count as a rejection.
 func (c *Claim) TrySpare(n int64) error {
 	if !c.lock() {
 		return nil
@@ -281,8 +282,8 @@ func (c *Claim) TrySpare(n int64) error {
 	return nil
 }
 
-// TryLasting is like Try, for memory that a stream holds until its claim ends. Such reservations share two thirds of the
-// budget by the dynamic threshold, so that idle streams cannot starve requests.
+// TryLasting reserves n more bytes that a stream holds until its claim ends. It returns ErrFull instead of waiting. Such
+// reservations share two thirds of the budget by the dynamic threshold, so that idle streams cannot starve requests.
 func (c *Claim) TryLasting(n int64) error {
 	if !c.lock() {
 		return nil
@@ -302,8 +303,8 @@ func (c *Claim) TryLasting(n int64) error {
 	return nil
 }
 
-// Reserve is like Try, but waits up to two seconds for memory, or until ctx is done. If the claim would exceed the maximum
-// for a single request, Reserve returns an error with the code fsm.Invalid.
+// Reserve reserves n more bytes. It waits for them for up to two seconds or until ctx is done, and then returns ErrFull. If the
+// claim would exceed the maximum for a single request, Reserve returns an error with the code fsm.Invalid.
 func (c *Claim) Reserve(ctx context.Context, n int64) error {
 	w, err := c.enqueue(n)
 	if w == nil {
@@ -318,7 +319,7 @@ func (c *Claim) Reserve(ctx context.Context, n int64) error {
 			return w.err
 		case <-ctx.Done():
 			return c.budget.cancelWait(w)
-		case <-time.After(stallTime): // other requests may have stalled meanwhile
+		case <-time.After(stallTimeout): // other requests may have stalled meanwhile
 			c.budget.retryEviction(w)
 		}
 	}
@@ -348,15 +349,15 @@ func (c *Claim) enqueue(n int64) (*waiter, error) {
 	s := c.share
 	defer b.mu.Unlock()
 
-	switch most := b.maxClaim(s); {
-	case c.held+n > most:
+	switch limit := b.maxClaim(s); {
+	case c.held+n > limit:
 		b.rejected++
 		return nil, fsm.Errorf(fsm.Invalid, "the request needs more than the %d MiB of memory that this node gives to one request: "+
-			"split it, or raise --memory", most>>20)
+			"split it, or raise --memory", limit>>20)
 	case b.fitOrEvict(c, n):
 		c.add(n)
 		return nil, nil
-	case c.evicted, s.waiting >= maxWaiting:
+	case c.evicted, s.waiting >= maxWaitersPerAccount:
 		b.rejected++
 		return nil, ErrFull
 	}
@@ -366,7 +367,7 @@ func (c *Claim) enqueue(n int64) (*waiter, error) {
 	b.waiting = slices.Insert(b.waiting, at, w)
 	s.waiting++
 	s.heldByWaiters += w.held
-	b.grant()
+	b.grantWaiters()
 	return w, nil
 }
 
@@ -384,6 +385,7 @@ func (c *Claim) lock() (locked bool) {
 	return true
 }
 
+// add adjusts the usage of the claim, its account and its pools by n bytes. The caller must hold the budget's mutex.
 func (c *Claim) add(n int64) {
 	if c.evicted {
 		return
@@ -391,7 +393,7 @@ func (c *Claim) add(n int64) {
 
 	c.held += n
 	c.share.used += n
-	c.budget.all.used += n
+	c.budget.total.used += n
 	if c.share.account.Public {
 		c.budget.public.used += n
 	}
@@ -401,7 +403,7 @@ func (c *Claim) add(n int64) {
 func (c *Claim) addLasting(n int64) {
 	c.lasting += n
 	c.share.lasting += n
-	c.budget.all.lasting += n
+	c.budget.total.lasting += n
 	if c.share.account.Public {
 		c.budget.public.lasting += n
 	}
@@ -410,39 +412,39 @@ func (c *Claim) addLasting(n int64) {
 // maxClaim returns the maximum that a single request of an account can reserve.
 func (b *Budget) maxClaim(s *share) int64 {
 	if s.account.Public {
-		return b.public.forLarge()
+		return b.public.largeLimit()
 	}
-	return b.all.forLarge() / 2
+	return b.total.largeLimit() / 2
 }
 
 // fits applies the dynamic threshold. A public account must pass it within the public pool, and that pool within the budget.
 func (b *Budget) fits(s *share, n int64) bool {
 	if s.account.Public {
-		return b.public.fits(&s.use, n) && b.all.fits(&b.public.use, n)
+		return b.public.fits(&s.memoryUse, n) && b.total.fits(&b.public.memoryUse, n)
 	}
-	return b.all.fits(&s.use, n)
+	return b.total.fits(&s.memoryUse, n)
 }
 
-// fitsLasting is like fits, for streams.
+// fitsLasting applies the dynamic threshold for stream reservations, at the same two levels as fits.
 func (b *Budget) fitsLasting(s *share, n int64) bool {
 	if s.account.Public {
-		return b.public.fitsLasting(&s.use, n) && b.all.fitsLasting(&b.public.use, n)
+		return b.public.fitsLasting(&s.memoryUse, n) && b.total.fitsLasting(&b.public.memoryUse, n)
 	}
-	return b.all.fitsLasting(&s.use, n)
+	return b.total.fitsLasting(&s.memoryUse, n)
 }
 
 // mayExceed reports whether a waiter may exceed its account's share. This prevents a deadlock in which waiting claims hold
 // the whole share, and none of them can finish and release memory.
 func (b *Budget) mayExceed(w *waiter) bool {
 	s := w.claim.share
-	if s.account.Public && b.public.used+w.bytes > b.public.forLarge() {
+	if s.account.Public && b.public.used+w.bytes > b.public.largeLimit() {
 		return false
 	}
-	return s.forRequests()-s.heldByWaiters <= floor && b.all.used+w.bytes <= b.all.size
+	return s.requestBytes()-s.heldByWaiters <= guaranteedBytes && b.total.used+w.bytes <= b.total.size
 }
 
-// grant wakes the waiters whose reservations now fit, oldest claim first.
-func (b *Budget) grant() {
+// grantWaiters wakes the waiters whose reservations now fit, oldest claim first.
+func (b *Budget) grantWaiters() {
 	for i := 0; i < len(b.waiting); {
 		w := b.waiting[i]
 		switch {

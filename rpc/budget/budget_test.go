@@ -17,7 +17,7 @@ const (
 	size = 240 * mib
 )
 
-// fill reserves in steps for a principal until it is rejected, and returns its claim with the total.
+// fill reserves step bytes at a time for a principal until a reservation fails. It returns the claim and the bytes reserved.
 func fill(b *Budget, principal string, step int64) (c *Claim, total int64) {
 	c = b.Begin(access.Account{Name: principal})
 	for c.Try(step) == nil {
@@ -26,7 +26,7 @@ func fill(b *Budget, principal string, step int64) (c *Claim, total int64) {
 	return c, total
 }
 
-func TestAPrincipalGetsAsMuchAsItLeavesFree(t *testing.T) {
+func TestAccountUsageIsLimitedToRemainingFreeMemory(t *testing.T) {
 	b := New(size)
 	for i, want := range []int64{size / 2, size / 4, size / 8} {
 		if _, got := fill(b, fmt.Sprint(i), Small); got != want {
@@ -35,7 +35,7 @@ func TestAPrincipalGetsAsMuchAsItLeavesFree(t *testing.T) {
 	}
 }
 
-func TestLargeReservationsLeaveRoomForSmallOnesOfTheSamePrincipal(t *testing.T) {
+func TestLargeReservationsDoNotStarveSmallOnes(t *testing.T) {
 	b := New(size)
 	if _, got := fill(b, "shop", mib); got != size*3/8 {
 		t.Errorf("large reservations got %d MiB, want %d", got/mib, size*3/8/mib)
@@ -46,15 +46,15 @@ func TestLargeReservationsLeaveRoomForSmallOnesOfTheSamePrincipal(t *testing.T) 
 	}
 }
 
-func TestEachPrincipalGetsALittleOfABudgetThatIsUsedUp(t *testing.T) {
+func TestAccountGetsGuaranteedMinimumWhenBudgetIsExhausted(t *testing.T) {
 	b := New(size)
 	b.Begin(access.Account{Name: "shop"}).Add(2 * size)
-	if _, got := fill(b, "bank", Small); got != floor {
-		t.Errorf("got %d bytes, want %d", got, floor)
+	if _, got := fill(b, "bank", Small); got != guaranteedBytes {
+		t.Errorf("got %d bytes, want %d", got, guaranteedBytes)
 	}
 }
 
-func TestAReservationWaitsUntilThereIsRoom(t *testing.T) {
+func TestReserveWaitsUntilMemoryIsReleased(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
 		full, _ := fill(b, "shop", mib)
@@ -62,7 +62,7 @@ func TestAReservationWaitsUntilThereIsRoom(t *testing.T) {
 
 		begin := time.Now()
 		if err := b.Begin(access.Account{Name: "shop"}).Reserve(t.Context(), mib); err != nil || time.Since(begin) != time.Second {
-			t.Errorf("got %v after %v, want room after a second", err, time.Since(begin))
+			t.Errorf("got %v after %v, want success after a second", err, time.Since(begin))
 		}
 
 		if got := b.Usage(); got.Used != mib || got.Largest != mib {
@@ -71,14 +71,14 @@ func TestAReservationWaitsUntilThereIsRoom(t *testing.T) {
 	})
 }
 
-func TestOnlyFewReservationsWaitAndOnlyBriefly(t *testing.T) {
+func TestReserveBoundsWaiterCountAndWaitTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
 		_, before := fill(b, "shop", mib)
 
 		waited := make(chan time.Duration)
 		begin := time.Now()
-		for range maxWaiting + 1 {
+		for range maxWaitersPerAccount + 1 {
 			go func() {
 				if err := b.Begin(access.Account{Name: "shop"}).Reserve(t.Context(), mib); !errors.Is(err, fsm.ErrOverloaded) {
 					t.Errorf("got %v, want fsm.ErrOverloaded", err)
@@ -91,7 +91,7 @@ func TestOnlyFewReservationsWaitAndOnlyBriefly(t *testing.T) {
 			t.Errorf("the first rejection came after %v, want at once", got)
 		}
 
-		for range maxWaiting {
+		for range maxWaitersPerAccount {
 			if got := <-waited; got != maxWait {
 				t.Fatalf("rejected after %v, want %v", got, maxWait)
 			}
@@ -103,11 +103,11 @@ func TestOnlyFewReservationsWaitAndOnlyBriefly(t *testing.T) {
 	})
 }
 
-func TestClaimsThatAllNeedMoreDoNotDeadlock(t *testing.T) {
+func TestGrowingClaimsDoNotDeadlock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
 		claims := make([]*Claim, 20)
-		for i := range claims { // all of them first, or an early one would still find room
+		for i := range claims { // create all claims first, or an early reservation would succeed without waiting
 			claims[i] = b.Begin(access.Account{Name: "shop"})
 			claims[i].Add(5 * mib)
 		}
@@ -118,32 +118,32 @@ func TestClaimsThatAllNeedMoreDoNotDeadlock(t *testing.T) {
 				defer c.End()
 				for range 10 {
 					if err := c.Reserve(t.Context(), 4*mib); err != nil {
-						t.Errorf("got %v, want room", err)
+						t.Errorf("Reserve() = %v, want nil", err)
 					}
 					time.Sleep(time.Millisecond)
 				}
 
 				if got := b.Usage().Used; got > 140*mib {
-					t.Errorf("%d MiB are in use, want that only one claim exceeds the share", got/mib)
+					t.Errorf("%d MiB are in use, want at most one claim to exceed the share", got/mib)
 				}
 			})
 		}
 		all.Wait()
 
-		if b.all.used != 0 || len(b.shares) != 0 {
-			t.Errorf("%d bytes and %d shares are left, want none", b.all.used, len(b.shares))
+		if b.total.used != 0 || len(b.shares) != 0 {
+			t.Errorf("%d bytes and %d shares are left, want none", b.total.used, len(b.shares))
 		}
 	})
 }
 
-func TestARequestThatCanNeverFitIsInvalid(t *testing.T) {
+func TestReserveRejectsOversizedRequestAsInvalid(t *testing.T) {
 	err := New(size).Begin(access.Account{Name: "shop"}).Reserve(t.Context(), size/2)
 	if rejection, ok := errors.AsType[*fsm.Error](err); !ok || rejection.Code != fsm.Invalid {
 		t.Errorf("got %v, want an error that does not invite a retry", err)
 	}
 }
 
-func TestAClaimThatHasEndedCountsNothing(t *testing.T) {
+func TestEndedClaimIgnoresReservations(t *testing.T) {
 	b := New(size)
 	c := b.Begin(access.Account{Name: "shop"})
 	c.Add(mib)
@@ -156,7 +156,7 @@ func TestAClaimThatHasEndedCountsNothing(t *testing.T) {
 	}
 }
 
-func TestIdleStreamsLeaveRoomForTheRequestsOfTheirPrincipal(t *testing.T) {
+func TestIdleStreamsDoNotStarveRequestsOfSameAccount(t *testing.T) {
 	b := New(192 << 20)
 	var streams []*Claim
 	for c := b.Begin(access.Account{Name: "shop"}); c.TryLasting(32<<10) == nil; c = b.Begin(access.Account{Name: "shop"}) {
@@ -164,10 +164,10 @@ func TestIdleStreamsLeaveRoomForTheRequestsOfTheirPrincipal(t *testing.T) {
 	}
 
 	if len(streams) != 2048 {
-		t.Errorf("%d streams have fitted, want a third of the budget", len(streams))
+		t.Errorf("%d streams were admitted, want a third of the budget", len(streams))
 	}
 	if err := b.Begin(access.Account{Name: "shop"}).Try(4 << 20); err != nil {
-		t.Errorf("a large request: %v", err)
+		t.Errorf("Try(4 MiB) = %v, want nil", err)
 	}
 
 	for _, c := range streams {
@@ -175,11 +175,11 @@ func TestIdleStreamsLeaveRoomForTheRequestsOfTheirPrincipal(t *testing.T) {
 	}
 
 	if err := b.Begin(access.Account{Name: "shop"}).TryLasting(32 << 10); err != nil {
-		t.Errorf("after the streams have ended: %v", err)
+		t.Errorf("TryLasting() after the streams ended = %v, want nil", err)
 	}
 }
 
-func TestTheStreamsOfOthersLeaveAPrincipalWithStreamsRoomForRequests(t *testing.T) {
+func TestStreamsOfManyAccountsDoNotStarveRequests(t *testing.T) {
 	b := New(192 << 20)
 	for _, principal := range []string{"shop", "a", "b", "c", "d", "e", "f", "g"} {
 		for b.Begin(access.Account{Name: principal}).TryLasting(32<<10) == nil {
@@ -187,14 +187,14 @@ func TestTheStreamsOfOthersLeaveAPrincipalWithStreamsRoomForRequests(t *testing.
 	}
 
 	if err := b.Begin(access.Account{Name: "shop"}).Try(Small); err != nil {
-		t.Errorf("a small request: %v", err)
+		t.Errorf("Try(Small) = %v, want nil", err)
 	}
 	if err := b.Begin(access.Account{Name: "shop"}).Reserve(t.Context(), 8<<20); err != nil {
-		t.Errorf("a list: %v", err)
+		t.Errorf("Reserve(8 MiB) = %v, want nil", err)
 	}
 }
 
-func TestAMovedClaimUsesTheOtherShare(t *testing.T) {
+func TestMoveToChargesNewAccount(t *testing.T) {
 	b := New(192 << 20)
 	viewer := b.Begin(access.Account{Name: ""})
 	b.Begin(access.Account{Name: ""}).Add(96 << 20)
@@ -202,6 +202,6 @@ func TestAMovedClaimUsesTheOtherShare(t *testing.T) {
 
 	viewer.MoveTo(access.Account{Name: "admin"})
 	if err := viewer.Try(1 << 20); err != nil || b.Usage().Largest != 96<<20 {
-		t.Errorf("got %v and %+v, want room, and nothing left in the first share", err, b.Usage())
+		t.Errorf("got %v and %+v, want success, and nothing left in the first share", err, b.Usage())
 	}
 }

@@ -13,23 +13,23 @@ import (
 // network switch drops packets from its longest queue.
 
 const (
-	// A request body is stalled if fewer than minProgress bytes of it have arrived within stallTime.
-	stallTime   = 500 * time.Millisecond
-	minProgress = 4 << 10
+	// A request body is stalled if fewer than minProgressBytes bytes of it have arrived within stallTimeout.
+	stallTimeout     = 500 * time.Millisecond
+	minProgressBytes = 4 << 10
 
-	// slowTime is how long a body that is making progress is protected from eviction by smaller accounts. One part of an
+	// slowBodyTimeout is how long a body that is making progress is protected from eviction by smaller accounts. One part of an
 	// upload normally takes less.
-	slowTime = 6 * time.Second
+	slowBodyTimeout = 6 * time.Second
 )
 
-// client is the state of an evictable request. The budget's mutex guards it.
-type client struct {
+// clientState is the state of an evictable request. The budget's mutex guards it.
+type clientState struct {
 	interrupt context.CancelFunc
 	// blocked is the number of response writes and Claim.Idle calls in progress.
 	blocked int
 	// busy is the number of calls of Claim.Busy that have not been resumed.
 	busy int
-	// receiving is true from the first read of the body to the last.
+	// receiving is true while the body is being read, from the first read until EOF or an error.
 	receiving bool
 	// receivingSince is when the request last started waiting for its client, as opposed to the node.
 	receivingSince time.Time
@@ -38,17 +38,17 @@ type client struct {
 	received   int
 }
 
-func (cl *client) isStalled(now time.Time) bool {
-	return cl.receiving && cl.busy == 0 && now.Sub(cl.progressAt) >= stallTime
+func (cl *clientState) isStalled(now time.Time) bool {
+	return cl.receiving && cl.busy == 0 && now.Sub(cl.progressAt) >= stallTimeout
 }
 
-// isSlow reports whether a body has stalled, or has held its memory for slowTime by trickling in.
-func (cl *client) isSlow(now time.Time) bool {
-	return cl.isStalled(now) || (cl.receiving && cl.busy == 0 && now.Sub(cl.receivingSince) >= slowTime)
+// isSlow reports whether a body has stalled, or has held its memory for slowBodyTimeout by trickling in.
+func (cl *clientState) isSlow(now time.Time) bool {
+	return cl.isStalled(now) || (cl.receiving && cl.busy == 0 && now.Sub(cl.receivingSince) >= slowBodyTimeout)
 }
 
-// restartClocks resets the stall and slowness timers.
-func (cl *client) restartClocks() {
+// resetTimers resets the stall and slowness timers.
+func (cl *clientState) resetTimers() {
 	cl.receivingSince = time.Now()
 	cl.progressAt = cl.receivingSince
 }
@@ -76,7 +76,7 @@ func (b *Budget) retryEviction(w *waiter) {
 	defer b.mu.Unlock()
 
 	if slices.Contains(b.waiting, w) && b.fitOrEvict(w.claim, w.bytes) {
-		b.grant()
+		b.grantWaiters()
 	}
 }
 
@@ -100,6 +100,7 @@ func (b *Budget) victimFor(c *Claim, n int64) *Claim {
 	return victim
 }
 
+// isEvictedBefore orders victims: claims of the account with the highest usage first, and then the oldest claim.
 func (c *Claim) isEvictedBefore(other *Claim) bool {
 	if c.share.used != other.share.used {
 		return c.share.used > other.share.used
@@ -113,7 +114,7 @@ func (c *Claim) mayEvict(other *Claim, n int64, now time.Time) bool {
 	case other == c, !other.share.account.Public:
 		return false
 	case !other.client.receiving && other.client.blocked == 0:
-		return false // it is executing, so eviction would not free its memory promptly
+		return false // the request is executing, so eviction would not free its memory promptly
 	case other.share == c.share:
 		return other.client.isStalled(now)
 	case other.share.used >= c.share.used+n:
@@ -123,7 +124,7 @@ func (c *Claim) mayEvict(other *Claim, n int64, now time.Time) bool {
 	}
 
 	// The other account is not clearly larger, so only an account with very low usage may evict its stalled requests.
-	return other.client.isStalled(now) && c.share.used <= floor
+	return other.client.isStalled(now) && c.share.used <= guaranteedBytes
 }
 
 // evict interrupts a request. Its memory counts as free immediately, because its handler has nothing left to do but return.
@@ -170,7 +171,7 @@ func (c *Claim) Attach(w http.ResponseWriter, r *http.Request) (_ http.ResponseW
 	})
 
 	c.budget.mu.Lock()
-	c.client = &client{interrupt: interrupt}
+	c.client = &clientState{interrupt: interrupt}
 	c.budget.evictable[c] = struct{}{}
 	c.budget.mu.Unlock()
 
@@ -188,7 +189,7 @@ func (c *Claim) Attach(w http.ResponseWriter, r *http.Request) (_ http.ResponseW
 }
 
 // update calls f with the state of an evictable request. It returns ErrFull if the request was evicted.
-func (c *Claim) update(f func(*client)) error {
+func (c *Claim) update(f func(*clientState)) error {
 	if !c.lock() {
 		return nil
 	}
@@ -206,19 +207,19 @@ func (c *Claim) update(f func(*client)) error {
 // Idle marks a long poll or a stream as waiting for its client until resume is called. A public request can be evicted meanwhile.
 func (c *Claim) Idle() (resume func()) {
 	// An evicted request finds out through its context.
-	_ = c.update(func(cl *client) { cl.blocked++ })
-	return func() { _ = c.update(func(cl *client) { cl.blocked-- }) }
+	_ = c.update(func(cl *clientState) { cl.blocked++ })
+	return func() { _ = c.update(func(cl *clientState) { cl.blocked-- }) }
 }
 
 // Busy marks a request as waiting for the node in the middle of its body, until resume is called. The body does not count as
 // stalled meanwhile, because its client cannot send what the handler does not read.
 func (c *Claim) Busy() (resume func()) {
 	// An evicted request finds out on its next read.
-	_ = c.update(func(cl *client) { cl.busy++ })
+	_ = c.update(func(cl *clientState) { cl.busy++ })
 	return func() {
-		_ = c.update(func(cl *client) {
+		_ = c.update(func(cl *clientState) {
 			cl.busy--
-			cl.restartClocks()
+			cl.resetTimers()
 		})
 	}
 }
@@ -231,10 +232,10 @@ type evictableBody struct {
 
 // Read implements io.Reader.
 func (b evictableBody) Read(p []byte) (int, error) {
-	err := b.claim.update(func(cl *client) {
+	err := b.claim.update(func(cl *clientState) {
 		if !cl.receiving {
 			cl.receiving = true
-			cl.restartClocks()
+			cl.resetTimers()
 		}
 	})
 	if err != nil {
@@ -242,10 +243,10 @@ func (b evictableBody) Read(p []byte) (int, error) {
 	}
 
 	n, readErr := b.ReadCloser.Read(p)
-	err = b.claim.update(func(cl *client) {
+	err = b.claim.update(func(cl *clientState) {
 		cl.receiving = readErr == nil
 		cl.received += n
-		if cl.received >= minProgress {
+		if cl.received >= minProgressBytes {
 			cl.received = 0
 			cl.progressAt = time.Now()
 		}
@@ -264,10 +265,10 @@ type evictableWriter struct {
 
 // Write implements http.ResponseWriter.
 func (w evictableWriter) Write(p []byte) (int, error) {
-	if err := w.claim.update(func(cl *client) { cl.blocked++ }); err != nil {
+	if err := w.claim.update(func(cl *clientState) { cl.blocked++ }); err != nil {
 		return 0, err
 	}
-	defer w.claim.update(func(cl *client) { cl.blocked-- }) //nolint:errcheck // the next write reports an eviction
+	defer w.claim.update(func(cl *clientState) { cl.blocked-- }) //nolint:errcheck // the next write reports an eviction
 
 	return w.ResponseWriter.Write(p)
 }

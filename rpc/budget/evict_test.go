@@ -16,7 +16,7 @@ import (
 
 func public(name any) access.Account { return access.Account{Name: fmt.Sprint(name), Public: true} }
 
-// fillPublic lets new public accounts take memory until the pool is full.
+// fillPublic reserves step bytes for one new public account after another until the pool is full, and calls each with every claim.
 func fillPublic(b *Budget, step int64, each func(*Claim)) {
 	for i := int64(0); i < b.public.size/step-1; i++ {
 		c := b.Begin(public(i))
@@ -25,31 +25,31 @@ func fillPublic(b *Budget, step int64, each func(*Claim)) {
 	}
 }
 
-// attached is a request whose client has sent nothing yet.
-type attached struct {
+// attachedRequest is a request whose client has sent nothing yet.
+type attachedRequest struct {
 	ctx    context.Context
 	body   io.Reader
 	client *io.PipeWriter
 }
 
-func attach(t *testing.T, c *Claim) attached {
+func attach(t *testing.T, c *Claim) attachedRequest {
 	from, client := io.Pipe()
 	_, r, detach := c.Attach(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", from))
 	t.Cleanup(func() {
 		_ = client.Close()
 		detach()
 	})
-	return attached{r.Context(), r.Body, client}
+	return attachedRequest{r.Context(), r.Body, client}
 }
 
-func (a attached) receive() { go func() { _, _ = io.Copy(io.Discard, a.body) }() }
+func (a attachedRequest) receive() { go func() { _, _ = io.Copy(io.Discard, a.body) }() }
 
-func (a attached) isEvicted() bool {
+func (a attachedRequest) isEvicted() bool {
 	synctest.Wait()
 	return a.ctx.Err() != nil
 }
 
-func TestAnyNumberOfPublicAccountsGetAThirdOfTheBudget(t *testing.T) {
+func TestPublicAccountsTogetherAreLimitedToOneThirdOfBudget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
 		for i := range 2000 {
@@ -63,12 +63,12 @@ func TestAnyNumberOfPublicAccountsGetAThirdOfTheBudget(t *testing.T) {
 			t.Errorf("public accounts use %d of %d bytes, and %d are reported; want up to a third", u.Used, size, u.PublicUsed)
 		}
 		if _, got := fill(b, "shop", mib); got < size/5 {
-			t.Errorf("a key then gets %d MiB for large requests, want a fifth of the budget", got/mib)
+			t.Errorf("an API key then gets %d MiB for large requests, want a fifth of the budget", got/mib)
 		}
 	})
 }
 
-func TestAPublicAccountLeavesHalfOfThePoolToOthers(t *testing.T) {
+func TestPublicAccountIsLimitedToHalfOfPublicPool(t *testing.T) {
 	b := New(size)
 	for c := b.Begin(public("eve")); c.Try(Small) == nil; {
 	}
@@ -77,7 +77,7 @@ func TestAPublicAccountLeavesHalfOfThePoolToOthers(t *testing.T) {
 	}
 }
 
-func TestAStalledBodyIsEvictedButNotOneThatMakesProgress(t *testing.T) {
+func TestEvictionPicksStalledBodyOverProgressingBody(t *testing.T) {
 	for _, name := range []string{"eve", "ann"} {
 		t.Run("by "+name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -92,11 +92,11 @@ func TestAStalledBodyIsEvictedButNotOneThatMakesProgress(t *testing.T) {
 				second := attach(t, stalled)
 				first.receive()
 				second.receive()
-				time.Sleep(stallTime)
-				_, _ = first.client.Write(make([]byte, minProgress))
+				time.Sleep(stallTimeout)
+				_, _ = first.client.Write(make([]byte, minProgressBytes))
 				synctest.Wait()
 
-				// ann would use more than eve, so eve's size alone is no reason.
+				// ann would use more than eve, so eve's usage alone does not justify an eviction.
 				newcomer := b.Begin(public(name))
 				if name == "ann" {
 					newcomer.Add(4 * Small)
@@ -113,23 +113,23 @@ func TestAStalledBodyIsEvictedButNotOneThatMakesProgress(t *testing.T) {
 	}
 }
 
-func TestAWaitingRequestEvictsBodiesThatStallLater(t *testing.T) {
+func TestWaitingRequestEvictsBodiesThatStallLater(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
 		fillPublic(b, 64<<10, func(c *Claim) { attach(t, c).receive() })
 		synctest.Wait()
 
 		began := time.Now()
-		if err := b.Begin(public("ann")).Reserve(t.Context(), Small); err != nil || time.Since(began) != stallTime {
-			t.Errorf("got %v after %v, want room after %v", err, time.Since(began), stallTime)
+		if err := b.Begin(public("ann")).Reserve(t.Context(), Small); err != nil || time.Since(began) != stallTimeout {
+			t.Errorf("got %v after %v, want success after %v", err, time.Since(began), stallTimeout)
 		}
 	})
 }
 
-func TestOnlyASmallerAccountEvictsAnIdleStream(t *testing.T) {
+func TestOnlySmallerAccountEvictsIdleStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
-		var streams []attached
+		var streams []attachedRequest
 		fillPublic(b, 64<<10, func(c *Claim) {
 			streams = append(streams, attach(t, c))
 		})
@@ -144,12 +144,12 @@ func TestOnlyASmallerAccountEvictsAnIdleStream(t *testing.T) {
 			t.Error("a larger account has displaced smaller ones")
 		}
 		if err := b.Begin(public("ann")).Try(64 << 10); err != nil || !streams[0].isEvicted() || b.Usage().Evicted != 1 {
-			t.Errorf("got %v and %d evictions, want room in place of the oldest stream", err, b.Usage().Evicted)
+			t.Errorf("got %v and %d evictions, want success after evicting the oldest stream", err, b.Usage().Evicted)
 		}
 	})
 }
 
-func TestARequestWithAKeyIsNeverEvicted(t *testing.T) {
+func TestAuthenticatedRequestIsNeverEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
 		c := b.Begin(public("address"))
@@ -170,7 +170,7 @@ func TestARequestWithAKeyIsNeverEvicted(t *testing.T) {
 }
 
 // largeBody returns a request that has begun to receive its body, and uses the whole public pool.
-func largeBody(t *testing.T, b *Budget) (*Claim, attached) {
+func largeBody(t *testing.T, b *Budget) (*Claim, attachedRequest) {
 	c := b.Begin(public("bob"))
 	c.Add(b.public.size)
 	request := attach(t, c)
@@ -179,7 +179,7 @@ func largeBody(t *testing.T, b *Budget) (*Claim, attached) {
 	return c, request
 }
 
-func TestASmallerAccountEvictsABodyOnlyOnceItsClientStalls(t *testing.T) {
+func TestSmallerAccountEvictsBodyOnlyOnceItsClientStalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
 		c, request := largeBody(t, b)
@@ -195,32 +195,32 @@ func TestASmallerAccountEvictsABodyOnlyOnceItsClientStalls(t *testing.T) {
 		}
 		resume()
 		if ann.Try(1) == nil {
-			t.Fatal("a body was evicted before its client had time to go on")
+			t.Fatal("a body was evicted before its client had time to resume sending")
 		}
 
-		time.Sleep(stallTime)
+		time.Sleep(stallTimeout)
 		if err := ann.Try(1); err != nil || !request.isEvicted() {
-			t.Errorf("got %v, want room in place of the stalled body", err)
+			t.Errorf("got %v, want success after evicting the stalled body", err)
 		}
 	})
 }
 
-func TestASmallerAccountEvictsABodyThatTrickles(t *testing.T) {
+func TestSmallerAccountEvictsBodyThatTrickles(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
 		_, request := largeBody(t, b)
 		ann := b.Begin(public("ann"))
 
-		for began := time.Now(); time.Since(began) < slowTime; time.Sleep(stallTime / 2) {
+		for began := time.Now(); time.Since(began) < slowBodyTimeout; time.Sleep(stallTimeout / 2) {
 			if ann.Try(1) == nil {
 				t.Fatalf("the body was evicted after %v", time.Since(began))
 			}
-			_, _ = request.client.Write(make([]byte, minProgress))
+			_, _ = request.client.Write(make([]byte, minProgressBytes))
 			synctest.Wait()
 		}
 
 		if err := ann.Try(1); err != nil || !request.isEvicted() {
-			t.Errorf("got %v, want memory in place of the slow body", err)
+			t.Errorf("got %v, want success after evicting the slow body", err)
 		}
 	})
 }
@@ -229,7 +229,7 @@ func TestSpareMemoryNeverEvicts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
 		c, request := largeBody(t, b)
-		time.Sleep(stallTime)
+		time.Sleep(stallTimeout)
 
 		ann := b.Begin(public("ann"))
 		if err := ann.TrySpare(mib); !errors.Is(err, ErrFull) || request.isEvicted() {

@@ -13,13 +13,14 @@ import (
 // ErrTooLarge means that a body exceeds its size limit, or needs more memory than a single request may reserve.
 var ErrTooLarge = errors.New("the body is too large")
 
-// maxReadTime keeps slow senders from holding memory indefinitely.
-const maxReadTime = time.Minute
+// readTimeout keeps slow senders from holding memory indefinitely.
+const readTimeout = time.Minute
 
 var errSlow = errors.New("the body did not arrive within a minute")
 
-// ReadAll reads a body of at most maxBytes. As its buffer grows, it reserves copies times the added size on the claim in
-// ctx, so a sender cannot tie up much more memory than it has sent. It fails if the body is still arriving after a minute.
+// ReadAll reads a body of at most maxBytes. It reserves memory on the claim in ctx as its buffer grows, so a sender cannot tie up
+// much more memory than it has sent. copies is the number of bytes to reserve per byte of buffer, which covers the caller's decoded
+// copies. ReadAll fails if the body is still arriving after a minute.
 func ReadAll(ctx context.Context, from io.Reader, maxBytes, copies int) ([]byte, error) {
 	const firstStep, growth = 4 << 10, 3
 	var body []byte
@@ -45,7 +46,7 @@ func ReadAll(ctx context.Context, from io.Reader, maxBytes, copies int) ([]byte,
 			return body, nil
 		case err != nil:
 			return nil, err
-		case time.Since(began) > maxReadTime:
+		case time.Since(began) > readTimeout:
 			return nil, errSlow
 		}
 	}

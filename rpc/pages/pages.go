@@ -18,8 +18,8 @@ import (
 // Size limits in bytes, measured by Item.Size.
 const (
 	// MaxItem is the maximum size of an item, and also of a page.
-	MaxItem  = 120 << 10
-	maxFrame = 200 << 10
+	MaxItem       = 120 << 10
+	maxFrameBytes = 200 << 10
 	// maxQueuedBytes is the amount of queued data per partition at which new requests are rejected as backpressure.
 	maxQueuedBytes = 4 << 20
 )
@@ -28,8 +28,9 @@ const (
 	maxPagesPerFrame = 64
 	// minFrameInterval is the minimum interval between the starts of two frames for a shard. It does not apply after a full frame.
 	minFrameInterval = 5 * time.Millisecond
-	// timeout is longer than a leader election, but short enough for clients to retry.
-	timeout = 5 * time.Second
+	// appendTimeout bounds an Append call and the commit of a frame. It is longer than a leader election, but short enough for
+	// clients to retry.
+	appendTimeout = 5 * time.Second
 )
 
 var errFull = fmt.Errorf("%w: too much data waits for this partition", fsm.ErrOverloaded)
@@ -52,8 +53,8 @@ type Collector[T any] struct {
 	wg     sync.WaitGroup
 
 	mu      sync.Mutex
-	queues  map[string]*queue[T]   // by partition; none is empty
-	byShard map[uint32][]*queue[T] // by shard, in round-robin order; each entry has a goroutine
+	queues  map[string]*queue[T]   // by partition; only non-empty queues
+	byShard map[uint32][]*queue[T] // by shard, in round-robin order; each shard in the map has a goroutine in run
 }
 
 // queue holds the pending items of one partition.
@@ -65,11 +66,11 @@ type queue[T any] struct {
 
 type pendingItem[T any] struct {
 	Item[T]
-	request context.Context
-	done    chan<- error
+	requestCtx context.Context // the context of the Append call
+	done       chan<- error
 }
 
-// New returns a Collector. encode returns the command that appends some values as one page. The caller must call Close.
+// New returns a Collector. encode returns the command that appends the values to a partition as one page. The caller must call Close.
 func New[T any](n serve.Node, encode func(partition string, values []T) fsm.Call) *Collector[T] {
 	c := &Collector[T]{node: n, encode: encode, queues: make(map[string]*queue[T]), byShard: make(map[uint32][]*queue[T])}
 	c.ctx, c.stop = context.WithCancel(context.Background())
@@ -90,7 +91,7 @@ func (c *Collector[T]) Append(ctx context.Context, items []Item[T]) error {
 		return err
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	ctx, cancel := context.WithTimeout(ctx, appendTimeout)
 	defer cancel()
 
 	done := make(chan error, len(items))
@@ -111,6 +112,7 @@ func (c *Collector[T]) Append(ctx context.Context, items []Item[T]) error {
 	return nil
 }
 
+// enqueue adds the items to the queues of their partitions. It adds none if any of those queues is full.
 func (c *Collector[T]) enqueue(ctx context.Context, items []Item[T], done chan<- error) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -157,6 +159,7 @@ func (c *Collector[T]) queueOf(partition string) (*queue[T], error) {
 	return q, nil
 }
 
+// run sends frames to a shard, one at a time, until no items are pending for it.
 func (c *Collector[T]) run(shard uint32) {
 	for {
 		frame, isFull := c.take(shard)
@@ -179,7 +182,7 @@ func (c *Collector[T]) take(shard uint32) (frame [][]pendingItem[T], isFull bool
 	defer c.mu.Unlock()
 
 	queues := c.byShard[shard]
-	remaining := maxFrame
+	remaining := maxFrameBytes
 	for len(queues) > 0 && len(frame) < maxPagesPerFrame && queues[0].items[0].Size <= remaining {
 		q := queues[0]
 		queues = queues[1:]
@@ -211,7 +214,7 @@ func (q *queue[T]) take(maxSize int) (page []pendingItem[T], size int) {
 		q.items = q.items[1:]
 		q.size -= item.Size
 
-		if item.request.Err() == nil {
+		if item.requestCtx.Err() == nil {
 			page = append(page, item)
 			size += item.Size
 		}
@@ -219,6 +222,7 @@ func (q *queue[T]) take(maxSize int) (page []pendingItem[T], size int) {
 	return page, size
 }
 
+// send commits the pages as one frame, and reports the result of each page to its items.
 func (c *Collector[T]) send(shard uint32, frame [][]pendingItem[T]) {
 	calls := make([]fsm.Call, len(frame))
 	for i, page := range frame {
@@ -229,7 +233,7 @@ func (c *Collector[T]) send(shard uint32, frame [][]pendingItem[T]) {
 		calls[i] = c.encode(page[0].Partition, values)
 	}
 
-	ctx, cancel := context.WithTimeout(c.ctx, timeout)
+	ctx, cancel := context.WithTimeout(c.ctx, appendTimeout)
 	defer cancel()
 
 	out, err := c.node.Do(ctx, shard, calls)

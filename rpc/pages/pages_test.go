@@ -13,7 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// slowShard is a node with one shard, which takes 10 ms for each frame. The operation of a call is the number of items in its page.
+// slowShard is a node with one shard, which takes 10 ms for each frame. The tests' encoder stores the
+// number of items of a page in Call.Op.
 type slowShard struct {
 	serve.Node
 	frames [][]fsm.Call
@@ -47,7 +48,7 @@ func withCollector(t *testing.T, test func(t *testing.T, s *slowShard, add func(
 	})
 }
 
-func TestItemsThatWaitShareAPage(t *testing.T) {
+func TestPendingItemsAreBatchedIntoOnePage(t *testing.T) {
 	withCollector(t, func(t *testing.T, s *slowShard, add func(string, ...int) error) {
 		var callers sync.WaitGroup
 		for range 21 {
@@ -61,7 +62,7 @@ func TestItemsThatWaitShareAPage(t *testing.T) {
 	})
 }
 
-func TestAFullPartitionRejectsMoreAndDoesNotDelayAnother(t *testing.T) {
+func TestFullPartitionRejectsAppendsWithoutDelayingOthers(t *testing.T) {
 	withCollector(t, func(t *testing.T, _ *slowShard, add func(string, ...int) error) {
 		sizes := make([]int, 2*maxQueuedBytes/MaxItem)
 		for i := range sizes {
@@ -79,7 +80,7 @@ func TestAFullPartitionRejectsMoreAndDoesNotDelayAnother(t *testing.T) {
 
 		began := time.Now()
 		if err := add("bb", MaxItem); err != nil || time.Since(began) > 30*time.Millisecond {
-			t.Errorf("another partition: got %v after %v, want its turn within three frames", err, time.Since(began))
+			t.Errorf("another partition: got %v after %v, want success within three frames", err, time.Since(began))
 		}
 	})
 }

@@ -1,4 +1,4 @@
-// Package quota limits the bytes that a container of bulk data stores, such as a space of files or a project of activity events.
+// Package quota limits the bytes that a container of bulk data stores, such as a file space or an activity project.
 //
 // A container spans several shards, so no single command can enforce its quota. Instead, each node periodically measures the usage,
 // and adds the writes that it has admitted since. The quota is therefore a soft limit: concurrent writes through several nodes can
@@ -64,7 +64,7 @@ type Usage struct {
 
 // Container describes a container for Tracker.Reserve.
 type Container struct {
-	// ID identifies it within its Tracker.
+	// ID identifies the container within its Tracker.
 	ID string
 	// Kind is a noun for error messages, such as "project".
 	Kind string
@@ -74,9 +74,9 @@ type Container struct {
 	Measure func(context.Context) (Usage, error)
 }
 
-// Deleted data does not count against the quota, or deleting would not free any of it. A second limit covers all stored bytes,
-// including pending deletions, and is this multiple of the quota. It is lower for public clients, so that they cannot block clients
-// with an API key.
+// Deleted data does not count against the quota, or deleting would not free any of it. A second limit, storedFactor times the
+// quota, covers all stored bytes including pending deletions. Public clients have the lower publicStoredFactor, so that they cannot
+// block clients with an API key.
 const publicStoredFactor, storedFactor = 2, 3
 
 // ExceededError means that a write was rejected before any of it was stored. It wraps an error with the code fsm.Exhausted.
@@ -87,8 +87,8 @@ func (e ExceededError) Unwrap() error { return e.error }
 
 const (
 	// A node admits writes based on a measurement up to maxAge old. Before rejecting a write, it refreshes a measurement older than
-	// rejectionAge, so that deletions take effect quickly.
-	maxAge, rejectionAge = 10 * time.Second, 250 * time.Millisecond
+	// maxAgeToReject, so that deletions take effect quickly.
+	maxAge, maxAgeToReject = 10 * time.Second, 250 * time.Millisecond
 	// refreshIntervalFactor throttles the refreshes for a large container that is full: the interval between them is at least this multiple of
 	// a measurement's duration.
 	refreshIntervalFactor = 20
@@ -113,9 +113,9 @@ type estimate struct {
 	// inFlight is the part of Used that may not have reached the shards yet. reserved is the running total of all reservations.
 	inFlight, reserved int64
 
-	measuredAt  time.Time
-	measureTime time.Duration
-	isMeasuring bool
+	measuredAt      time.Time
+	measureDuration time.Duration
+	isMeasuring     bool
 }
 
 // Reserve counts bytes against the quota of a container, or returns an ExceededError. The caller must call done once the write has
@@ -125,8 +125,8 @@ func (t *Tracker) Reserve(ctx context.Context, c Container, bytes int64) (done f
 		return func() {}, nil
 	}
 
-	e, isDue := t.lookUp(c.ID)
-	if isDue {
+	e, needsMeasurement := t.lookUp(c.ID)
+	if needsMeasurement {
 		t.measure(ctx, c, e)
 	}
 
@@ -148,7 +148,7 @@ func (t *Tracker) Reserve(ctx context.Context, c Container, bytes int64) (done f
 }
 
 // lookUp returns the estimate for a container, and whether the caller must wait for a measurement.
-func (t *Tracker) lookUp(id string) (_ *estimate, isDue bool) {
+func (t *Tracker) lookUp(id string) (_ *estimate, needsMeasurement bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
@@ -170,12 +170,14 @@ func (t *Tracker) lookUp(id string) (_ *estimate, isDue bool) {
 	return e, e.measuredAt.IsZero() || (!e.isMeasuring && time.Since(e.measuredAt) >= maxAge)
 }
 
+// mayMeasureAgain reports whether the measurement is old enough to be refreshed before a write is rejected.
 func (t *Tracker) mayMeasureAgain(e *estimate) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return time.Since(e.measuredAt) >= max(rejectionAge, refreshIntervalFactor*e.measureTime)
+	return time.Since(e.measuredAt) >= max(maxAgeToReject, refreshIntervalFactor*e.measureDuration)
 }
 
+// admit adds bytes to the estimate, or returns an ExceededError if that would exceed the quota or the limit on stored bytes.
 func (t *Tracker) admit(c Container, e *estimate, bytes int64, isPublic bool) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -200,7 +202,7 @@ func (t *Tracker) admit(c Container, e *estimate, bytes int64, isPublic bool) er
 
 // measure refreshes an estimate. If the measurement fails, the previous value stays in use.
 func (t *Tracker) measure(ctx context.Context, c Container, e *estimate) {
-	_, _, _ = t.measuring.Do(c.ID, func() (any, error) { // the function returns nothing
+	_, _, _ = t.measuring.Do(c.ID, func() (any, error) { // the function always returns nil, nil
 		t.mu.Lock()
 		e.isMeasuring = true
 		settled := e.reserved - e.inFlight
@@ -220,7 +222,7 @@ func (t *Tracker) measure(ctx context.Context, c Container, e *estimate) {
 			// The result may lack the reservations that were not settled when the measurement began.
 			usage.Used += e.reserved - settled
 			e.Usage = usage
-			e.measureTime = time.Since(began)
+			e.measureDuration = time.Since(began)
 		}
 		return nil, nil
 	})

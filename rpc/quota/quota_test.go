@@ -17,7 +17,7 @@ func container(usage *Usage) Container {
 	return Container{ID: "c", Kind: "space", Quota: 100, Measure: func(context.Context) (Usage, error) { return *usage, nil }}
 }
 
-func TestWritesInFlightCountUntilTheShardsHaveThem(t *testing.T) {
+func TestInFlightWritesCountAgainstQuota(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var tracker Tracker
 		c := container(&Usage{Used: 30})
@@ -32,27 +32,27 @@ func TestWritesInFlightCountUntilTheShardsHaveThem(t *testing.T) {
 		}
 
 		done() // the write has failed
-		time.Sleep(rejectionAge)
+		time.Sleep(maxAgeToReject)
 		if _, err := tracker.Reserve(t.Context(), c, 70); err != nil {
-			t.Errorf("got %v after a failed write, want its room back", err)
+			t.Errorf("got %v after a failed write, want its reservation to be released", err)
 		}
 	})
 }
 
 func TestPendingDeletionsStopPublicClientsFirst(t *testing.T) {
 	for _, test := range []struct {
-		pending          int64
-		isPublic, wanted bool
+		pending                int64
+		isPublic, wantAdmitted bool
 	}{{190, true, true}, {191, true, false}, {290, false, true}, {291, false, false}} {
 		ctx := access.With(t.Context(), &access.Principal{Public: test.isPublic})
 		_, err := new(Tracker).Reserve(ctx, container(&Usage{PendingDeletion: test.pending}), 10)
-		if (err == nil) != test.wanted {
-			t.Errorf("%+v: got %v", test, err)
+		if (err == nil) != test.wantAdmitted {
+			t.Errorf("%+v: Reserve() = %v", test, err)
 		}
 	}
 }
 
-func TestASilentShardDelaysOnlyOneWrite(t *testing.T) {
+func TestUnresponsiveShardDelaysOnlyOneWrite(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var tracker Tracker
 		c := container(&Usage{Used: 90})
@@ -78,18 +78,18 @@ func TestASilentShardDelaysOnlyOneWrite(t *testing.T) {
 	})
 }
 
-type nodeAt struct {
+type nodeAtLevel struct {
 	serve.Node
 	level int
 }
 
-func (n nodeAt) Topology() *catalog.Topology {
+func (n nodeAtLevel) Topology() *catalog.Topology {
 	return &catalog.Topology{Nodes: []catalog.Node{{ID: "n1", State: catalog.Active, Level: n.level}}}
 }
 
-func TestNoQuotaIsStoredWhileANodeIsOlder(t *testing.T) {
-	older := nodeAt{level: fsm.IsolationLevel - 1}
-	current := nodeAt{level: fsm.IsolationLevel}
+func TestNoQuotaIsStoredDuringRollingUpgrade(t *testing.T) {
+	older := nodeAtLevel{level: fsm.IsolationLevel - 1}
+	current := nodeAtLevel{level: fsm.IsolationLevel}
 	if got := Initial(older, false); got != nil {
 		t.Errorf("a new container got the quota %d, want none", *got)
 	}

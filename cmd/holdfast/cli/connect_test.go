@@ -31,7 +31,7 @@ func TestExitCodesOfServiceErrors(t *testing.T) {
 	}
 }
 
-func TestACertificateOnTheCommandLineWinsOverAKeyInTheEnvironment(t *testing.T) {
+func TestCertificateFlagOverridesAPIKeyFromEnvironment(t *testing.T) {
 	t.Setenv("HOLDFAST_API_KEY", "hfk_admin")
 	t.Setenv("HOLDFAST_TLS_CERT", "other.crt")
 

@@ -17,8 +17,8 @@ import (
 	_ "google.golang.org/protobuf/types/known/timestamppb"
 )
 
-// allKinds has a field of each kind that a flag can set.
-const allKinds = `
+// allKindsProto has a field of each kind that a flag can set.
+const allKindsProto = `
 name: "kinds.proto" package: "kinds" syntax: "proto3" dependency: "google/protobuf/timestamp.proto"
 enum_type { name: "State" value { name: "STATE_UNSPECIFIED" number: 0 } value { name: "STATE_OFF" number: 1 } }
 message_type { name: "Request"
@@ -39,10 +39,10 @@ message_type { name: "Request"
   }
 }`
 
-func newKinds(t *testing.T) protoreflect.Message {
+func newAllKindsMessage(t *testing.T) protoreflect.Message {
 	t.Helper()
 	var file descriptorpb.FileDescriptorProto
-	if err := prototext.Unmarshal([]byte(allKinds), &file); err != nil {
+	if err := prototext.Unmarshal([]byte(allKindsProto), &file); err != nil {
 		t.Fatal(err)
 	}
 
@@ -68,7 +68,7 @@ func TestFieldsAreSetFromText(t *testing.T) {
 		{"tags", "tags", "a,b", `{"tags": ["a,b"]}`},
 		{"labels", "labels", "os=linux=6", `{"labels": {"os": "linux=6"}}`},
 	} {
-		m := newKinds(t)
+		m := newAllKindsMessage(t)
 		f := newField(m, tt.name)
 
 		want := m.New().Interface()
@@ -82,20 +82,20 @@ func TestFieldsAreSetFromText(t *testing.T) {
 	}
 }
 
-func TestTimeFieldAcceptsADurationFromNow(t *testing.T) {
-	m := newKinds(t)
+func TestTimeFieldAcceptsDurationFromNow(t *testing.T) {
+	m := newAllKindsMessage(t)
 	f := newField(m, "expires_at_ms")
 	if err := f.Set("24h"); err != nil {
 		t.Fatal(err)
 	}
 
 	if left := time.Until(time.UnixMilli(m.Get(f.FieldDescriptor).Int())); left < 23*time.Hour || left > 24*time.Hour {
-		t.Errorf("24h gives %v from now", left)
+		t.Errorf("Set(24h) gives a time %v from now, want 24h", left)
 	}
 }
 
 func TestRepeatedFlagReplacesValuesAndExtendsLists(t *testing.T) {
-	m := newKinds(t)
+	m := newAllKindsMessage(t)
 	for _, set := range [][2]string{{"count", "5"}, {"count", "0"}, {"tags", "a"}, {"tags", "b"}, {"labels", "x=1"}, {"labels", "y=2"}} {
 		if err := newField(m, set[0]).Set(set[1]); err != nil {
 			t.Fatal(err)
@@ -111,8 +111,8 @@ func TestRepeatedFlagReplacesValuesAndExtendsLists(t *testing.T) {
 	}
 }
 
-func TestErrorsForInvalidValuesExplainTheFormat(t *testing.T) {
-	for _, tt := range []struct{ name, text, says string }{
+func TestErrorsForInvalidValuesExplainFormat(t *testing.T) {
+	for _, tt := range []struct{ name, text, wantText string }{
 		{"count", "many", "uint32"},
 		{"count", "-1", "uint32"},
 		{"big", "1.5", "int64"},
@@ -125,8 +125,8 @@ func TestErrorsForInvalidValuesExplainTheFormat(t *testing.T) {
 		{"idle_timeout_ms", "9999h", "duration"},
 		{"labels", "os", "NAME=VALUE"},
 	} {
-		if err := newField(newKinds(t), tt.name).Set(tt.text); err == nil || !strings.Contains(err.Error(), tt.says) {
-			t.Errorf("%s %s: %v, want something about %s", tt.name, tt.text, err, tt.says)
+		if err := newField(newAllKindsMessage(t), tt.name).Set(tt.text); err == nil || !strings.Contains(err.Error(), tt.wantText) {
+			t.Errorf("%s %s: %v, want an error that contains %s", tt.name, tt.text, err, tt.wantText)
 		}
 	}
 }

@@ -8,7 +8,7 @@ import (
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 )
 
-func TestNumbersArePrintedWithoutAnExponent(t *testing.T) {
+func TestNumbersArePrintedWithoutExponent(t *testing.T) {
 	for format, want := range map[string][]string{
 		"yaml": {"rate_limit: 1000000000\n", "time_window: 0.5\n", "priority: -1000000\n"},
 		"json": {`"rate_limit": 1000000000,`, `"time_window": 0.5,`, `"priority": -1000000,`},
@@ -44,7 +44,7 @@ func TestLongProgressLineIsTruncatedAndErased(t *testing.T) {
 	}
 }
 
-func TestUnknownSizeIsADash(t *testing.T) {
+func TestUnknownSizeIsDash(t *testing.T) {
 	for size, want := range map[float64]string{0: "-", 1: "1 B", 1000: "1000 B", 1536: "1.5 KiB", 20 << 30: "20 GiB"} {
 		if got := BytesText(size); got != want {
 			t.Errorf("%v is %q, want %q", size, got, want)

@@ -78,7 +78,7 @@ func TestVerbsCallTheirMethods(t *testing.T) {
 	}
 }
 
-func TestVerbsHaveTheExitCodesOfOtherCommands(t *testing.T) {
+func TestVerbsHaveExitCodesOfOtherCommands(t *testing.T) {
 	shell.CheckExit(t, cli.ExitRejected, map[string]string{
 		"rules get nope": `no policy "nope"`,
 	})
@@ -113,7 +113,7 @@ func TestHelpOfVerbs(t *testing.T) {
 	}
 }
 
-func TestVerbWithAnUnknownNamePanics(t *testing.T) {
+func TestVerbWithUnknownNamePanics(t *testing.T) {
 	for name, v := range map[string]cli.Verb{
 		"method":   {Method: "holdfast.v1.Policies/Nope"},
 		"argument": {Method: "holdfast.v1.Policies/GetPolicy", Args: []string{"nope"}},

@@ -5,8 +5,8 @@ import (
 	"strings"
 )
 
-// name is the project, the index and the space of the shop.
-const name = "shop"
+// shopName names the shop's activity project, autocomplete index and metric rules.
+const shopName = "shop"
 
 type product struct {
 	title, category string
@@ -41,8 +41,8 @@ func browsers() []string {
 	}
 }
 
-// popular returns an item of a list, and earlier ones more often.
-func popular[T any](list []T) T { return list[min(rand.IntN(len(list)), rand.IntN(len(list)))] }
+// pickPopular returns a random item of a list, biased toward the front.
+func pickPopular[T any](list []T) T { return list[min(rand.IntN(len(list)), rand.IntN(len(list)))] }
 
 // oneIn reports true once in n calls on average.
 func oneIn(n int) bool { return rand.IntN(n) == 0 }

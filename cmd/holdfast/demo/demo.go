@@ -13,10 +13,10 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// visitInterval is the pause between two visits of the load.
+// visitInterval is the pause between two simulated customer visits.
 const visitInterval = 250 * time.Millisecond
 
-// filledKey is the counter of the parts that are filled.
+// filledKey is the key of the counter that records how many parts Fill has completed.
 const filledKey = "demo/filled"
 
 // Shop is the made-up shop.
@@ -32,8 +32,8 @@ type Shop struct {
 // Fill seeds all data types with settings and historical data, one part at a time. If ctx is canceled, it finishes the current
 // part and returns nil. A later call resumes with the next part.
 func (s *Shop) Fill(ctx context.Context) error {
-	calls := context.WithoutCancel(ctx)
-	filled, err := s.Client.Counters().Get(calls, filledKey)
+	callCtx := context.WithoutCancel(ctx)
+	filled, err := s.Client.Counters().Get(callCtx, filledKey)
 	if err != nil {
 		return err
 	}
@@ -50,10 +50,10 @@ func (s *Shop) Fill(ctx context.Context) error {
 		if int64(i) < filled.Value || ctx.Err() != nil {
 			continue
 		}
-		if err := part.fill(calls); err != nil {
+		if err := part.fill(callCtx); err != nil {
 			return fmt.Errorf("fill %s for the demo: %w", part.name, err)
 		}
-		if _, err := s.Client.Counters().Add(calls, filledKey, 1); err != nil {
+		if _, err := s.Client.Counters().Add(callCtx, filledKey, 1); err != nil {
 			return err
 		}
 	}
@@ -65,14 +65,14 @@ func (s *Shop) Fill(ctx context.Context) error {
 func (s *Shop) Run(ctx context.Context) {
 	var work sync.WaitGroup
 	defer work.Wait()
-	work.Go(func() { s.report(ctx, s.work(ctx)) })
+	work.Go(func() { s.logFailure(ctx, s.runWorker(ctx)) })
 	for n := 0; sleep.For(ctx, visitInterval) == nil; n++ {
-		s.report(ctx, s.visit(ctx, n))
+		s.logFailure(ctx, s.visit(ctx, n))
 	}
 }
 
-// report logs a failure. The load goes on, because users of the demo may delete or pause what it uses.
-func (s *Shop) report(ctx context.Context, err error) {
+// logFailure logs a failed call. Failures do not stop the simulation, because users of the demo may delete or pause its resources.
+func (s *Shop) logFailure(ctx context.Context, err error) {
 	if err != nil && ctx.Err() == nil {
 		s.Log.Info("a demo call failed", "error", err)
 	}
@@ -81,8 +81,8 @@ func (s *Shop) report(ctx context.Context, err error) {
 // errorOf drops the result of a call.
 func errorOf[T any](_ T, err error) error { return err }
 
-// unlessExists is like errorOf, for a call that an earlier Fill may have made.
-func unlessExists[T any](_ T, err error) error {
+// ignoreConflict drops the result of a create call, and ignores the conflict that occurs if an earlier Fill made the same call.
+func ignoreConflict[T any](_ T, err error) error {
 	if errors.Is(err, client.ErrConflict) {
 		return nil
 	}

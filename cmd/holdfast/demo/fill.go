@@ -31,8 +31,8 @@ import (
 func (s *Shop) fillLimits(ctx context.Context) error {
 	l := s.Client.Limits()
 	return errors.Join(
-		unlessExists(l.CreatePolicy(ctx, &limits.NewPolicy{Name: "customers", RateLimit: 30, TimeWindow: 60, Description: "Requests of one customer"})),
-		unlessExists(l.CreatePolicy(ctx, &limits.NewPolicy{
+		ignoreConflict(l.CreatePolicy(ctx, &limits.NewPolicy{Name: "customers", RateLimit: 30, TimeWindow: 60, Description: "Requests of one customer"})),
+		ignoreConflict(l.CreatePolicy(ctx, &limits.NewPolicy{
 			Name: "passwords", Algorithm: "sliding_log", RateLimit: 5, TimeWindow: 300, Scope: "ip", Description: "Attempts from one address",
 		})),
 		l.Assign(ctx, "customers", "*"),
@@ -48,10 +48,10 @@ func (s *Shop) fillSessions(ctx context.Context) (err error) {
 
 func (s *Shop) fillLinks(ctx context.Context) error {
 	l := s.Client.Links()
-	err := unlessExists(l.Domains().Add(ctx, &links.DomainRequest{Name: "go.shop.example"}))
+	err := ignoreConflict(l.Domains().Add(ctx, &links.DomainRequest{Name: "go.shop.example"}))
 	for _, p := range products() {
 		request := &links.CreateRequest{LongUrl: "https://shop.example/" + p.category + "/" + p.slug(), Alias: p.slug(), UserId: "marketing", Tags: []string{p.category}}
-		err = cmp.Or(err, unlessExists(l.Create(ctx, request)))
+		err = cmp.Or(err, ignoreConflict(l.Create(ctx, request)))
 	}
 	return err
 }
@@ -67,7 +67,7 @@ func (s *Shop) fillFlags(ctx context.Context) error {
 	} {
 		err = cmp.Or(err, errorOf(f.Put(ctx, &flags.PutRequest{Key: key, Definition: definition})))
 	}
-	return cmp.Or(err, unlessExists(f.StartExperiment(ctx, &flags.StartExperimentRequest{Key: "new-checkout", Control: "off", Metrics: []string{"paid"}})))
+	return cmp.Or(err, ignoreConflict(f.StartExperiment(ctx, &flags.StartExperimentRequest{Key: "new-checkout", Control: "off", Metrics: []string{"paid"}})))
 }
 
 func (s *Shop) fillQueues(ctx context.Context) error {
@@ -121,14 +121,14 @@ func (s *Shop) fillFiles(ctx context.Context) error {
 	)
 
 	for i, p := range products()[:8] {
-		photo := bytes.NewReader(swatch(i))
+		photo := bytes.NewReader(stripedPNG(i))
 		err = cmp.Or(err, errorOf(f.Upload(ctx, "photos", photo, photo.Size(), files.UploadOptions{Name: p.slug() + ".png", Owner: "marketing"})))
 	}
 	return err
 }
 
-// swatch returns a picture with stripes in the nth color.
-func swatch(n int) []byte {
+// stripedPNG returns a picture with stripes in the nth color.
+func stripedPNG(n int) []byte {
 	const width, height, stripe = 640, 480, 80
 	picture := image.NewRGBA(image.Rect(0, 0, width, height))
 	for x := 0; x < width; x += stripe {
@@ -141,9 +141,9 @@ func swatch(n int) []byte {
 	return b.Bytes()
 }
 
-// fillActivity adds the visits of two weeks, with more of them in recent days.
+// fillActivity adds two weeks of visits, weighted toward recent days.
 func (s *Shop) fillActivity(ctx context.Context) error {
-	project := s.Client.Activity(name)
+	project := s.Client.Activity(shopName)
 	if _, err := project.Put(ctx, nil); err != nil {
 		return err
 	}
@@ -152,7 +152,7 @@ func (s *Shop) fillActivity(ctx context.Context) error {
 	var events []activity.Action
 	for range visits {
 		at := time.Now().Add(-time.Hour - min(rand.N(span), rand.N(2*span)))
-		events = append(events, journey(someone(), popular(products()), at, funnelDepth())...)
+		events = append(events, visitEvents(randomUser(), pickPopular(products()), at, funnelDepth())...)
 	}
 	return errors.Join(project.Track(ctx, events...), errorOf(project.Import(ctx, activity.FormatSegment, signUps(), 0)))
 }
@@ -174,7 +174,7 @@ func signUps() (lines []string) {
 	return lines
 }
 
-const rules = `groups:
+const metricRules = `groups:
   - name: shop
     interval: 15s
     rules:
@@ -185,19 +185,19 @@ const rules = `groups:
         annotations: {summary: The checkout is slow in one region}
 `
 
-// fillMetrics adds the samples of an hour.
+// fillMetrics adds an hour of samples, and the recording and alerting rules.
 func (s *Shop) fillMetrics(ctx context.Context) error {
 	var lines strings.Builder
 	for at := time.Now().Add(-time.Hour); time.Since(at) > time.Minute; at = at.Add(time.Minute / 2) {
-		lines.WriteString(samples(at))
+		lines.WriteString(metricSamples(at))
 	}
 	m := s.Client.Metrics()
-	return errors.Join(errorOf(m.Push(ctx, lines.String())), errorOf(m.PutRules(ctx, name, rules)))
+	return errors.Join(errorOf(m.Push(ctx, lines.String())), errorOf(m.PutRules(ctx, shopName, metricRules)))
 }
 
-// samples returns the shop's metrics at a given time. The values depend only on that time, so the series stay continuous across
+// metricSamples returns the shop's metrics at a given time. The values depend only on that time, so the series stay continuous across
 // restarts.
-func samples(at time.Time) string {
+func metricSamples(at time.Time) string {
 	var lines strings.Builder
 	for i, region := range []string{"eu", "us", "asia"} {
 		minutes := float64(at.Unix()) / 60
@@ -209,7 +209,7 @@ func samples(at time.Time) string {
 }
 
 func (s *Shop) fillSuggestions(ctx context.Context) error {
-	index := s.Client.Suggest(name)
+	index := s.Client.Suggest(shopName)
 	if _, err := index.Put(ctx, &suggest.Settings{Language: "en"}); err != nil {
 		return err
 	}
@@ -230,35 +230,35 @@ func (s *Shop) fillSuggestions(ctx context.Context) error {
 func (s *Shop) fillAccess(ctx context.Context) error {
 	k := s.Client.Keys()
 	return errors.Join(
-		unlessExists(k.Create(ctx, &keys.CreateRequest{Name: "storefront", Owner: "ann@example.com", Grants: []string{"write:sessions", "write:queues", "read:flags"}})),
-		unlessExists(k.Create(ctx, &keys.CreateRequest{Name: "dashboards", Owner: "bob@example.com", Grants: []string{"read:metrics", "read:activity:shop"}})),
+		ignoreConflict(k.Create(ctx, &keys.CreateRequest{Name: "storefront", Owner: "ann@example.com", Grants: []string{"write:sessions", "write:queues", "read:flags"}})),
+		ignoreConflict(k.Create(ctx, &keys.CreateRequest{Name: "dashboards", Owner: "bob@example.com", Grants: []string{"read:metrics", "read:activity:shop"}})),
 	)
 }
 
-// fillApprovals lets one person ask for a change that another one must approve.
+// fillApprovals creates a pending approval request, by protecting a policy and then trying to change it.
 func (s *Shop) fillApprovals(ctx context.Context) error {
 	const person = "carla"
 	k := s.Client.Keys()
-	err := unlessExists(k.Create(ctx, &keys.CreateRequest{Name: person, Owner: person + "@example.com", Grants: []string{"admin:limits"}}))
+	err := ignoreConflict(k.Create(ctx, &keys.CreateRequest{Name: person, Owner: person + "@example.com", Grants: []string{"admin:limits"}}))
 	if err != nil {
 		return err
 	}
 
-	key, err := k.Rotate(ctx, &keys.RotateRequest{Name: person}) // the secret of an earlier Fill is gone
+	key, err := k.Rotate(ctx, &keys.RotateRequest{Name: person}) // gets a secret even if an earlier Fill created the key
 	if err != nil {
 		return err
 	}
 
-	own, err := client.Dial(ctx, client.Config{Addrs: []string{s.Addr}, APIKey: key.Secret})
+	personClient, err := client.Dial(ctx, client.Config{Addrs: []string{s.Addr}, APIKey: key.Secret})
 	if err != nil {
 		return err
 	}
-	defer own.Close()
+	defer personClient.Close()
 
-	if err := own.Approvals().Protect(ctx, "policy", "passwords"); err != nil {
+	if err := personClient.Approvals().Protect(ctx, "policy", "passwords"); err != nil {
 		return err
 	}
-	if err := own.Limits().Assign(ctx, "passwords", "*"); !errors.Is(err, client.ErrApprovalRequired) {
+	if err := personClient.Limits().Assign(ctx, "passwords", "*"); !errors.Is(err, client.ErrApprovalRequired) {
 		return err
 	}
 	return nil

@@ -29,7 +29,7 @@ func funnel() []string {
 	return []string{"Product Viewed", "Product Added", "Checkout Started", "Order Completed"}
 }
 
-// funnelDepth returns how many of the funnel's events a visit has.
+// funnelDepth returns a random number of funnel steps for a visit. Each further step has a probability of 60%.
 func funnelDepth() (depth int) {
 	for depth = 1; depth < len(funnel()) && rand.IntN(5) < 3; {
 		depth++
@@ -37,16 +37,16 @@ func funnelDepth() (depth int) {
 	return depth
 }
 
-// someone returns a customer or one of many guests.
-func someone() string {
+// randomUser returns a customer or one of many guests.
+func randomUser() string {
 	if oneIn(3) {
-		return popular(customers())
+		return pickPopular(customers())
 	}
 	return fmt.Sprint("guest-", rand.IntN(5000))
 }
 
-// journey returns the events of a visit that has ended at a time.
-func journey(user string, p product, end time.Time, depth int) (events []activity.Action) {
+// visitEvents returns the first depth funnel events of a visit, one second apart, with the last one at end.
+func visitEvents(user string, p product, end time.Time, depth int) (events []activity.Action) {
 	for i, event := range funnel()[:depth] {
 		properties := map[string]any{"product": p.title, "category": p.category, "price": p.price}
 		events = append(events, activity.Action{User: user, Event: event, Properties: properties, At: end.Add(time.Duration(i+1-depth) * time.Second)})
@@ -54,28 +54,28 @@ func journey(user string, p product, end time.Time, depth int) (events []activit
 	return events
 }
 
-// visit is the nth visit of the load.
+// visit simulates the nth customer visit.
 func (s *Shop) visit(ctx context.Context, n int) error {
-	user := someone()
-	p := popular(products())
+	user := randomUser()
+	p := pickPopular(products())
 	depth := funnelDepth()
 
-	scraped := errorOf(s.Client.Limits().Check(ctx, limits.Request{Client: "scraper"})) // it keeps exceeding its limit
+	scraperErr := errorOf(s.Client.Limits().Check(ctx, limits.Request{Client: "scraper"})) // a client that is always over its limit
 	checkout := s.Client.Flags("default").BoolDetails(ctx, "new-checkout", false, flags.Context{"targetingKey": user})
-	err := errors.Join(scraped,
+	err := errors.Join(scraperErr,
 		errorOf(s.Client.Limits().Check(ctx, limits.Request{Client: user})),
 		errorOf(s.Client.Flags("default").Expose(ctx, "new-checkout", user, checkout.Variant)),
-		s.follow(ctx, p), s.search(ctx, user, p),
+		s.clickLink(ctx, p), s.search(ctx, user, p),
 	)
 
 	const visitsPerJourney = 60 // otherwise the last hour would dwarf the past in all charts
 	if n%visitsPerJourney == 0 {
-		err = errors.Join(err, s.Client.Activity(name).Track(ctx, journey(user, p, time.Now(), depth)...))
+		err = errors.Join(err, s.Client.Activity(shopName).Track(ctx, visitEvents(user, p, time.Now(), depth)...))
 	}
 
 	const visitsPerSample = 20
 	if n%visitsPerSample == 0 {
-		err = errors.Join(err, errorOf(s.Client.Metrics().Push(ctx, samples(time.Now()))))
+		err = errors.Join(err, errorOf(s.Client.Metrics().Push(ctx, metricSamples(time.Now()))))
 	}
 	if depth == len(funnel()) {
 		err = errors.Join(err, s.buy(ctx, user, p))
@@ -83,40 +83,40 @@ func (s *Shop) visit(ctx context.Context, n int) error {
 	return err
 }
 
-// follow clicks on the short link of a product.
-func (s *Shop) follow(ctx context.Context, p product) error {
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, s.URL+"/"+p.slug(), http.NoBody)
+// clickLink clicks on the short link of a product.
+func (s *Shop) clickLink(ctx context.Context, p product) error {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, s.URL+"/"+p.slug(), http.NoBody)
 	if err != nil {
 		return err
 	}
 
-	request.Header.Set("User-Agent", popular(browsers()))
-	request.Header.Set("Referer", popular([]string{"https://search.example/", "https://news.example/", "https://mail.example/"}))
-	response, err := http.DefaultTransport.RoundTrip(request) // does not follow the redirect
+	req.Header.Set("User-Agent", pickPopular(browsers()))
+	req.Header.Set("Referer", pickPopular([]string{"https://search.example/", "https://news.example/", "https://mail.example/"}))
+	resp, err := http.DefaultTransport.RoundTrip(req) // does not follow the redirect
 	if err != nil {
 		return err
 	}
-	return response.Body.Close()
+	return resp.Body.Close()
 }
 
 func (s *Shop) search(ctx context.Context, user string, p product) error {
-	const typed = 4
-	index := s.Client.Suggest(name)
-	taken := &suggest.Event{Type: suggest.Searched, Text: p.title, User: user}
+	const typedChars = 4
+	index := s.Client.Suggest(shopName)
+	chosen := &suggest.Event{Type: suggest.Searched, Text: p.title, User: user}
 	if oneIn(3) {
-		taken.Type = suggest.Clicked
-		taken.Position = 1
+		chosen.Type = suggest.Clicked
+		chosen.Position = 1
 	}
 
 	return cmp.Or(
-		errorOf(index.Complete(ctx, p.title[:typed])),
-		index.Report(ctx, &suggest.Event{Type: suggest.Shown, Text: p.title, User: user, Position: 1}, taken),
+		errorOf(index.Complete(ctx, p.title[:typedChars])),
+		index.Report(ctx, &suggest.Event{Type: suggest.Shown, Text: p.title, User: user, Position: 1}, chosen),
 	)
 }
 
 func (s *Shop) logIn(ctx context.Context, user string) (sessions.Tokens, error) {
 	return s.Client.Sessions().Create(ctx, sessions.Login{
-		UserID: user, IP: fmt.Sprint("203.0.113.", rand.IntN(250)), Device: map[string]any{"user_agent": popular(browsers())},
+		UserID: user, IP: fmt.Sprint("203.0.113.", rand.IntN(250)), Device: map[string]any{"user_agent": pickPopular(browsers())},
 	})
 }
 
@@ -169,8 +169,8 @@ func (s *Shop) submitOrder(ctx context.Context, id, user string, p product, decl
 	return errorOf(s.Client.Queues().Submit(ctx, id, []queues.NewTask{step("charge"), step("invoice", "charge"), step("ship", "charge")}))
 }
 
-// work runs the tasks of the shop until ctx ends.
-func (s *Shop) work(ctx context.Context) error {
+// runWorker runs the tasks of the shop until ctx ends.
+func (s *Shop) runWorker(ctx context.Context) error {
 	w := s.Client.Queues().NewWorker(queues.WorkerConfig{Queues: []string{"orders", "chores"}, ID: "demo", StopTimeout: time.Second, Logger: slog.New(slog.DiscardHandler)})
 	w.Handle("charge", queues.JSON(func(ctx context.Context, _ *queues.Task, o order) error {
 		if o.Declined {

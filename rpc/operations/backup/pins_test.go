@@ -32,12 +32,12 @@ func TestPinsAreBoundedAndAlwaysClosed(t *testing.T) {
 
 		v := new(viewCountingNode)
 		p := &pins{ctx: ctx, node: v, byGroup: make(map[uint32]map[string]*pin)}
-		do := func(cut int, step string, want error, open int) {
+		do := func(cut int, step string, want error, wantOpen int) {
 			t.Helper()
 			_, err := p.handleStep(request{Cut: fmt.Sprint(cut), Step: step, Group: 1}.encode())
 			synctest.Wait()
-			if !errors.Is(err, want) || int(v.open.Load()) != open {
-				t.Errorf("%s of cut %d: got %v and %d open views, want %v and %d", step, cut, err, v.open.Load(), want, open)
+			if !errors.Is(err, want) || int(v.open.Load()) != wantOpen {
+				t.Errorf("%s of cut %d: got %v and %d open views, want %v and %d", step, cut, err, v.open.Load(), want, wantOpen)
 			}
 		}
 

@@ -49,22 +49,23 @@ func (c *hourlyCluster) run(t *testing.T, nodes int, d time.Duration) (j *job) {
 	s := Schedule{Dir: c.dir, Every: time.Hour, Keep: format.Retention{Last: c.keep}, Ring: func(context.Context) (format.Ring, error) { return nil, nil }}
 	var all sync.WaitGroup
 	for range nodes {
-		one := newJob(s, slog.New(slog.DiscardHandler), func() *catalog.Topology { return &catalog.Topology{Cluster: catalog.Cluster{ID: c.id}} }, c.source)
-		all.Go(func() { one.run(ctx) })
-		j = one
+		nodeJob := newJob(s, slog.New(slog.DiscardHandler), func() *catalog.Topology { return &catalog.Topology{Cluster: catalog.Cluster{ID: c.id}} }, c.source)
+		all.Go(func() { nodeJob.run(ctx) })
+		j = nodeJob
 	}
 	all.Wait()
 	return j
 }
 
-func (c *hourlyCluster) check(t *testing.T, started, stored int) {
+func (c *hourlyCluster) wantBackups(t *testing.T, started, stored int) {
 	t.Helper()
 	if ids, _ := format.IDs(c.dir); int(c.started.Load()) != started || len(ids) != stored {
 		t.Errorf("%d backups were started and %d are stored, want %d and %d", c.started.Load(), len(ids), started, stored)
 	}
 }
 
-func age(t *testing.T, g prometheus.Gauge) time.Duration {
+// gaugeAge returns the time since the Unix timestamp in a gauge.
+func gaugeAge(t *testing.T, g prometheus.Gauge) time.Duration {
 	r := prometheus.NewRegistry()
 	r.MustRegister(g)
 	families, err := r.Gather()
@@ -74,36 +75,36 @@ func age(t *testing.T, g prometheus.Gauge) time.Duration {
 	return time.Since(time.Unix(int64(families[0].Metric[0].Gauge.GetValue()), 0))
 }
 
-func TestNodesThatShareADirectoryMakeOneBackupPerInterval(t *testing.T) {
+func TestNodesThatShareDirectoryMakeOneBackupPerInterval(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := &hourlyCluster{id: "c", dir: t.TempDir(), keep: 2}
 		c.run(t, 3, 210*time.Minute)
-		c.check(t, 4, 2)
+		c.wantBackups(t, 4, 2)
 
 		restarted := c.run(t, 1, time.Minute)
-		c.check(t, 4, 2)
-		if got := age(t, restarted.success); got > time.Hour {
+		c.wantBackups(t, 4, 2)
+		if got := gaugeAge(t, restarted.success); got > time.Hour {
 			t.Errorf("after a restart, the last success is %v old", got)
 		}
 	})
 }
 
-// leaderless is a node that finds no leaders.
-type leaderless struct{ Node }
+// leaderlessNode is a node that finds no leaders.
+type leaderlessNode struct{ Node }
 
-func (leaderless) Topology() *catalog.Topology {
+func (leaderlessNode) Topology() *catalog.Topology {
 	return &catalog.Topology{Nodes: []catalog.Node{{State: catalog.Active}}}
 }
 
-func (leaderless) AskLeader(context.Context, uint32, string, []byte, bool) ([]byte, error) {
+func (leaderlessNode) AskLeader(context.Context, uint32, string, []byte, bool) ([]byte, error) {
 	return nil, errors.New("no leader")
 }
 
-func (leaderless) Broadcast(context.Context, string, []byte) bool { return true }
+func (leaderlessNode) Broadcast(context.Context, string, []byte) bool { return true }
 
 func TestStalledClientsDoNotBlockScheduledBackup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &service{node: leaderless{}, running: make(chan struct{})} // no concurrency slots for clients
+		s := &service{node: leaderlessNode{}, running: make(chan struct{})} // no concurrency slots for clients
 		if err := s.copy(t.Context(), &pb.BackupRequest{}, nil); err == nil || !strings.Contains(err.Error(), "no leader") {
 			t.Errorf("got %v, want the error of an attempt to find the leaders", err)
 		}
@@ -117,21 +118,21 @@ func TestFailedBackupIsReportedAndRetried(t *testing.T) {
 		time.AfterFunc(3*time.Minute, func() { c.failing.Store(false) })
 
 		j := c.run(t, 1, 10*time.Minute)
-		c.check(t, 2, 1)
-		if failure, success := age(t, j.failure), age(t, j.success); failure > time.Hour || success >= failure {
+		c.wantBackups(t, 2, 1)
+		if failure, success := gaugeAge(t, j.failure), gaugeAge(t, j.success); failure > time.Hour || success >= failure {
 			t.Errorf("the last failure is %v old and the last success %v, want a failure and then a success", failure, success)
 		}
 	})
 }
 
-func TestAScheduleLeavesTheBackupsOfAnotherClusterAlone(t *testing.T) {
+func TestScheduleDoesNotPruneBackupsOfOtherCluster(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		lost := &hourlyCluster{id: "lost", dir: t.TempDir(), keep: 2}
 		lost.run(t, 1, 90*time.Minute)
 		j := (&hourlyCluster{id: "new", dir: lost.dir, keep: 1}).run(t, 1, 3*time.Minute)
 
-		lost.check(t, 2, 2)
-		if failure, success := age(t, j.failure), age(t, j.success); failure > time.Hour || success < 24*time.Hour {
+		lost.wantBackups(t, 2, 2)
+		if failure, success := gaugeAge(t, j.failure), gaugeAge(t, j.success); failure > time.Hour || success < 24*time.Hour {
 			t.Errorf("the last failure is %v old and the last success %v, want only a failure", failure, success)
 		}
 	})

@@ -13,17 +13,17 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// announcements is a stream that records the addresses in each message.
-type announcements struct {
+// recordingStream is a stream that records the addresses in each message.
+type recordingStream struct {
 	grpc.ServerStream
 	sent []string
 }
 
-func (*announcements) Context() context.Context { return context.Background() }
+func (*recordingStream) Context() context.Context { return context.Background() }
 
-func (*announcements) Recv() (*pb.WatchNodesRequest, error) { return &pb.WatchNodesRequest{}, nil }
+func (*recordingStream) Recv() (*pb.WatchNodesRequest, error) { return &pb.WatchNodesRequest{}, nil }
 
-func (a *announcements) Send(r *pb.WatchNodesResponse) error {
+func (a *recordingStream) Send(r *pb.WatchNodesResponse) error {
 	a.sent = append(a.sent, strings.Join(r.GrpcAddrs, " "))
 	return nil
 }
@@ -34,7 +34,7 @@ func TestWatchNodesStreamsAddressChangesUntilShutdown(t *testing.T) {
 		closing := make(chan struct{})
 		ended := make(chan error)
 		a := newAnnouncer(func() *catalog.Topology { return &catalog.Topology{Nodes: nodes} }, closing)
-		var stream announcements
+		var stream recordingStream
 		go func() { ended <- a.WatchNodes(&stream) }()
 		synctest.Wait()
 

@@ -14,7 +14,7 @@ func TestSkipAcceptsGoneOnlyForUnresponsiveNode(t *testing.T) {
 	fault.Index = 7
 	s := &survey{topology: &catalog.Topology{Nodes: []catalog.Node{{ID: "1", Name: "n1"}, {ID: "2", Name: "n2"}}}}
 	halted := replicaSurvey{node: "1", role: "voter", responded: true, ReplicaStatus: ReplicaStatus{Halted: fault}}
-	silent := replicaSurvey{node: "2", role: "voter"}
+	unresponsive := replicaSurvey{node: "2", role: "voter"}
 	ahead := replicaSurvey{node: "2", role: "voter", responded: true}
 	ahead.Applied = fault.Index
 
@@ -22,8 +22,8 @@ func TestSkipAcceptsGoneOnlyForUnresponsiveNode(t *testing.T) {
 		other      replicaSurvey
 		gone, want string
 	}{
-		{silent, "n1", "add --gone n2"},
-		{silent, "n2", ""},
+		{unresponsive, "n1", "add --gone n2"},
+		{unresponsive, "n2", ""},
 		{ahead, "n2", "n2 has applied it"},
 	} {
 		g := &groupSurvey{id: serve.CatalogGroup, leader: "1", replicas: []replicaSurvey{halted, c.other}}

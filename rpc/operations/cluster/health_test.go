@@ -23,7 +23,7 @@ import (
 // first nodes. The first node leads all groups.
 type fakeCluster struct {
 	Node
-	t        catalog.Topology
+	topology catalog.Topology
 	outlook  Outlook
 	restore  fsm.Restore
 	statuses map[string]NodeStatus
@@ -38,37 +38,37 @@ func newFakeCluster(nodes, replicas int) *fakeCluster {
 	c := &fakeCluster{statuses: make(map[string]NodeStatus), outlook: Outlook{
 		Away: make(map[string]time.Duration), RepairAfter: 5 * time.Minute, CatalogVoters: placement.CatalogVoters(nodes, replicas),
 	}}
-	c.t.Cluster = catalog.Cluster{ID: "c", Shards: 2, Replicas: replicas}
+	c.topology.Cluster = catalog.Cluster{ID: "c", Shards: 2, Replicas: replicas}
 
 	for i := range nodes {
 		name := fmt.Sprintf("n%d", i+1)
-		c.t.Nodes = append(c.t.Nodes, catalog.Node{ID: "id-" + name, Name: name, Peer: name + ":7401", State: catalog.Active})
+		c.topology.Nodes = append(c.topology.Nodes, catalog.Node{ID: "id-" + name, Name: name, Peer: name + ":7401", State: catalog.Active})
 		c.statuses["id-"+name] = NodeStatus{}
 	}
 
-	c.place(serve.CatalogGroup, c.outlook.CatalogVoters)
+	c.addVoters(serve.CatalogGroup, c.outlook.CatalogVoters)
 	for id := range uint32(2) {
-		c.t.Shards = append(c.t.Shards, catalog.Shard{ID: id + 1, First: uint16(id * 1000), Last: uint16(id*1000 + 999)})
-		c.place(id+1, min(nodes, replicas))
+		c.topology.Shards = append(c.topology.Shards, catalog.Shard{ID: id + 1, First: uint16(id * 1000), Last: uint16(id*1000 + 999)})
+		c.addVoters(id+1, min(nodes, replicas))
 	}
 	return c
 }
 
-// place adds voters of a group on the first nodes.
-func (c *fakeCluster) place(group uint32, voters int) {
+// addVoters adds voters of a group on the first nodes.
+func (c *fakeCluster) addVoters(group uint32, voters int) {
 	var members []Member
 	for i := range voters {
-		members = append(members, Member{ReplicaID: catalog.ReplicaID(c.t.Nodes[i].ID, 1), Voter: true})
+		members = append(members, Member{ReplicaID: catalog.ReplicaID(c.topology.Nodes[i].ID, 1), Voter: true})
 	}
 
 	for i := range voters {
-		id := c.t.Nodes[i].ID
+		id := c.topology.Nodes[i].ID
 		state := "follower"
 		if i == 0 {
 			state = "leader"
 		}
 		if group != serve.CatalogGroup {
-			c.t.Shards[group-1].Replicas = append(c.t.Shards[group-1].Replicas, catalog.Replica{Node: id, Gen: 1, Role: catalog.Voter})
+			c.topology.Shards[group-1].Replicas = append(c.topology.Shards[group-1].Replicas, catalog.Replica{Node: id, Gen: 1, Role: catalog.Voter})
 		}
 
 		c.statuses[id] = NodeStatus{Replicas: append(c.statuses[id].Replicas, ReplicaStatus{
@@ -77,8 +77,8 @@ func (c *fakeCluster) place(group uint32, voters int) {
 	}
 }
 
-// expire gives nodes a certificate that expires after some time.
-func (c *fakeCluster) expire(after time.Duration, names ...string) {
+// setCertificateExpiry gives nodes a certificate that expires after some time.
+func (c *fakeCluster) setCertificateExpiry(after time.Duration, names ...string) {
 	for _, name := range names {
 		status := c.statuses["id-"+name]
 		status.CertificateExpiry = time.Now().Add(after)
@@ -87,8 +87,8 @@ func (c *fakeCluster) expire(after time.Duration, names ...string) {
 	}
 }
 
-// down makes a node unresponsive. away is how long gossip has not seen it.
-func (c *fakeCluster) down(name string, away time.Duration) {
+// takeDown makes a node unresponsive. away is how long gossip has not seen it.
+func (c *fakeCluster) takeDown(name string, away time.Duration) {
 	delete(c.statuses, "id-"+name)
 	if away > 0 {
 		c.outlook.Away["id-"+name] = away
@@ -101,25 +101,25 @@ func (c *fakeCluster) replica(name string, group uint32) *ReplicaStatus {
 	return &list[slices.IndexFunc(list, func(r ReplicaStatus) bool { return r.Group == group })]
 }
 
-// members changes the Raft configuration that the leader of a group reports.
-func (c *fakeCluster) members(group uint32, change func([]Member) []Member) {
+// changeMembers changes the Raft configuration that the leader of a group reports.
+func (c *fakeCluster) changeMembers(group uint32, change func([]Member) []Member) {
 	r := c.replica("n1", group)
 	r.Members = change(slices.Clone(r.Members))
 }
 
-func (c *fakeCluster) Topology() *catalog.Topology { return &c.t }
+func (c *fakeCluster) Topology() *catalog.Topology { return &c.topology }
 
-func (c *fakeCluster) CatalogView() kv.View { return oneValue{value: c.restore.Append(nil)} }
+func (c *fakeCluster) CatalogView() kv.View { return constantView{value: c.restore.Append(nil)} }
 
-// oneValue is a view that has the same value for every key.
-type oneValue struct {
+// constantView is a view that has the same value for every key.
+type constantView struct {
 	kv.View
 	value []byte
 }
 
-func (v oneValue) Get([]byte) ([]byte, error) { return v.value, nil }
+func (v constantView) Get([]byte) ([]byte, error) { return v.value, nil }
 
-func (oneValue) Close() error { return nil }
+func (constantView) Close() error { return nil }
 
 func (c *fakeCluster) Outlook() Outlook { return c.outlook }
 
@@ -134,22 +134,22 @@ func (c *fakeCluster) Silent() map[string]time.Duration { return c.statuses["id-
 // Query serves the topology query.
 func (c *fakeCluster) Query(context.Context, uint32, []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	if c.latest != nil {
-		c.t = *c.latest
+		c.topology = *c.latest
 	}
-	return []fsm.Result{{Body: catalog.Body[catalog.Topology]{V: c.t}.Append(nil)}}, fsm.Applied{}, nil
+	return []fsm.Result{{Body: catalog.Body[catalog.Topology]{V: c.topology}.Append(nil)}}, fsm.Applied{}, nil
 }
 
-// report changes what a node says about itself.
-func (c *fakeCluster) report(name string, change func(*NodeStatus)) {
+// update changes the status that a node reports.
+func (c *fakeCluster) update(name string, change func(*NodeStatus)) {
 	s := c.statuses["id-"+name]
 	change(&s)
 	c.statuses["id-"+name] = s
 }
 
-// inZones puts the nodes into the zones with the given letters.
-func (c *fakeCluster) inZones(letters string) {
+// setZones assigns zones to the nodes in order, one letter per node.
+func (c *fakeCluster) setZones(letters string) {
 	for i, zone := range letters {
-		c.t.Nodes[i].Zone = string(zone)
+		c.topology.Nodes[i].Zone = string(zone)
 	}
 }
 
@@ -162,29 +162,29 @@ func TestHealth(t *testing.T) {
 		advice          string // part of the advice, or "" for none
 	}{
 		"three nodes":                     {3, 3, nil, stateHealthy, 1, ""},
-		"held upgrade":                    {1, 1, func(c *fakeCluster) { c.report("n1", func(s *NodeStatus) { s.Level = 1 }) }, stateHealthy, 0, "run holdfast cluster finalize"},
-		"unfinished upgrade that is held": {3, 3, func(c *fakeCluster) { c.report("n1", func(s *NodeStatus) { s.Level = 1 }) }, stateHealthy, 1, "upgrade n2 and n3"},
+		"held upgrade":                    {1, 1, func(c *fakeCluster) { c.update("n1", func(s *NodeStatus) { s.Level = 1 }) }, stateHealthy, 0, "run holdfast cluster finalize"},
+		"unfinished upgrade that is held": {3, 3, func(c *fakeCluster) { c.update("n1", func(s *NodeStatus) { s.Level = 1 }) }, stateHealthy, 1, "upgrade n2 and n3"},
 		"an issue that two services of a node report": {1, 1, func(c *fakeCluster) {
 			c.warnings = map[string][]byte{"id-n1": []byte(`[{"Kind":"k","Advice":"on {node}: it fails"},{"Kind":"k","Advice":"on {node}: it fails"}]`)}
 		}, stateHealthy, 0, "on n1: it fails"},
-		"unfinished upgrade":                 {3, 3, func(c *fakeCluster) { c.t.Nodes[0].Level++ }, stateHealthy, 1, "upgrade n2 and n3"},
+		"unfinished upgrade":                 {3, 3, func(c *fakeCluster) { c.topology.Nodes[0].Level++ }, stateHealthy, 1, "upgrade n2 and n3"},
 		"unfinished restore":                 {3, 3, func(c *fakeCluster) { c.restore.Phase = fsm.Loading }, stateUnavailable, 0, "a restore is unfinished"},
 		"restore without resume":             {3, 3, func(c *fakeCluster) { c.restore.Held = true }, stateHealthy, 1, "holdfast backup resume"},
-		"certificate that expires soon":      {3, 3, func(c *fakeCluster) { c.expire(time.Hour, "n2") }, stateHealthy, 1, "a certificate of n2 expires at"},
-		"one expired certificate":            {3, 3, func(c *fakeCluster) { c.expire(-time.Hour, "n2") }, stateDegraded, 1, "a certificate of n2 expired at"},
-		"two expired certificates":           {3, 3, func(c *fakeCluster) { c.expire(-time.Hour, "n2", "n3") }, stateDegraded, 0, "a certificate of n3 expired at"},
+		"certificate that expires soon":      {3, 3, func(c *fakeCluster) { c.setCertificateExpiry(time.Hour, "n2") }, stateHealthy, 1, "a certificate of n2 expires at"},
+		"one expired certificate":            {3, 3, func(c *fakeCluster) { c.setCertificateExpiry(-time.Hour, "n2") }, stateDegraded, 1, "a certificate of n2 expired at"},
+		"two expired certificates":           {3, 3, func(c *fakeCluster) { c.setCertificateExpiry(-time.Hour, "n2", "n3") }, stateDegraded, 0, "a certificate of n3 expired at"},
 		"five replicas":                      {5, 5, nil, stateHealthy, 2, ""},
 		"one replica by choice":              {1, 1, nil, stateHealthy, 0, ""},
 		"one node for three replicas":        {1, 3, nil, stateUnderReplicated, 0, "only 1 node can have one: add 2 nodes, or run holdfast cluster replicas 1"},
-		"dead node without a replacement":    {3, 3, func(c *fakeCluster) { c.down("n3", 40*time.Second) }, stateUnderReplicated, 0, "n3 has been down for 40s: no other node can take its replicas"},
-		"node that just died":                {3, 3, func(c *fakeCluster) { c.down("n3", 0) }, stateUnderReplicated, 0, "n3 does not respond"},
-		"dead node with a replacement":       {4, 3, func(c *fakeCluster) { c.down("n3", 40*time.Second) }, stateUnderReplicated, 0, "n3 has been down for 40s: it is replaced in 4m20s"},
-		"node that died long ago":            {4, 3, func(c *fakeCluster) { c.down("n3", 6*time.Minute) }, stateUnderReplicated, 0, "its replicas are being replaced"},
-		"dead node without automatic repair": {4, 3, func(c *fakeCluster) { c.down("n3", time.Hour); c.outlook.RepairAfter = 0 }, stateUnderReplicated, 0, "holdfast cluster remove n3 --force"},
-		"dead node in a partition":           {4, 3, func(c *fakeCluster) { c.down("n3", time.Hour); c.outlook.Partitioned = true }, stateUnderReplicated, 0, "too many nodes are down"},
-		"dead node without replicas":         {4, 3, func(c *fakeCluster) { c.down("n4", time.Hour) }, stateHealthy, 1, "remove it with holdfast cluster remove n4"},
-		"no majority":                        {3, 3, func(c *fakeCluster) { c.down("n2", 0); c.down("n3", 0) }, stateUnavailable, 0, "no majority of voters in the catalog and shards 1 and 2: start n2 and n3 again; if that is impossible, see holdfast cluster recover --help"},
-		"dead node of a lost majority":       {3, 3, func(c *fakeCluster) { c.down("n2", 0); c.down("n3", 0) }, stateUnavailable, 0, "n3 does not respond: start it again with its data"},
+		"dead node without a replacement":    {3, 3, func(c *fakeCluster) { c.takeDown("n3", 40*time.Second) }, stateUnderReplicated, 0, "n3 has been down for 40s: no other node can take its replicas"},
+		"node that just died":                {3, 3, func(c *fakeCluster) { c.takeDown("n3", 0) }, stateUnderReplicated, 0, "n3 does not respond"},
+		"dead node with a replacement":       {4, 3, func(c *fakeCluster) { c.takeDown("n3", 40*time.Second) }, stateUnderReplicated, 0, "n3 has been down for 40s: it is replaced in 4m20s"},
+		"node that died long ago":            {4, 3, func(c *fakeCluster) { c.takeDown("n3", 6*time.Minute) }, stateUnderReplicated, 0, "its replicas are being replaced"},
+		"dead node without automatic repair": {4, 3, func(c *fakeCluster) { c.takeDown("n3", time.Hour); c.outlook.RepairAfter = 0 }, stateUnderReplicated, 0, "holdfast cluster remove n3 --force"},
+		"dead node in a partition":           {4, 3, func(c *fakeCluster) { c.takeDown("n3", time.Hour); c.outlook.Partitioned = true }, stateUnderReplicated, 0, "too many nodes are down"},
+		"dead node without replicas":         {4, 3, func(c *fakeCluster) { c.takeDown("n4", time.Hour) }, stateHealthy, 1, "remove it with holdfast cluster remove n4"},
+		"no majority":                        {3, 3, func(c *fakeCluster) { c.takeDown("n2", 0); c.takeDown("n3", 0) }, stateUnavailable, 0, "no majority of voters in the catalog and shards 1 and 2: start n2 and n3 again; if that is impossible, see holdfast cluster recover --help"},
+		"dead node of a lost majority":       {3, 3, func(c *fakeCluster) { c.takeDown("n2", 0); c.takeDown("n3", 0) }, stateUnavailable, 0, "n3 does not respond: start it again with its data"},
 		"no leader yet":                      {3, 3, func(c *fakeCluster) { c.replica("n1", 2).State = "follower" }, stateUnavailable, 0, "no leader yet in shard 2"},
 		"voter that is slightly behind":      {3, 3, func(c *fakeCluster) { c.replica("n2", 1).Applied -= maxLag }, stateHealthy, 1, ""},
 		"voter that is far behind":           {3, 3, func(c *fakeCluster) { c.replica("n2", 1).Applied -= maxLag + 1 }, stateUnderReplicated, 0, "n2 is up to 1001 entries behind in 1 shard"},
@@ -192,59 +192,59 @@ func TestHealth(t *testing.T) {
 		"follower of an earlier term":        {3, 3, func(c *fakeCluster) { c.replica("n2", 1).Term = 4 }, stateUnderReplicated, 0, "replicas are missing in shard 1"},
 		"candidate":                          {3, 3, func(c *fakeCluster) { c.replica("n2", 1).State = "candidate" }, stateUnderReplicated, 0, "replicas are missing in shard 1"},
 		"deposed leader":                     {3, 3, func(c *fakeCluster) { r := c.replica("n2", 1); r.State, r.Term = "leader", 4 }, stateUnderReplicated, 0, "replicas are missing in shard 1"},
-		"learner instead of a voter":         {3, 3, func(c *fakeCluster) { c.members(1, func(m []Member) []Member { m[2].Voter = false; return m }) }, stateUnderReplicated, 0, "replicas are missing in shard 1"},
-		"catalog with too few voters":        {3, 3, func(c *fakeCluster) { c.members(0, func(m []Member) []Member { return m[:2] }) }, stateUnderReplicated, 0, "replicas are missing in the catalog"},
+		"learner instead of a voter":         {3, 3, func(c *fakeCluster) { c.changeMembers(1, func(m []Member) []Member { m[2].Voter = false; return m }) }, stateUnderReplicated, 0, "replicas are missing in shard 1"},
+		"catalog with too few voters":        {3, 3, func(c *fakeCluster) { c.changeMembers(0, func(m []Member) []Member { return m[:2] }) }, stateUnderReplicated, 0, "replicas are missing in the catalog"},
 		"node without open replicas":         {3, 3, func(c *fakeCluster) { c.statuses["id-n3"] = NodeStatus{} }, stateUnderReplicated, 0, "replicas are missing in the catalog and shards 1 and 2"},
 		"four voters with one dead": {4, 3, func(c *fakeCluster) { // the other three are alive, but none of them may fail
-			c.members(1, func(m []Member) []Member { return append(m, Member{"id-n4/2", true}) })
-			c.down("n4", 0)
+			c.changeMembers(1, func(m []Member) []Member { return append(m, Member{"id-n4/2", true}) })
+			c.takeDown("n4", 0)
 		}, stateUnderReplicated, 0, "n4 does not respond"},
 		"node that gossip considers dead": {3, 3, func(c *fakeCluster) { c.outlook.Away["id-n2"] = time.Second }, stateUnderReplicated, 0, "n2 responds, but gossip has not found it yet"},
 		"full disk": {3, 3, func(c *fakeCluster) {
 			c.statuses["id-n2"] = NodeStatus{DiskFull: true, Replicas: c.statuses["id-n2"].Replicas}
 		}, stateUnderReplicated, 0, "the disk of n2 is nearly full"},
 		"full disks in a majority": {3, 3, func(c *fakeCluster) {
-			c.report("n2", func(s *NodeStatus) { s.DiskFull = true })
-			c.report("n3", func(s *NodeStatus) { s.DiskLow = true })
+			c.update("n2", func(s *NodeStatus) { s.DiskFull = true })
+			c.update("n3", func(s *NodeStatus) { s.DiskLow = true })
 		}, stateUnavailable, 0, "the disk of n3 is low on space"},
-		"full disk without replicas": {4, 3, func(c *fakeCluster) { c.report("n4", func(s *NodeStatus) { s.DiskFull = true }) }, stateHealthy, 1, "the disk of n4"},
-		"slow disk":                  {3, 3, func(c *fakeCluster) { c.report("n2", func(s *NodeStatus) { s.SlowSync = 200 * time.Millisecond }) }, stateHealthy, 1, "the disk of n2 takes 200ms"},
+		"full disk without replicas": {4, 3, func(c *fakeCluster) { c.update("n4", func(s *NodeStatus) { s.DiskFull = true }) }, stateHealthy, 1, "the disk of n4"},
+		"slow disk":                  {3, 3, func(c *fakeCluster) { c.update("n2", func(s *NodeStatus) { s.SlowSync = 200 * time.Millisecond }) }, stateHealthy, 1, "the disk of n2 takes 200ms"},
 		"closed peer port": {3, 3, func(c *fakeCluster) {
-			c.down("n3", 0)
-			c.report("n1", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n3": time.Minute} })
+			c.takeDown("n3", 0)
+			c.update("n1", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n3": time.Minute} })
 		}, stateUnderReplicated, 0, "n3 is alive, but its --peer n3:7401 cannot be reached from n1"},
 		"cut between two followers": {3, 3, func(c *fakeCluster) {
-			c.report("n2", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n3": 3 * time.Second} })
+			c.update("n2", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n3": 3 * time.Second} })
 		}, stateUnderReplicated, 0, "cannot be reached from n2"},
 		"cut between two followers, in both directions": {3, 3, func(c *fakeCluster) {
-			c.report("n2", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n3": time.Minute} })
-			c.report("n3", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n2": time.Minute} })
+			c.update("n2", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n3": time.Minute} })
+			c.update("n3", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n2": time.Minute} })
 		}, stateUnderReplicated, 0, "cannot be reached from n3"},
-		"hanging disk": {3, 3, func(c *fakeCluster) { c.report("n2", func(s *NodeStatus) { s.DiskHangs = true }) }, stateUnderReplicated, 0, "the disk of n2 has not finished"},
+		"hanging disk": {3, 3, func(c *fakeCluster) { c.update("n2", func(s *NodeStatus) { s.DiskHangs = true }) }, stateUnderReplicated, 0, "the disk of n2 has not finished"},
 		"one slow response": {3, 3, func(c *fakeCluster) {
-			c.report("n2", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n3": time.Second} })
+			c.update("n2", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n3": time.Second} })
 		}, stateHealthy, 1, ""},
-		"wrong clock":      {3, 3, func(c *fakeCluster) { c.report("n2", func(s *NodeStatus) { s.ClockAhead = -time.Hour }) }, stateDegraded, 1, "the clock of n2 is 1h0m0s behind"},
-		"disputed clock":   {3, 3, func(c *fakeCluster) { c.report("n2", func(s *NodeStatus) { s.ClockDisputed = true }) }, stateDegraded, 1, "no majority says which is right"},
+		"wrong clock":      {3, 3, func(c *fakeCluster) { c.update("n2", func(s *NodeStatus) { s.ClockAhead = -time.Hour }) }, stateDegraded, 1, "the clock of n2 is 1h0m0s behind"},
+		"disputed clock":   {3, 3, func(c *fakeCluster) { c.update("n2", func(s *NodeStatus) { s.ClockDisputed = true }) }, stateDegraded, 1, "no majority says which is right"},
 		"shard time ahead": {3, 3, func(c *fakeCluster) { c.replica("n1", 2).Ahead = 24 * time.Hour }, stateDegraded, 1, "the time of shard 2 is up to 24h0m0s ahead"},
 		"rewind":           {3, 3, func(c *fakeCluster) { c.replica("n1", 2).Rewinding = true }, stateUnavailable, 0, "the time of shard 2 is being set back"},
 		"different settings": {3, 3, func(c *fakeCluster) {
-			c.report("n1", func(s *NodeStatus) { s.Settings = []Setting{{Name: "heartbeat", Value: "1s"}} })
-			c.report("n3", func(s *NodeStatus) { s.Settings = []Setting{{Name: "heartbeat", Value: "20s"}} })
+			c.update("n1", func(s *NodeStatus) { s.Settings = []Setting{{Name: "heartbeat", Value: "1s"}} })
+			c.update("n3", func(s *NodeStatus) { s.Settings = []Setting{{Name: "heartbeat", Value: "20s"}} })
 		}, stateDegraded, 1, "--heartbeat must be the same on all nodes, but is 1s on n1; 20s on n3"},
 		"keys during a rotation": {3, 3, func(c *fakeCluster) {
-			c.report("n1", func(s *NodeStatus) { s.Settings = []Setting{{"session-keys", "a", []string{"b"}}} })
-			c.report("n3", func(s *NodeStatus) { s.Settings = []Setting{{"session-keys", "b", []string{"a"}}} })
+			c.update("n1", func(s *NodeStatus) { s.Settings = []Setting{{"session-keys", "a", []string{"b"}}} })
+			c.update("n3", func(s *NodeStatus) { s.Settings = []Setting{{"session-keys", "b", []string{"a"}}} })
 		}, stateHealthy, 1, ""},
 		"failing backups": {3, 3, func(c *fakeCluster) {
 			warning := []byte(`[{"Kind": "backup_failing", "Advice": "backups fail on {node}"}]`)
 			c.warnings = map[string][]byte{"id-n2": warning, "id-n1": warning}
 		}, stateHealthy, 1, "backups fail on n1 and n2"},
-		"three zones":               {3, 3, func(c *fakeCluster) { c.inZones("abc"); c.outlook.ZonesSuffice = true }, stateHealthy, 1, ""},
-		"two zones":                 {3, 3, func(c *fakeCluster) { c.inZones("aab") }, stateHealthy, 1, `the loss of zone "a" would stop the catalog and shards 1 and 2: to survive`},
-		"zone that has just joined": {4, 3, func(c *fakeCluster) { c.inZones("aabc"); c.outlook.ZonesSuffice = true }, stateDegraded, 1, "wait until replicas and votes have moved"},
+		"three zones":               {3, 3, func(c *fakeCluster) { c.setZones("abc"); c.outlook.ZonesSuffice = true }, stateHealthy, 1, ""},
+		"two zones":                 {3, 3, func(c *fakeCluster) { c.setZones("aab") }, stateHealthy, 1, `the loss of zone "a" would stop the catalog and shards 1 and 2: to survive`},
+		"zone that has just joined": {4, 3, func(c *fakeCluster) { c.setZones("aabc"); c.outlook.ZonesSuffice = true }, stateDegraded, 1, "wait until replicas and votes have moved"},
 		"dead node and only a full replacement": {4, 3, func(c *fakeCluster) {
-			c.down("n3", 40*time.Second)
+			c.takeDown("n3", 40*time.Second)
 			c.statuses["id-n4"] = NodeStatus{DiskFull: true}
 		}, stateUnderReplicated, 0, "no other node can take its replicas"},
 	} {
@@ -265,10 +265,10 @@ func TestHealth(t *testing.T) {
 	}
 }
 
-func TestStatusOmitsUnknownFigures(t *testing.T) {
+func TestStatusOmitsStatsOfUnresponsiveReplica(t *testing.T) {
 	c := newFakeCluster(3, 3)
-	c.down("n3", 0)
-	c.t.Nodes = append(c.t.Nodes, catalog.Node{ID: "id-old", Name: "old", State: catalog.Removed})
+	c.takeDown("n3", 0)
+	c.topology.Nodes = append(c.topology.Nodes, catalog.Node{ID: "id-old", Name: "old", State: catalog.Removed})
 	r, err := (&service{node: c}).Status(t.Context(), &pb.ClusterStatusRequest{})
 	if err != nil {
 		t.Fatal(err)

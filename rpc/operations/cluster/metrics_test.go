@@ -19,7 +19,7 @@ func (c *fakeCluster) ClockOffset() (time.Duration, bool) { return -250 * time.M
 
 func TestMetricsReportMissingVoters(t *testing.T) {
 	c := newFakeCluster(3, 3)
-	c.down("n3", time.Minute)
+	c.takeDown("n3", time.Minute)
 	c.replica("n1", 2).State = "follower" // another node leads shard 2 and reports its missing voters
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(NewCollector(c))

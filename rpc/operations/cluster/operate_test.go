@@ -23,45 +23,45 @@ func (c *fakeCluster) view() placement.View {
 }
 
 func (c *fakeCluster) Forecast(change func(*catalog.Topology)) (steps []Step) {
-	for _, s := range placement.Forecast(&c.t, c.view(), change) {
+	for _, s := range placement.Forecast(&c.topology, c.view(), change) {
 		steps = append(steps, Step{Shard: s.Shard, Node: s.Node, Remove: s.Leaves, Instead: s.Instead, Reason: s.Reason})
 	}
 	return steps
 }
 
 func (c *fakeCluster) MayRemove(id string, force bool) error {
-	if err := placement.MayRemove(&c.t, c.view(), id, force); err != nil {
+	if err := placement.MayRemove(&c.topology, c.view(), id, force); err != nil {
 		return fsm.Errorf(fsm.Conflict, "%v", err)
 	}
 	return nil
 }
 
 func (c *fakeCluster) SetNode(_ context.Context, id string, state catalog.NodeState, force bool, _ string) error {
-	c.interfere()
+	c.applyConcurrentChange()
 	c.changes = append(c.changes, fmt.Sprintf("%s %s %t", id, state, force))
 
-	for i := range c.t.Nodes {
-		if c.t.Nodes[i].ID == id {
-			c.t.Nodes[i].State = state
+	for i := range c.topology.Nodes {
+		if c.topology.Nodes[i].ID == id {
+			c.topology.Nodes[i].State = state
 		}
 	}
 	return nil
 }
 
 func (c *fakeCluster) Configure(_ context.Context, s catalog.SetCluster) error {
-	c.interfere()
+	c.applyConcurrentChange()
 	c.changes = append(c.changes, fmt.Sprintf("replicas %d, repair after %d", s.Replicas, s.RepairAfter))
 	if s.Replicas != 0 {
-		c.t.Cluster.Replicas = s.Replicas
+		c.topology.Cluster.Replicas = s.Replicas
 	}
 	if s.RepairAfter != 0 {
-		c.t.Cluster.RepairAfter = s.RepairAfter
+		c.topology.Cluster.RepairAfter = s.RepairAfter
 	}
 	return nil
 }
 
-// interfere applies the simulated concurrent change, at most once.
-func (c *fakeCluster) interfere() {
+// applyConcurrentChange applies the simulated concurrent change, at most once.
+func (c *fakeCluster) applyConcurrentChange() {
 	if c.concurrentChange != nil {
 		c.concurrentChange()
 		c.concurrentChange = nil
@@ -97,16 +97,16 @@ func TestOperatorChanges(t *testing.T) {
 		"drain by id":                          {4, nil, drain("id-n3", false), 4, "id-n3 draining false", ""},
 		"dry run of a drain":                   {4, nil, drain("n3", true), 4, "", ""},
 		"drain without room":                   {3, nil, drain("n3", false), 0, "", "no other node can take 2 of its replicas"},
-		"drain with only a dead node left":     {4, func(c *fakeCluster) { c.down("n4", time.Minute) }, drain("n3", false), 0, "", "no other node can take"},
+		"drain with only a dead node left":     {4, func(c *fakeCluster) { c.takeDown("n4", time.Minute) }, drain("n3", false), 0, "", "no other node can take"},
 		"an unknown node":                      {3, nil, drain("n9", false), 0, "", `no node "n9"`},
-		"a removed node":                       {3, func(c *fakeCluster) { c.t.Nodes[2].State = catalog.Removed }, drain("n3", false), 0, "", "it was removed"},
-		"a removed node by id":                 {3, func(c *fakeCluster) { c.t.Nodes[2].State = catalog.Removed }, drain("id-n3", false), 0, "", "it was removed"},
-		"a name of two nodes":                  {4, func(c *fakeCluster) { c.t.Nodes[2].Name = "n4" }, drain("n4", false), 0, "", `2 nodes are called "n4": use the id of one, such as id-n3`},
-		"name of an active and a removed node": {4, func(c *fakeCluster) { c.t.Nodes[3].State, c.t.Nodes[3].Name = catalog.Removed, "n3" }, drain("n3", true), 0, "", "no other node can take"},
+		"a removed node":                       {3, func(c *fakeCluster) { c.topology.Nodes[2].State = catalog.Removed }, drain("n3", false), 0, "", "it was removed"},
+		"a removed node by id":                 {3, func(c *fakeCluster) { c.topology.Nodes[2].State = catalog.Removed }, drain("id-n3", false), 0, "", "it was removed"},
+		"a name of two nodes":                  {4, func(c *fakeCluster) { c.topology.Nodes[2].Name = "n4" }, drain("n4", false), 0, "", `2 nodes are called "n4": use the id of one, such as id-n3`},
+		"name of an active and a removed node": {4, func(c *fakeCluster) { c.topology.Nodes[3].State, c.topology.Nodes[3].Name = catalog.Removed, "n3" }, drain("n3", true), 0, "", "no other node can take"},
 		"remove a node in use":                 {4, nil, remove("n3", false), 0, "", "drain it first"},
 		"remove an empty node":                 {4, nil, remove("n4", false), 0, "id-n4 removed false", ""},
-		"remove a dead node":                   {4, func(c *fakeCluster) { c.down("n3", time.Minute) }, remove("n3", true), 2, "id-n3 removed true", ""},
-		"remove the majority":                  {3, func(c *fakeCluster) { c.down("n2", time.Minute); c.down("n3", time.Minute) }, remove("n3", true), 0, "", "has no majority without n3"},
+		"remove a dead node":                   {4, func(c *fakeCluster) { c.takeDown("n3", time.Minute) }, remove("n3", true), 2, "id-n3 removed true", ""},
+		"remove the majority":                  {3, func(c *fakeCluster) { c.takeDown("n2", time.Minute); c.takeDown("n3", time.Minute) }, remove("n3", true), 0, "", "has no majority without n3"},
 		"more replicas":                        {5, nil, configure(&pb.ConfigureRequest{Replicas: new(uint32(5))}), 4, "replicas 5, repair after 0", ""},
 		"more replicas than nodes":             {3, nil, configure(&pb.ConfigureRequest{Replicas: new(uint32(5))}), 0, "", "add nodes first"},
 		"no replicas":                          {3, nil, configure(&pb.ConfigureRequest{Replicas: new(uint32(0))}), 0, "", "use 1 to 9"},
@@ -141,7 +141,7 @@ func TestWaitForChangeTimesOut(t *testing.T) {
 		defer cancel()
 		(&service{node: newFakeCluster(3, 3)}).waitForChange(ctx, func(*catalog.Topology) bool { return false })
 		if ctx.Err() != nil {
-			t.Error("it waited until the client's context ended")
+			t.Error("waitForChange returned only when the client's context ended, want its own timeout")
 		}
 	})
 }
@@ -153,20 +153,20 @@ func TestConflictingConcurrentChangeIsRolledBack(t *testing.T) {
 		return err
 	}
 
-	more := func(ctx context.Context, s *service) error {
+	addReplicas := func(ctx context.Context, s *service) error {
 		_, err := s.Configure(ctx, &pb.ConfigureRequest{Replicas: new(uint32(4))})
 		return err
 	}
 
-	drained := func(c *fakeCluster) { c.t.Nodes[3].State = catalog.Draining }
+	drained := func(c *fakeCluster) { c.topology.Nodes[3].State = catalog.Draining }
 	for name, tt := range map[string]struct {
 		do    func(context.Context, *service) error
 		other func(*fakeCluster)
 		want  string
 	}{
 		"two nodes are drained":     {drain, drained, "id-n3 draining false; id-n3 active false"},
-		"drain and more replicas":   {drain, func(c *fakeCluster) { c.t.Cluster.Replicas = 4 }, "id-n3 draining false; id-n3 active false"},
-		"more replicas and a drain": {more, drained, "replicas 4, repair after 0; replicas 3, repair after 0"},
+		"drain and more replicas":   {drain, func(c *fakeCluster) { c.topology.Cluster.Replicas = 4 }, "id-n3 draining false; id-n3 active false"},
+		"more replicas and a drain": {addReplicas, drained, "replicas 4, repair after 0; replicas 3, repair after 0"},
 	} {
 		c := newFakeCluster(4, 3)
 		c.concurrentChange = func() { tt.other(c) }
@@ -177,34 +177,34 @@ func TestConflictingConcurrentChangeIsRolledBack(t *testing.T) {
 	}
 }
 
-// joining is a cluster whose fourth node is joining until the given time.
-type joining struct {
+// joiningCluster is a cluster whose fourth node is joining until the given time.
+type joiningCluster struct {
 	*fakeCluster
 	until time.Time
 }
 
-func (c *joining) Topology() *catalog.Topology {
+func (c *joiningCluster) Topology() *catalog.Topology {
 	if len(c.changes) == 0 {
-		c.t.Nodes[3].State = catalog.Active
+		c.topology.Nodes[3].State = catalog.Active
 		if time.Now().Before(c.until) {
-			c.t.Nodes[3].State = catalog.Joining
+			c.topology.Nodes[3].State = catalog.Joining
 		}
 	}
-	return &c.t
+	return &c.topology
 }
 
 // Scripts may drain a node right after starting it. If Drain did not wait, the node would become active once it had joined,
 // and the drain would be lost.
 func TestDrainWaitsUntilNodeHasJoined(t *testing.T) {
 	for name, tt := range map[string]struct {
-		joins time.Duration
-		err   string
+		joinDelay time.Duration
+		err       string
 	}{
 		"it joins soon":  {2 * time.Second, ""},
 		"it never joins": {time.Hour, "still joining"},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			c := &joining{newFakeCluster(4, 3), time.Now().Add(tt.joins)}
+			c := &joiningCluster{newFakeCluster(4, 3), time.Now().Add(tt.joinDelay)}
 			_, err := (&service{node: c}).Drain(t.Context(), &pb.DrainRequest{Node: "n4"})
 			if (tt.err == "" && (err != nil || len(c.changes) != 1)) || (tt.err != "" && (err == nil || !strings.Contains(err.Error(), tt.err) || len(c.changes) != 0)) {
 				t.Errorf("%s: got error %v and changes %q, want error %q", name, err, c.changes, tt.err)
@@ -213,9 +213,9 @@ func TestDrainWaitsUntilNodeHasJoined(t *testing.T) {
 	}
 }
 
-func TestAZoneThatCannotLeadGetsAWarning(t *testing.T) {
+func TestConfigureWarnsIfLeaderZoneHasNoVoters(t *testing.T) {
 	c := newFakeCluster(4, 3)
-	c.inZones("abcd")
+	c.setZones("abcd")
 
 	for zone, want := range map[string]int{"a": 0, "d": 1} {
 		ctx := serve.WithWarnings(t.Context())

@@ -18,19 +18,19 @@ import (
 // SplitSlots begins a split that does not finish.
 func (c *fakeCluster) SplitSlots(_ context.Context, shard uint32, _ fsm.Slots, _ string) (uint32, error) {
 	c.changes = append(c.changes, "split")
-	c.t.Shards[shard-1].Split = &catalog.Split{Child: 3}
+	c.topology.Shards[shard-1].Split = &catalog.Split{Child: 3}
 	return 3, context.DeadlineExceeded
 }
 
-func TestRejectedSplitsSayWhy(t *testing.T) {
+func TestRejectedSplitReportsReason(t *testing.T) {
 	for want, change := range map[string]func(*fakeCluster){
-		"may have been split already": func(c *fakeCluster) { c.t.Shards[0].Last = 499 },
-		"is being split already":      func(c *fakeCluster) { c.t.Shards[0].Split = new(catalog.Split) },
-		"only one slot":               func(c *fakeCluster) { c.t.Shards[0].First = 999 },
-		"are changing":                func(c *fakeCluster) { c.t.Shards[0].Replicas[2].Role = catalog.Leaving },
+		"may have been split already": func(c *fakeCluster) { c.topology.Shards[0].Last = 499 },
+		"is being split already":      func(c *fakeCluster) { c.topology.Shards[0].Split = new(catalog.Split) },
+		"only one slot":               func(c *fakeCluster) { c.topology.Shards[0].First = 999 },
+		"are changing":                func(c *fakeCluster) { c.topology.Shards[0].Replicas[2].Role = catalog.Leaving },
 		"a restore is unfinished":     func(c *fakeCluster) { c.restore.Phase = fsm.Loading },
 		"disk of n2 is nearly full":   func(c *fakeCluster) { c.statuses["id-n2"] = NodeStatus{DiskFull: true} },
-		"has no majority":             func(c *fakeCluster) { c.down("n2", 0); c.down("n3", 0) },
+		"has no majority":             func(c *fakeCluster) { c.takeDown("n2", 0); c.takeDown("n3", 0) },
 		"disk of n3 has too little free space": func(c *fakeCluster) {
 			c.statuses["id-n2"] = NodeStatus{DiskSpare: new(uint64(77)), Replicas: c.statuses["id-n2"].Replicas} // just enough
 			c.statuses["id-n3"] = NodeStatus{DiskSpare: new(uint64(76)), Replicas: c.statuses["id-n3"].Replicas}
@@ -45,7 +45,7 @@ func TestRejectedSplitsSayWhy(t *testing.T) {
 	}
 }
 
-func TestASplitWithAnIdempotencyKeyNeedsTheLastSlot(t *testing.T) {
+func TestSplitWithIdempotencyKeyNeedsLastSlot(t *testing.T) {
 	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(serve.HeaderIdempotency, "k"))
 	c := newFakeCluster(3, 3)
 
@@ -54,21 +54,21 @@ func TestASplitWithAnIdempotencyKeyNeedsTheLastSlot(t *testing.T) {
 		t.Fatalf("got %v, %v, want an error and no change", err, c.changes)
 	}
 
-	r, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1, DryRun: true})
+	resp, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1, DryRun: true})
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if _, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1, LastSlot: &r.LastSlot}); err != nil || len(c.changes) != 1 {
+	if _, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1, LastSlot: &resp.LastSlot}); err != nil || len(c.changes) != 1 {
 		t.Errorf("got %v, %v, want one split", err, c.changes)
 	}
 }
 
-func TestAnUnfinishedSplitIsShown(t *testing.T) {
+func TestUnfinishedSplitIsShown(t *testing.T) {
 	s := &service{newFakeCluster(3, 3)}
-	r, err := s.SplitShard(t.Context(), &pb.SplitShardRequest{Shard: 2})
-	if err != nil || r.Finished || r.NewShard != 3 || r.SplitSlot != 1500 {
-		t.Fatalf("got %v, %v, want an unfinished split at slot 1500", r, err)
+	resp, err := s.SplitShard(t.Context(), &pb.SplitShardRequest{Shard: 2})
+	if err != nil || resp.Finished || resp.NewShard != 3 || resp.SplitSlot != 1500 {
+		t.Fatalf("got %v, %v, want an unfinished split at slot 1500", resp, err)
 	}
 
 	status, err := s.Status(t.Context(), nil)
@@ -80,9 +80,9 @@ func TestAnUnfinishedSplitIsShown(t *testing.T) {
 func TestBadSplitSettingsAreRejected(t *testing.T) {
 	c := newFakeCluster(1, 1)
 	for _, bad := range []float64{-1, 4, math.NaN(), math.Inf(1)} {
-		for _, q := range []*pb.ConfigureRequest{{SplitBytes: &bad}, {SplitAfter: &bad}} {
-			if _, err := settingsOf(&c.t, q); !strings.Contains(fmt.Sprint(err), "use 0 for never") {
-				t.Errorf("%v: got %v, want the valid range", q, err)
+		for _, req := range []*pb.ConfigureRequest{{SplitBytes: &bad}, {SplitAfter: &bad}} {
+			if _, err := settingsOf(&c.topology, req); !strings.Contains(fmt.Sprint(err), "use 0 for never") {
+				t.Errorf("%v: got %v, want the valid range", req, err)
 			}
 		}
 	}
@@ -90,10 +90,10 @@ func TestBadSplitSettingsAreRejected(t *testing.T) {
 
 func TestSplitRefreshesStaleTopologyBeforeRejecting(t *testing.T) {
 	c := newFakeCluster(3, 3)
-	c.latest = &newFakeCluster(3, 3).t
+	c.latest = &newFakeCluster(3, 3).topology
 	c.latest.Cluster.Epoch++
 
-	c.t.Shards[0].Split = new(catalog.Split) // it has finished, but this node does not know yet
+	c.topology.Shards[0].Split = new(catalog.Split) // it has finished, but this node does not know yet
 	if _, err := (&service{c}).SplitShard(t.Context(), &pb.SplitShardRequest{Shard: 1, DryRun: true}); err != nil {
 		t.Error(err)
 	}

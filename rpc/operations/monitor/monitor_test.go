@@ -23,7 +23,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// cluster has the nodes n1 and n2, which have nothing but this service.
+// cluster is a fake cluster of the nodes n1 and n2, which run only the monitor service.
 type cluster struct {
 	pb.MonitorClient
 	t      *testing.T
@@ -33,9 +33,9 @@ type cluster struct {
 
 type node struct {
 	serve.Node
-	of       *cluster
+	cluster  *cluster
 	name     string
-	frozen   bool
+	frozen   bool // the node does not respond to peers
 	topics   map[string]func([]byte) ([]byte, error)
 	registry *prometheus.Registry
 	slow     SlowCalls
@@ -48,7 +48,7 @@ func (n *node) Topology() *catalog.Topology {
 }
 
 func (n *node) Ask(ctx context.Context, id, topic string, request []byte) ([]byte, error) {
-	other := n.of.nodes[id[1]-'1']
+	other := n.cluster.nodes[id[1]-'1']
 	if other.frozen {
 		<-ctx.Done()
 		return nil, ctx.Err()
@@ -58,7 +58,7 @@ func (n *node) Ask(ctx context.Context, id, topic string, request []byte) ([]byt
 
 func (n *node) Gather(ctx context.Context, topic string, request []byte) map[string][]byte {
 	responses := make(map[string][]byte)
-	for _, other := range n.of.nodes {
+	for _, other := range n.cluster.nodes {
 		if resp, err := n.Ask(ctx, other.name, topic, request); err == nil {
 			responses[other.name] = resp
 		}
@@ -81,7 +81,7 @@ func (n *node) gauge(name string, labels ...string) *prometheus.GaugeVec {
 func start(t *testing.T, o Options) *cluster {
 	c := &cluster{t: t, caller: access.Unrestricted("key:ann")}
 	for _, name := range []string{"n1", "n2"} {
-		n := &node{of: c, name: name, topics: make(map[string]func([]byte) ([]byte, error)), registry: prometheus.NewRegistry()}
+		n := &node{cluster: c, name: name, topics: make(map[string]func([]byte) ([]byte, error)), registry: prometheus.NewRegistry()}
 		types := all.Types.Data()
 		for i := range types {
 			types[i].Open = nil // only their metric families matter
@@ -98,8 +98,8 @@ func start(t *testing.T, o Options) *cluster {
 	return c
 }
 
-// run starts a test two seconds after the first sample.
-func run(t *testing.T, test func(t *testing.T, c *cluster, n1, n2 *node)) {
+// withCluster starts a test two seconds after the first sample.
+func withCluster(t *testing.T, test func(t *testing.T, c *cluster, n1, n2 *node)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := start(t, Options{History: true})
 		time.Sleep(7 * time.Second)
@@ -107,31 +107,33 @@ func run(t *testing.T, test func(t *testing.T, c *cluster, n1, n2 *node)) {
 	})
 }
 
-func (c *cluster) want(q *pb.MetricQuery, want string) {
+// wantSeries runs a query and compares the result, which is formatted as name[values] for each series, followed by its flags and
+// the names of unresponsive nodes.
+func (c *cluster) wantSeries(query *pb.MetricQuery, want string) {
 	c.t.Helper()
-	r, err := c.QueryMetrics(c.t.Context(), &pb.QueryMetricsRequest{Queries: []*pb.MetricQuery{q}})
+	resp, err := c.QueryMetrics(c.t.Context(), &pb.QueryMetricsRequest{Queries: []*pb.MetricQuery{query}})
 	if err != nil {
 		c.t.Fatal(err)
 	}
 
 	var parts []string
-	for _, s := range r.Results[0].Series {
+	for _, s := range resp.Results[0].Series {
 		parts = append(parts, fmt.Sprintf("%s%.4g", s.Name, s.Values))
 	}
 
-	if r.Results[0].Incomplete {
+	if resp.Results[0].Incomplete {
 		parts = append(parts, "incomplete")
 	}
-	if r.Results[0].Hidden {
+	if resp.Results[0].Hidden {
 		parts = append(parts, "hidden")
 	}
-	if got := strings.Join(append(parts, r.Silent...), " "); got != want {
-		c.t.Errorf("%v with %v: got %q, want %q", q, c.caller.Grants, got, want)
+	if got := strings.Join(append(parts, resp.Silent...), " "); got != want {
+		c.t.Errorf("%v with %v: got %q, want %q", query, c.caller.Grants, got, want)
 	}
 }
 
 func TestRatesAreCombinedOverNodes(t *testing.T) {
-	run(t, func(t *testing.T, c *cluster, n1, n2 *node) {
+	withCluster(t, func(t *testing.T, c *cluster, n1, n2 *node) {
 		const m = "holdfast_ops_total"
 		one := n1.counter(m, "op")
 		two := n2.counter(m, "op")
@@ -140,24 +142,24 @@ func TestRatesAreCombinedOverNodes(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		two.WithLabelValues("put").Add(5)
 		time.Sleep(5 * time.Second)
-		c.want(&pb.MetricQuery{Metric: m, Seconds: 15}, "[NaN 6 1]")
-		c.want(&pb.MetricQuery{Metric: m, Points: 1}, "[3.5]")
-		c.want(&pb.MetricQuery{Metric: m, Seconds: 10, Max: true}, "[4 1]")
-		c.want(&pb.MetricQuery{Metric: m, Seconds: 10, By: "op"}, "get[6 0] put[0 1]")
-		c.want(&pb.MetricQuery{Metric: m, Seconds: 10, By: "node", Limit: 1}, "n2[4 1] incomplete")
-		c.want(&pb.MetricQuery{Metric: m, Seconds: 10, Where: []string{"node=n2", "op=get", "op=x"}}, "[4 0]")
+		c.wantSeries(&pb.MetricQuery{Metric: m, Seconds: 15}, "[NaN 6 1]")
+		c.wantSeries(&pb.MetricQuery{Metric: m, Points: 1}, "[3.5]")
+		c.wantSeries(&pb.MetricQuery{Metric: m, Seconds: 10, Max: true}, "[4 1]")
+		c.wantSeries(&pb.MetricQuery{Metric: m, Seconds: 10, By: "op"}, "get[6 0] put[0 1]")
+		c.wantSeries(&pb.MetricQuery{Metric: m, Seconds: 10, By: "node", Limit: 1}, "n2[4 1] incomplete")
+		c.wantSeries(&pb.MetricQuery{Metric: m, Seconds: 10, Where: []string{"node=n2", "op=get", "op=x"}}, "[4 0]")
 
 		n2.frozen = true
 		begin := time.Now()
-		c.want(&pb.MetricQuery{Metric: m, Seconds: 10}, "[2 0] n2")
+		c.wantSeries(&pb.MetricQuery{Metric: m, Seconds: 10}, "[2 0] n2")
 		if took := time.Since(begin); took >= 500*time.Millisecond {
-			t.Errorf("with a silent node: took %v, want less than 500ms", took)
+			t.Errorf("with an unresponsive node: took %v, want less than 500ms", took)
 		}
 	})
 }
 
-func TestFirstValueOfPersistentCounterIsOnlyABaseline(t *testing.T) {
-	run(t, func(_ *testing.T, c *cluster, n1, _ *node) {
+func TestFirstValueOfPersistentCounterIsOnlyBaseline(t *testing.T) {
+	withCluster(t, func(_ *testing.T, c *cluster, n1, _ *node) {
 		const m = "holdfast_sessions_created_total"
 		created := n1.counter(m, "shard")
 		for _, n := range []float64{1e6, 5} {
@@ -166,12 +168,12 @@ func TestFirstValueOfPersistentCounterIsOnlyABaseline(t *testing.T) {
 			time.Sleep(5 * time.Second)
 		}
 
-		c.want(&pb.MetricQuery{Metric: m, Seconds: 10}, "[0 2]")
+		c.wantSeries(&pb.MetricQuery{Metric: m, Seconds: 10}, "[0 2]")
 	})
 }
 
-func TestQuantilesComeFromTheBucketsOfAllNodes(t *testing.T) {
-	run(t, func(_ *testing.T, c *cluster, n1, n2 *node) {
+func TestQuantilesComeFromBucketsOfAllNodes(t *testing.T) {
+	withCluster(t, func(_ *testing.T, c *cluster, n1, n2 *node) {
 		const m = "holdfast_sync_seconds"
 		for n, values := range map[*node][]float64{n1: slices.Repeat([]float64{0.5}, 8), n2: {3, 100}} {
 			h := prometheus.NewHistogram(prometheus.HistogramOpts{Name: m, Buckets: []float64{1, 2, 4}})
@@ -182,13 +184,13 @@ func TestQuantilesComeFromTheBucketsOfAllNodes(t *testing.T) {
 		}
 
 		time.Sleep(10 * time.Second)
-		c.want(&pb.MetricQuery{Metric: m, Seconds: 10}, "[2 0]")
-		c.want(&pb.MetricQuery{Metric: m, Seconds: 10, Quantile: 0.85}, "[3 NaN]")
-		c.want(&pb.MetricQuery{Metric: m, Points: 1, Quantile: 0.99, By: "node"}, "n2[4] n1[0.99]")
+		c.wantSeries(&pb.MetricQuery{Metric: m, Seconds: 10}, "[2 0]")
+		c.wantSeries(&pb.MetricQuery{Metric: m, Seconds: 10, Quantile: 0.85}, "[3 NaN]")
+		c.wantSeries(&pb.MetricQuery{Metric: m, Points: 1, Quantile: 0.99, By: "node"}, "n2[4] n1[0.99]")
 	})
 }
 
-func TestTheHistoryCoversADay(t *testing.T) {
+func TestHistoryCoversDay(t *testing.T) {
 	var h history.History
 	now := time.Unix(1_800_000_000, 0)
 	for _, v := range []float64{100, 1, 2} {
@@ -202,15 +204,15 @@ func TestTheHistoryCoversADay(t *testing.T) {
 	now = now.Add(2 * time.Second)
 	coordinatorNow := now.Add(-time.Hour) // the coordinating node's clock is wrong
 	for span, want := range map[time.Duration][]float64{history.LongSpan: {1, 1, 2, 2}, history.ShortSpan: {2, 2, 2, 2}} {
-		q := &history.Query{Metric: "holdfast_tasks", Window: history.NewWindow(coordinatorNow, span, 4)}
-		if lines, _ := h.Read(now, q, func(func(string) string) bool { return true }); len(lines) != 1 || !slices.Equal(lines[0].Values, want) {
+		query := &history.Query{Metric: "holdfast_tasks", Window: history.NewWindow(coordinatorNow, span, 4)}
+		if lines, _ := h.Read(now, query, func(func(string) string) bool { return true }); len(lines) != 1 || !slices.Equal(lines[0].Values, want) {
 			t.Errorf("last %v: got %v, want %v", span, lines, want)
 		}
 	}
 }
 
 func TestCardinalityIsLimitedAndIdleSeriesAreEvicted(t *testing.T) {
-	run(t, func(_ *testing.T, c *cluster, n1, _ *node) {
+	withCluster(t, func(_ *testing.T, c *cluster, n1, _ *node) {
 		var all []*prometheus.GaugeVec
 		for _, name := range []string{"a", "b", "c", "d", "e"} {
 			g := n1.gauge("holdfast_"+name, "name")
@@ -221,8 +223,8 @@ func TestCardinalityIsLimitedAndIdleSeriesAreEvicted(t *testing.T) {
 		}
 
 		time.Sleep(5 * time.Second)
-		c.want(&pb.MetricQuery{Metric: "holdfast_a", Seconds: 5}, "[1024] incomplete")
-		c.want(&pb.MetricQuery{Metric: "holdfast_e", Seconds: 5}, "[64] incomplete")
+		c.wantSeries(&pb.MetricQuery{Metric: "holdfast_a", Seconds: 5}, "[1024] incomplete")
+		c.wantSeries(&pb.MetricQuery{Metric: "holdfast_e", Seconds: 5}, "[64] incomplete")
 
 		for _, g := range all {
 			g.Reset()
@@ -230,12 +232,12 @@ func TestCardinalityIsLimitedAndIdleSeriesAreEvicted(t *testing.T) {
 
 		all[0].WithLabelValues("new").Set(7)
 		time.Sleep(16 * time.Minute)
-		c.want(&pb.MetricQuery{Metric: "holdfast_a", Seconds: 5, By: "name"}, "new[7]")
+		c.wantSeries(&pb.MetricQuery{Metric: "holdfast_a", Seconds: 5, By: "name"}, "new[7]")
 	})
 }
 
 func TestTenantsSeeOnlyTheirOwnSeries(t *testing.T) {
-	run(t, func(t *testing.T, c *cluster, n1, _ *node) {
+	withCluster(t, func(t *testing.T, c *cluster, n1, _ *node) {
 		const tasks, polls, decisions, disk = "holdfast_queue_tasks", "holdfast_queue_long_polls", "holdfast_limit_decisions_total", "holdfast_disk_free_bytes"
 		queues := n1.gauge(tasks, "queue")
 		policies := n1.counter(decisions, "policy")
@@ -252,7 +254,7 @@ func TestTenantsSeeOnlyTheirOwnSeries(t *testing.T) {
 		n1.gauge(disk).WithLabelValues().Set(1)
 		time.Sleep(5 * time.Second)
 
-		for _, x := range []struct{ grant, metric, by, want string }{
+		for _, tt := range []struct{ grant, metric, by, want string }{
 			{"read:queues:o*", tasks, "queue", "orders[1]"},
 			{"read:queues:o*", tasks, "", "[1]"},
 			{"read:queues:o*", polls, "", ""},
@@ -262,15 +264,15 @@ func TestTenantsSeeOnlyTheirOwnSeries(t *testing.T) {
 			{"read:limits:e*", decisions, "policy", "export[1]"},
 			{"admin:*:o*", disk, "node", "hidden"},
 		} {
-			g, err := access.ParseGrant(x.grant)
+			g, err := access.ParseGrant(tt.grant)
 			if err != nil {
 				t.Fatal(err)
 			}
 			c.caller.Grants = []access.Grant{g}
-			c.want(&pb.MetricQuery{Metric: x.metric, By: x.by, Points: 1}, x.want)
+			c.wantSeries(&pb.MetricQuery{Metric: tt.metric, By: tt.by, Points: 1}, tt.want)
 		}
 
-		c.want(&pb.MetricQuery{Metric: tasks, Where: []string{"queue=mail"}}, "")
+		c.wantSeries(&pb.MetricQuery{Metric: tasks, Where: []string{"queue=mail"}}, "")
 	})
 }
 
@@ -286,8 +288,8 @@ func TestInvalidQueriesAreRejected(t *testing.T) {
 	}
 }
 
-func TestEqualSlowCallsShareAnEntry(t *testing.T) {
-	run(t, func(t *testing.T, c *cluster, n1, _ *node) {
+func TestEqualSlowCallsShareEntry(t *testing.T) {
+	withCluster(t, func(t *testing.T, c *cluster, n1, _ *node) {
 		for range 300 {
 			for _, took := range []time.Duration{time.Second, 3 * time.Second, 2 * time.Second, time.Millisecond} {
 				n1.slow.Observe(access.Limits, "Check", 0, took)
@@ -295,12 +297,12 @@ func TestEqualSlowCallsShareAnEntry(t *testing.T) {
 			time.Sleep(time.Minute)
 		}
 
-		r, err := c.Inspect(t.Context(), &pb.InspectRequest{})
+		resp, err := c.Inspect(t.Context(), &pb.InspectRequest{})
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		if calls := r.Nodes[0].SlowCalls; len(calls) != maxSlowCalls || calls[0].Count != 3 || calls[0].Seconds != 3 || calls[0].At <= calls[1].At {
+		if calls := resp.Nodes[0].SlowCalls; len(calls) != maxSlowCalls || calls[0].Count != 3 || calls[0].Seconds != 3 || calls[0].At <= calls[1].At {
 			t.Errorf("got %d entries, first %v; want %d, the newest first, with 3 calls of up to 3 s", len(calls), calls[0], maxSlowCalls)
 		}
 	})
@@ -320,14 +322,14 @@ func TestProfilesUseGoRuntimeFormats(t *testing.T) {
 
 	c := start(t, Options{Recorder: recorder})
 	for kind, magic := range map[string]string{"flight": "go 1.", "heap": "\x1f\x8b"} {
-		if r, err := c.Profile(t.Context(), &pb.ProfileRequest{Node: "n1", Kind: kind}); !bytes.HasPrefix(r.GetData(), []byte(magic)) {
-			t.Errorf("%s: got %.20q, error %v; want %q first", kind, r.GetData(), err, magic)
+		if resp, err := c.Profile(t.Context(), &pb.ProfileRequest{Node: "n1", Kind: kind}); !bytes.HasPrefix(resp.GetData(), []byte(magic)) {
+			t.Errorf("%s: got %.20q, error %v; want %q first", kind, resp.GetData(), err, magic)
 		}
 	}
 }
 
 func TestSlowSamplesLeaveNoGaps(t *testing.T) {
-	run(t, func(_ *testing.T, c *cluster, n1, n2 *node) {
+	withCluster(t, func(_ *testing.T, c *cluster, n1, n2 *node) {
 		const m = "holdfast_tasks"
 		n1.gauge(m).WithLabelValues().Set(1)
 
@@ -337,8 +339,8 @@ func TestSlowSamplesLeaveNoGaps(t *testing.T) {
 		}))
 
 		time.Sleep(35 * time.Second) // n2 is taking a sample
-		c.want(&pb.MetricQuery{Metric: m, Seconds: 30}, "[3 3 3 3 3 3]")
-		c.want(&pb.MetricQuery{Metric: m, Seconds: 5}, "[3]")
+		c.wantSeries(&pb.MetricQuery{Metric: m, Seconds: 30}, "[3 3 3 3 3 3]")
+		c.wantSeries(&pb.MetricQuery{Metric: m, Seconds: 5}, "[3]")
 	})
 }
 
@@ -350,15 +352,15 @@ func TestLongSamplingPauseLeavesGap(t *testing.T) {
 	}
 
 	now := begin.Add(102 * time.Second)
-	q := &history.Query{Metric: "holdfast_tasks", Window: history.NewWindow(now, 100*time.Second, 5)}
+	query := &history.Query{Metric: "holdfast_tasks", Window: history.NewWindow(now, 100*time.Second, 5)}
 	const want = "[1 NaN 1 NaN NaN]"
-	if lines, _ := h.Read(now, q, func(func(string) string) bool { return true }); len(lines) != 1 || fmt.Sprint(lines[0].Values) != want {
+	if lines, _ := h.Read(now, query, func(func(string) string) bool { return true }); len(lines) != 1 || fmt.Sprint(lines[0].Values) != want {
 		t.Errorf("got %v, want %s", lines, want)
 	}
 }
 
 func TestTaskTotalIncludesQueuesOverCardinalityLimit(t *testing.T) {
-	run(t, func(_ *testing.T, c *cluster, n1, _ *node) {
+	withCluster(t, func(_ *testing.T, c *cluster, n1, _ *node) {
 		const m = "holdfast_queue_tasks"
 		tasks := n1.gauge(m, "queue", "state")
 		for i := range 1100 {
@@ -366,6 +368,6 @@ func TestTaskTotalIncludesQueuesOverCardinalityLimit(t *testing.T) {
 		}
 
 		time.Sleep(5 * time.Second)
-		c.want(&pb.MetricQuery{Metric: m, Seconds: 5, By: "state"}, "ready[1100] incomplete")
+		c.wantSeries(&pb.MetricQuery{Metric: m, Seconds: 5, By: "state"}, "ready[1100] incomplete")
 	})
 }

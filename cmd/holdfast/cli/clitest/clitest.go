@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// Shell runs command lines. All tests of a package share its cluster, which has one node.
+// Shell runs holdfast command lines in the test process. All tests of a package share one Shell and its single-node cluster.
 type Shell struct {
 	*holdfasttest.Cluster
 	root func(stdout, stderr io.Writer) *cobra.Command
@@ -45,7 +45,7 @@ func (s *Shell) Run(t *testing.T, args ...string) (stdout, stderr string, code i
 	return s.RunAt(t.Context(), s.Addrs()[0], args...)
 }
 
-// RunAt runs a command line against another cluster.
+// RunAt runs a command line against the cluster at addr.
 func (s *Shell) RunAt(ctx context.Context, addr string, args ...string) (stdout, stderr string, code int) {
 	var out, errs bytes.Buffer
 	code = cli.Run(ctx, s.root(&out, &errs), append(slices.Clip(args), "--addr", addr))
@@ -67,30 +67,31 @@ func (s *Shell) Start(t *testing.T, args ...string) (stdout, stderr *bufio.Scann
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
 	out, outW := io.Pipe()
-
 	errs, errsW := io.Pipe()
-	ended := make(chan int, 1)
+
+	exitCode := make(chan int, 1)
 	go func() {
 		code := cli.Run(ctx, s.root(outW, errsW), args)
 		_, _ = outW.Close(), errsW.Close()
-		ended <- code
+		exitCode <- code
 	}()
 
 	return bufio.NewScanner(out), bufio.NewScanner(errs), func() int {
 		cancel()
 		go func() { _, _ = io.Copy(io.Discard, out) }()
 		go func() { _, _ = io.Copy(io.Discard, errs) }()
-		return <-ended
+		return <-exitCode
 	}
 }
 
-// CheckExit runs command lines and checks that each ends with the exit code, and with an error that contains its text.
-func (s *Shell) CheckExit(t *testing.T, want int, errors map[string]string) {
+// CheckExit runs each command line that is a key of wantErrors. It checks that the exit code is want, and that standard error
+// contains the key's value.
+func (s *Shell) CheckExit(t *testing.T, want int, wantErrors map[string]string) {
 	t.Helper()
-	for line, says := range errors {
+	for line, wantText := range wantErrors {
 		out, errs, code := s.Run(t, strings.Fields(line)...)
-		if code != want || !strings.Contains(errs, says) || (code != cli.ExitDone && !strings.Contains("\n"+errs, "\nholdfast: ")) {
-			t.Errorf("holdfast %s: exit code %d, want %d and an error with %q\n%s%s", line, code, want, says, out, errs)
+		if code != want || !strings.Contains(errs, wantText) || (code != cli.ExitDone && !strings.Contains("\n"+errs, "\nholdfast: ")) {
+			t.Errorf("holdfast %s: exit code %d, want %d and an error with %q\n%s%s", line, code, want, wantText, out, errs)
 		}
 	}
 }

@@ -14,7 +14,8 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// ToJSON converts a YAML document. Each value stays on its line, so that an error in the JSON has the right line.
+// ToJSON converts a YAML document to JSON. Each value keeps its line number, so that an error found in the JSON points to the
+// right line of the YAML.
 func ToJSON(text []byte) ([]byte, error) {
 	d := yaml.NewDecoder(bytes.NewReader(text))
 	var root yaml.Node
@@ -33,7 +34,7 @@ func ToJSON(text []byte) ([]byte, error) {
 	return w.out, err
 }
 
-// StreamToJSON is like ToJSON, but converts any number of documents to a list.
+// StreamToJSON converts a stream of YAML documents to a JSON array with one element per document. Values keep their line numbers.
 func StreamToJSON(text []byte) ([]byte, error) {
 	all := &yaml.Node{Kind: yaml.SequenceNode}
 	for d := yaml.NewDecoder(bytes.NewReader(text)); ; {
@@ -63,13 +64,14 @@ func atEnd(d *yaml.Decoder) bool {
 
 const maxDepth = 500
 
+// writer renders YAML nodes as JSON.
 type writer struct {
 	out    []byte
 	line   int
-	budget int // nodes and bytes that may still be visited: aliases can multiply them without end
+	budget int // nodes plus bytes that may still be visited; bounds alias expansion (a "billion laughs" attack)
 }
 
-// visit resolves an alias, and accounts for the node.
+// visit resolves an alias, and charges the node to the budget.
 func (w *writer) visit(n *yaml.Node, depth int) (*yaml.Node, error) {
 	if n.Alias != nil {
 		n = n.Alias
@@ -80,6 +82,7 @@ func (w *writer) visit(n *yaml.Node, depth int) (*yaml.Node, error) {
 	return n, nil
 }
 
+// moveTo writes newlines until the output has reached the line of n.
 func (w *writer) moveTo(n *yaml.Node) {
 	for ; w.line < n.Line; w.line++ {
 		w.out = append(w.out, '\n')
@@ -98,8 +101,7 @@ func (w *writer) value(n *yaml.Node, depth int) error {
 
 	children := n.Content
 	brackets := "[]"
-	separators := ",,"
-
+	separators := ",," // written before the children at even and odd indexes
 	if n.Kind == yaml.MappingNode {
 		brackets = "{}"
 		separators = ",:"
@@ -151,15 +153,15 @@ func (w *writer) pairs(n *yaml.Node, depth int) (pairs []*yaml.Node, err error) 
 	}
 
 	for _, m := range merged {
-		more, err := w.pairs(m, depth+1)
+		mergedPairs, err := w.pairs(m, depth+1)
 		if err != nil {
 			return nil, err
 		}
 
-		for i := 0; i < len(more); i += 2 {
-			if key := more[i].Value; !seen[key] {
+		for i := 0; i < len(mergedPairs); i += 2 {
+			if key := mergedPairs[i].Value; !seen[key] {
 				seen[key] = true
-				pairs = append(pairs, more[i], more[i+1])
+				pairs = append(pairs, mergedPairs[i], mergedPairs[i+1])
 			}
 		}
 	}
@@ -190,7 +192,7 @@ func (w *writer) scalar(n *yaml.Node) (err error) {
 	return nil
 }
 
-// ToYAML converts a JSON document.
+// ToYAML converts a JSON document to YAML.
 func ToYAML(text []byte) ([]byte, error) {
 	d := json.NewDecoder(bytes.NewReader(text))
 	d.UseNumber()
@@ -206,9 +208,9 @@ func ToYAML(text []byte) ([]byte, error) {
 	return out.Bytes(), err
 }
 
-// ambiguous matches strings that YAML 1.1 may read as something else without quotes: booleans, the keys for merges and
-// values, and all that begins like a number or a date.
-var ambiguous = regexp.MustCompile(`^(?i:y|n|yes|no|on|off|<<|=)$|^[-+]?\.?[0-9_]`)
+// needsQuotes matches strings that YAML 1.1 may parse as another type if they are unquoted: booleans, the special keys << and =,
+// and anything that begins like a number or a date.
+var needsQuotes = regexp.MustCompile(`^(?i:y|n|yes|no|on|off|<<|=)$|^[-+]?\.?[0-9_]`)
 
 // portableNumber adds a decimal point and an exponent sign to a number in scientific notation. Without them, YAML 1.1 parses the
 // number as a string.
@@ -226,6 +228,7 @@ func portableNumber(number string) string {
 	return digits + "e" + exponent
 }
 
+// nextNode reads the next JSON value from d and returns it as a YAML node.
 func nextNode(d *json.Decoder) (*yaml.Node, error) {
 	token, err := d.Token()
 	if err != nil {
@@ -238,7 +241,7 @@ func nextNode(d *json.Decoder) (*yaml.Node, error) {
 		n.Value = "null"
 	case string:
 		n.Tag = "!!str"
-		if ambiguous.MatchString(token) || strings.ContainsFunc(token, unicode.IsControl) { // the encoder's own choice can change these
+		if needsQuotes.MatchString(token) || strings.ContainsFunc(token, unicode.IsControl) { // the default style could alter these strings
 			n.Style = yaml.DoubleQuotedStyle
 		}
 	case json.Number:

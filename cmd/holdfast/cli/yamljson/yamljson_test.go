@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestValuesKeepTheirLinesAndMeaning(t *testing.T) {
+func TestToJSONPreservesValuesAndLineNumbers(t *testing.T) {
 	for text, want := range map[string]string{
 		"# comment\na:\n  - 1\n\n  - x":                       "\n{\"a\":\n[1,\n\n\"x\"]}",
 		"{on: True, true: off, 1: ~}":                         `{"on":true,"true":"off","1":null}`,
@@ -20,7 +20,7 @@ func TestValuesKeepTheirLinesAndMeaning(t *testing.T) {
 	}
 }
 
-func TestWhatJSONCannotHoldIsRejected(t *testing.T) {
+func TestToJSONRejectsUnrepresentableYAML(t *testing.T) {
 	bomb := "- &a0 [xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx]\n"
 	for i := range 40 {
 		bomb += fmt.Sprintf("- &a%d [*a%d, *a%d]\n", i+1, i, i)
@@ -33,7 +33,7 @@ func TestWhatJSONCannotHoldIsRejected(t *testing.T) {
 	}
 }
 
-func TestJSONSurvivesARoundTrip(t *testing.T) {
+func TestJSONSurvivesRoundTrip(t *testing.T) {
 	const want = `{"z":["true","1","","\n a",null,true,1.0,9007199254740993],"!":{},"\u003c\u003c":[]}`
 	text, err := ToYAML([]byte(want))
 	if err != nil {

@@ -21,9 +21,9 @@ const (
 	newTemplate = `PUT templates/note {"channels":["webhook"],"content":[{"body":"{{.text}}"}]}`
 )
 
-// credential is something that a cluster signs for a browser.
+// credential describes a kind of signed URL or ticket that a cluster issues to browsers.
 type credential struct {
-	// prepare stores what the credential is for, and returns a value for issue.
+	// prepare creates the resource that the credential grants access to. Its result is passed to issue.
 	prepare func(cluster) string
 	// issue returns a URL with a new credential.
 	issue func(c cluster, prepared string) string
@@ -57,13 +57,13 @@ func credentials() map[string]credential {
 func (c cluster) accepts(link string) bool {
 	parsed, err := url.Parse(link)
 	must(c.t, err)
-	return raw(c.t, c.Server.Routes, "GET", parsed.RequestURI(), "").Code == http.StatusOK
+	return rawRequest(c.t, c.Server.Routes, "GET", parsed.RequestURI(), "").Code == http.StatusOK
 }
 
 func TestSourceClusterRejectsTicketsSignedByRestoredCopy(t *testing.T) {
 	for name, kind := range credentials() {
 		t.Run(name, func(t *testing.T) {
-			inWorld(t, func(t *testing.T, w *world) {
+			withEnv(t, func(t *testing.T, w *testEnv) {
 				production := w.start("", nil)
 				prepared := kind.prepare(production)
 				fromProduction := kind.issue(production, prepared)
@@ -93,7 +93,7 @@ func TestEarlierSigningKeysAreValidUntilTheyAreRevoked(t *testing.T) {
 
 	for name, kind := range kinds {
 		t.Run(name, func(t *testing.T) {
-			inWorld(t, func(t *testing.T, w *world) {
+			withEnv(t, func(t *testing.T, w *testEnv) {
 				c := w.start("", nil)
 				prepared := kind.prepare(c)
 				first := kind.issue(c, prepared)
@@ -115,7 +115,7 @@ func TestEarlierSigningKeysAreValidUntilTheyAreRevoked(t *testing.T) {
 }
 
 func TestRotatingSigningKeysRequiresGlobalAdmin(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+	withEnv(t, func(t *testing.T, w *testEnv) {
 		c := w.start("", nil)
 		if code, _ := c.As(servetest.Principal(t, "keys", "admin:keys")).REST("POST", "/api/v1/signing-keys/rotate", "{}"); code != http.StatusForbidden {
 			t.Errorf("got status %d, want 403", code)
@@ -124,8 +124,8 @@ func TestRotatingSigningKeysRequiresGlobalAdmin(t *testing.T) {
 	})
 }
 
-// send returns the request for a notification with a text, which is due after a delay.
-func send(text string, delay time.Duration, users string) string {
+// notificationRequest returns the request for a notification with a text, which is due after a delay.
+func notificationRequest(text string, delay time.Duration, users string) string {
 	at := time.Now().Add(delay).UTC().Format(time.RFC3339)
 	return fmt.Sprintf(`POST notifications/send {"template_id":"note","user_ids":[%s],"variables":{"text":%q},"scheduled_at":%q}`, users, text, at)
 }
@@ -137,7 +137,7 @@ func (c cluster) withNotifications() cluster {
 }
 
 func TestRestorePausesDeliveriesOnlyOfRestoredTypes(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+	withEnv(t, func(t *testing.T, w *testEnv) {
 		old := w.start("", nil)
 		old.rest(`PUT spaces/docs {"webhook_url":`+hookURL+`}`, ok)
 		c := w.start("", nil).withNotifications()
@@ -145,7 +145,7 @@ func TestRestorePausesDeliveriesOnlyOfRestoredTypes(t *testing.T) {
 		c.rest("GET restore", `"held_types":["files"]`)
 
 		c.upload("hello")
-		c.rest(send("your code", time.Second, `"ann"`), ok)
+		c.rest(notificationRequest("your code", time.Second, `"ann"`), ok)
 		w.expectWebhooks("your code")
 
 		must(t, ResumeDeliveries(t.Context(), c.Conn, &pb.ResumeDeliveriesRequest{Types: []string{"notifications"}}))
@@ -157,12 +157,12 @@ func TestRestorePausesDeliveriesOnlyOfRestoredTypes(t *testing.T) {
 }
 
 func TestResumeCanDropNotificationsSentBySourceCluster(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+	withEnv(t, func(t *testing.T, w *testEnv) {
 		old := w.start("", nil).withNotifications()
-		single := old.field(send("early", time.Minute, `"ann"`), "job_id")
-		bulk := old.field(send("early", time.Minute, `"bob","eve"`), "job_id")
-		old.rest(send("late", time.Hour, `"ann"`), ok)
-		old.rest(send("later", time.Hour, `"bob","eve"`), ok)
+		single := old.field(notificationRequest("early", time.Minute, `"ann"`), "job_id")
+		bulk := old.field(notificationRequest("early", time.Minute, `"bob","eve"`), "job_id")
+		old.rest(notificationRequest("late", time.Hour, `"ann"`), ok)
+		old.rest(notificationRequest("later", time.Hour, `"bob","eve"`), ok)
 		c := w.copyOf(old, "", nil)
 
 		time.Sleep(2 * time.Minute)
@@ -183,7 +183,7 @@ func TestResumeCanDropNotificationsSentBySourceCluster(t *testing.T) {
 }
 
 func TestResumeCanDropWebhookCallsAndLogouts(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+	withEnv(t, func(t *testing.T, w *testEnv) {
 		old := w.start("", nil)
 		old.rest(`PUT flag-webhooks/shop/chat {"url":`+hookURL+`}`, ok)
 		old.rest(`PUT logout-receivers/app {"url":`+hookURL+`}`, ok)
@@ -209,13 +209,13 @@ func TestResumeCanDropWebhookCallsAndLogouts(t *testing.T) {
 }
 
 func TestPausingAPIKeyEffectsStopsEveryListedEffect(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+	withEnv(t, func(t *testing.T, w *testEnv) {
 		c := w.start("", nil)
 		c.rest(newTemplate, ok)
 		c.rest(`POST keys {"name":"leaked","grants":["admin:notifications","admin:files","admin:metrics"]}`, ok)
 		leaked := c.As(servetest.Principal(t, "leaked", "admin"))
 		for _, request := range []string{
-			newProvider, send("one", time.Hour, `"ann"`), send("two", time.Hour, `"ann","bob"`),
+			newProvider, notificationRequest("one", time.Hour, `"ann"`), notificationRequest("two", time.Hour, `"ann","bob"`),
 			`POST notifications/send {"template_id":"note","user_ids":["ann"],"variables":{"text":"three"},"cron":"@every 1h"}`,
 			`PUT spaces/docs {"webhook_url":` + hookURL + `}`,
 			`PUT metric-receivers/pager {"kind":"webhook","url":` + hookURL + `}`,
@@ -234,7 +234,7 @@ func TestPausingAPIKeyEffectsStopsEveryListedEffect(t *testing.T) {
 
 		// The paused provider no longer receives messages sent with other keys either.
 		c.upload("hello")
-		c.rest(send("of another key", time.Second, `"eve"`), ok)
+		c.rest(notificationRequest("of another key", time.Second, `"eve"`), ok)
 		time.Sleep(2 * time.Hour)
 		w.expectWebhooks()
 
@@ -245,11 +245,11 @@ func TestPausingAPIKeyEffectsStopsEveryListedEffect(t *testing.T) {
 }
 
 func TestResumeWithCutoffKeepsInboxMessagesAndNewSends(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+	withEnv(t, func(t *testing.T, w *testEnv) {
 		old := w.start("", nil).withNotifications()
 		old.rest(`PUT templates/note {"channels":["in_app","webhook"],"content":[{"title":"note","body":"{{.text}}"}]}`, ok)
-		old.rest(send("early", time.Minute, `"ann"`), ok)
-		old.rest(send("early", time.Minute, `"bob","eve"`), ok)
+		old.rest(notificationRequest("early", time.Minute, `"ann"`), ok)
+		old.rest(notificationRequest("early", time.Minute, `"bob","eve"`), ok)
 		c := w.copyOf(old, "", nil)
 		old.stop()
 
@@ -267,8 +267,8 @@ func TestResumeWithCutoffKeepsInboxMessagesAndNewSends(t *testing.T) {
 	})
 }
 
-func TestAnExportFromBeforeTheUpgradeIsValidUntilItsKeyIsRevoked(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+func TestExportFromBeforeUpgradeIsValidUntilItsKeyIsRevoked(t *testing.T) {
+	withEnv(t, func(t *testing.T, w *testEnv) {
 		c := w.start("", nil)
 		upgraded := c.Topology()
 		c.setLevel(fsm.IsolationLevel - 1)
@@ -288,7 +288,7 @@ func TestAnExportFromBeforeTheUpgradeIsValidUntilItsKeyIsRevoked(t *testing.T) {
 }
 
 func TestDueBeforeMatchesRunningTaskButNotPendingRetry(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+	withEnv(t, func(t *testing.T, w *testEnv) {
 		old := w.start("", nil)
 		lease := func() (id, token string) {
 			id = old.field(`POST queues/mail/tasks {"type":"send"}`, "task_id")

@@ -44,7 +44,7 @@ type cluster struct {
 	stop func()
 }
 
-// catalogLeader also leads the catalog, so that it calls webhooks.
+// catalogLeader wraps a node so that it appears to lead the catalog, because only that leader calls flag webhooks.
 type catalogLeader struct{ serve.Node }
 
 func (n catalogLeader) Replica(group uint32) (serve.Replica, bool) {
@@ -107,7 +107,7 @@ func (c cluster) rest(request, want string) string {
 }
 
 const (
-	ok         = "status 20"
+	ok         = "status 20" // matches any status from 200 to 209
 	newSession = `POST sessions {"user_id":"ann"}`
 	newFlag    = `PUT flags/shop/sale {"definition":{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}}`
 )
@@ -116,6 +116,7 @@ func newPolicy(name string) string {
 	return `POST policies {"name":"` + name + `","rate_limit":5,"time_window":3600}`
 }
 
+// fill stores sample data of several types, and returns c.
 func (c cluster) fill() cluster {
 	for _, request := range []string{
 		newSession, newFlag, newPolicy("api"), `PUT policies/api/clients {"client_ids":["ann"]}`,
@@ -175,7 +176,7 @@ func (c cluster) restore(b *backup.Backup, types ...string) error {
 	return err
 }
 
-func (c cluster) equals(old cluster) {
+func (c cluster) wantSameData(old cluster) {
 	c.t.Helper()
 	for _, path := range []string{"policies", "policies/api/clients", "flags/shop/sale", "links", "keys", "protections", "audit?area=limits&outcome=OK"} {
 		c.rest("GET "+path, old.rest("GET "+path, ok))
@@ -185,22 +186,22 @@ func (c cluster) equals(old cluster) {
 // beginCall is the number of the call that begins a restore. The one before it only reads the status.
 const beginCall = 2
 
-// faultyConn is a connection that executes every call, but returns err instead of the response to call number at.
+// faultyConn is a connection that executes every call, but returns err instead of the response to call number failAt, counting from 1.
 type faultyConn struct {
 	grpc.ClientConnInterface
-	at    int32
-	err   error
-	calls atomic.Int32
+	failAt int32
+	err    error
+	calls  atomic.Int32
 }
 
 func (f *faultyConn) Invoke(ctx context.Context, method string, req, resp any, _ ...grpc.CallOption) error {
-	if err := f.ClientConnInterface.Invoke(ctx, method, req, resp); f.calls.Add(1) != f.at {
+	if err := f.ClientConnInterface.Invoke(ctx, method, req, resp); f.calls.Add(1) != f.failAt {
 		return err
 	}
 	return f.err
 }
 
-func TestARestoreSurvivesAFaultAtEveryStep(t *testing.T) {
+func TestRestoreSurvivesFaultAtEveryStep(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		old := start(t, nil).fill()
 		b := old.backup(nil)
@@ -211,7 +212,7 @@ func TestARestoreSurvivesAFaultAtEveryStep(t *testing.T) {
 		for step := int32(beginCall); step <= counter.calls.Load(); step++ {
 			c := start(t, nil)
 			if step < counter.calls.Load() {
-				_, err = Run(t.Context(), &faultyConn{ClientConnInterface: c.Conn, at: step, err: errors.New("killed")}, b, Options{})
+				_, err = Run(t.Context(), &faultyConn{ClientConnInterface: c.Conn, failAt: step, err: errors.New("killed")}, b, Options{})
 				wantError(t, err, "killed")
 				for _, request := range []string{newSession, newFlag, newPolicy("early"), "GET links", "GET flags/shop/sale"} {
 					c.rest(request, "status 503")
@@ -219,9 +220,9 @@ func TestARestoreSurvivesAFaultAtEveryStep(t *testing.T) {
 				wantError(t, c.restore(b, "links"), "is unfinished")
 			}
 
-			_, err = Run(t.Context(), &faultyConn{ClientConnInterface: c.Conn, at: step, err: status.Error(codes.Unavailable, "lost")}, b, Options{})
+			_, err = Run(t.Context(), &faultyConn{ClientConnInterface: c.Conn, failAt: step, err: status.Error(codes.Unavailable, "lost")}, b, Options{})
 			must(t, err)
-			c.equals(old)
+			c.wantSameData(old)
 			c.rest(newPolicy("next"), `"p2"`)
 		}
 	})
@@ -242,16 +243,16 @@ func TestRestoreRollsForwardAfterCatalogCommit(t *testing.T) {
 		_, err = c.Catalog(t.Context(), fsm.Call{Op: fsm.OpCommitRestore, Body: fsm.Restore{Attempt: attempt.Attempt, Phase: fsm.Committed}.Append(nil)})
 		must(t, err)
 		must(t, c.restore(src.Backup))
-		c.equals(old)
+		c.wantSameData(old)
 	})
 }
 
-func TestAnInterruptedRestoreSaysWhatToDo(t *testing.T) {
+func TestInterruptedRestoreErrorIncludesAdvice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		old := start(t, nil).fill()
 		c := start(t, nil)
 		b := old.backup(nil)
-		_, err := Run(t.Context(), &faultyConn{ClientConnInterface: c.Conn, at: beginCall, err: status.Error(codes.Canceled, "interrupted")}, b, Options{})
+		_, err := Run(t.Context(), &faultyConn{ClientConnInterface: c.Conn, failAt: beginCall, err: status.Error(codes.Canceled, "interrupted")}, b, Options{})
 		wantError(t, err, "the restore is unfinished")
 
 		overtaken := false
@@ -263,7 +264,7 @@ func TestAnInterruptedRestoreSaysWhatToDo(t *testing.T) {
 		}})
 
 		wantError(t, err, "has taken over: see holdfast backup status")
-		c.equals(old)
+		c.wantSameData(old)
 	})
 }
 
@@ -295,7 +296,7 @@ func TestPerTypeRestoreKeepsExistingData(t *testing.T) {
 	})
 }
 
-func TestAMalformedRowFailsVerifyAndRestoreAlike(t *testing.T) {
+func TestMalformedRowFailsVerifyAndRestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		old := start(t, nil).fill()
 		c := start(t, nil)
@@ -325,7 +326,7 @@ func TestAMalformedRowFailsVerifyAndRestoreAlike(t *testing.T) {
 		}
 
 		must(t, c.restore(old.backup(nil)))
-		c.equals(old)
+		c.wantSameData(old)
 	})
 }
 
@@ -347,7 +348,7 @@ func TestAbortUnfencesShardThatLostRestoreCommit(t *testing.T) {
 	})
 }
 
-func TestARowMayBeLargerThanAFrame(t *testing.T) {
+func TestRowMayBeLargerThanFrame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := start(t, nil)
 		var key, large []byte
@@ -451,8 +452,8 @@ func TestArbitraryRowKeysInBackupDoNotHaltReplica(t *testing.T) {
 					}}}}
 					sweep := fsm.Entry{Kind: fsm.Sweep, Time: 2, Level: fsm.Level}
 					m, err := fsm.Open(registry, fsmtest.NewMemory())
-
 					must(t, err)
+
 					if _, err := m.Apply([]fsm.LogEntry{{Index: 1, Data: restore.Append(nil)}, {Index: 2, Data: sweep.Append(nil)}}); err != nil {
 						t.Fatalf("key %q: %v", key, err)
 					}
@@ -462,6 +463,7 @@ func TestArbitraryRowKeysInBackupDoNotHaltReplica(t *testing.T) {
 	}
 }
 
+// logIn creates a console login, and returns c.
 func (c cluster) logIn() cluster {
 	key, err := keyspb.NewKeysClient(c.Conn).CreateKey(c.t.Context(), &keyspb.CreateKeyRequest{Name: "ann", Grants: []string{"read"}})
 	must(c.t, err)
@@ -481,10 +483,10 @@ func TestConsoleLoginsDoNotBlockRestore(t *testing.T) {
 	})
 }
 
-func TestARejectedRestoreKeepsTheLogins(t *testing.T) {
+func TestRejectedRestoreKeepsLogins(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := start(t, nil).fill().backup(nil)
-		obstacles := map[string]string{newFlag: "flags"}
+		conflictingWrites := map[string]string{newFlag: "flags"}
 
 		users := map[uint32]string{}
 		for i, c := 0, start(t, nil); len(users) < len(c.Map.Shards); i++ {
@@ -493,10 +495,10 @@ func TestARejectedRestoreKeepsTheLogins(t *testing.T) {
 		}
 
 		for _, user := range users { // one of them is in the shard of the logins
-			obstacles[`POST sessions {"user_id":"`+user+`"}`] = "sessions"
+			conflictingWrites[`POST sessions {"user_id":"`+user+`"}`] = "sessions"
 		}
 
-		for request, name := range obstacles {
+		for request, name := range conflictingWrites {
 			c := start(t, nil).logIn()
 			c.rest(request, ok)
 			wantError(t, c.restore(b), "has data of "+name+":")
@@ -512,7 +514,7 @@ func TestRateLimitsDoNotFailOpenDuringRestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := start(t, nil).fill().backup(nil)
 		c := start(t, nil)
-		_, err := Run(t.Context(), &faultyConn{ClientConnInterface: c.Conn, at: beginCall, err: status.Error(codes.Canceled, "interrupted")}, b, Options{})
+		_, err := Run(t.Context(), &faultyConn{ClientConnInterface: c.Conn, failAt: beginCall, err: status.Error(codes.Canceled, "interrupted")}, b, Options{})
 		wantError(t, err, "the restore is unfinished")
 		_, err = limitspb.NewLimitsClient(c.Conn).Check(t.Context(), &limitspb.CheckRequest{ClientId: "ann"})
 		if status.Code(err) != codes.Unavailable {

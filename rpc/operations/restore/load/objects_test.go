@@ -19,7 +19,7 @@ const newSpace = "PUT spaces/docs {}"
 func TestRestoredCopyReadsButNeverDeletesSourceObjects(t *testing.T) {
 	for name, prefix := range map[string]string{"the same prefix": "prod", "another prefix": "staging", "no bucket": ""} {
 		t.Run(name, func(t *testing.T) {
-			inWorld(t, func(t *testing.T, w *world) {
+			withEnv(t, func(t *testing.T, w *testEnv) {
 				production := w.start("prod", nil)
 				production.rest(newSpace, ok)
 				inherited := production.upload("hello")
@@ -49,8 +49,8 @@ func TestRestoredCopyReadsButNeverDeletesSourceObjects(t *testing.T) {
 	}
 }
 
-func TestAfterATakeoverOnlyTheNewOwnerDeletesObjects(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+func TestAfterTakeoverOnlyNewOwnerDeletesObjects(t *testing.T) {
+	withEnv(t, func(t *testing.T, w *testEnv) {
 		old := w.start("prod", nil)
 		old.rest(newSpace, ok)
 		first := old.upload("first")
@@ -78,7 +78,7 @@ func TestAfterATakeoverOnlyTheNewOwnerDeletesObjects(t *testing.T) {
 }
 
 func TestChainedRestoreFindsObjectsOfBothAncestors(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+	withEnv(t, func(t *testing.T, w *testEnv) {
 		first := w.start("a", nil)
 		first.rest(newSpace, ok)
 		fromFirst := first.upload("first")
@@ -94,7 +94,7 @@ func TestChainedRestoreFindsObjectsOfBothAncestors(t *testing.T) {
 }
 
 func TestPartialRestoreKeepsObjectOwnershipOfOtherTypes(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+	withEnv(t, func(t *testing.T, w *testEnv) {
 		c := w.start("prod", nil)
 		c.rest(newSpace, ok)
 		file := c.upload("hello")
@@ -108,7 +108,7 @@ func TestPartialRestoreKeepsObjectOwnershipOfOtherTypes(t *testing.T) {
 }
 
 func TestCopyRestoredAtOlderLevelKeepsInheritedObjects(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+	withEnv(t, func(t *testing.T, w *testEnv) {
 		production := w.start("prod", nil)
 		c := w.start("prod", nil)
 		production.rest(newSpace, ok)
@@ -130,7 +130,7 @@ func TestCopyRestoredAtOlderLevelKeepsInheritedObjects(t *testing.T) {
 }
 
 func TestRestoreUsesCompleteBucketReplica(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+	withEnv(t, func(t *testing.T, w *testEnv) {
 		old := w.start("east", nil)
 		old.rest(newSpace, ok)
 		file := old.upload("hello")
@@ -149,14 +149,14 @@ func TestRestoreUsesCompleteBucketReplica(t *testing.T) {
 	})
 }
 
-func TestAMissingOrDamagedObjectFailsVerifyAndRestore(t *testing.T) {
-	for name, damage := range map[string]func(w *world, key string){
-		"deleted":   func(w *world, key string) { _, _ = w.s3.DeleteObject(bucketName, key) },
-		"truncated": func(w *world, key string) { w.write(key, w.read(key)[:2]) },
-		"changed":   func(w *world, key string) { w.write(key, bytes.ToUpper(w.read(key))) },
+func TestMissingOrDamagedObjectFailsVerifyAndRestore(t *testing.T) {
+	for name, damage := range map[string]func(w *testEnv, key string){
+		"deleted":   func(w *testEnv, key string) { _, _ = w.s3.DeleteObject(bucketName, key) },
+		"truncated": func(w *testEnv, key string) { w.write(key, w.read(key)[:2]) },
+		"changed":   func(w *testEnv, key string) { w.write(key, bytes.ToUpper(w.read(key))) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			inWorld(t, func(t *testing.T, w *world) {
+			withEnv(t, func(t *testing.T, w *testEnv) {
 				old := w.start("prod", nil)
 				old.rest(newSpace, ok)
 				for i := range 2 * samplesPerFolder {
@@ -183,8 +183,8 @@ func TestAMissingOrDamagedObjectFailsVerifyAndRestore(t *testing.T) {
 	}
 }
 
-func TestVerifySaysWhatItCouldNotCheck(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+func TestVerifyReportsSkippedChecks(t *testing.T) {
+	withEnv(t, func(t *testing.T, w *testEnv) {
 		ring := newRing(t)
 		old := w.start("prod", ring)
 		old.rest(newSpace, ok)
@@ -228,7 +228,7 @@ func TestEveryKindOfSecretNeedsItsKeyInARestore(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			inWorld(t, func(t *testing.T, w *world) {
+			withEnv(t, func(t *testing.T, w *testEnv) {
 				ring := newRing(t)
 				other := newRing(t)
 				old := w.start("prod", ring)
@@ -246,7 +246,7 @@ func TestEveryKindOfSecretNeedsItsKeyInARestore(t *testing.T) {
 }
 
 func TestNewObjectsAreEncryptedAndPlainOnesStayReadable(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+	withEnv(t, func(t *testing.T, w *testEnv) {
 		var text strings.Builder
 		for i := 0; text.Len() < 20*blobs.BlockSize; i++ {
 			fmt.Fprintln(&text, "confidential line", i)
@@ -275,13 +275,13 @@ func TestNewObjectsAreEncryptedAndPlainOnesStayReadable(t *testing.T) {
 
 		const from, to = 3*blobs.BlockSize - 5, 12*blobs.BlockSize + 5
 		path := "/api/v1/files/" + encrypted + "/content"
-		if resp := raw(t, c.Server.HTTP, "GET", path, "", "Range", fmt.Sprintf("bytes=%d-%d", from, to-1)); resp.Body.String() != content[from:to] {
+		if resp := rawRequest(t, c.Server.HTTP, "GET", path, "", "Range", fmt.Sprintf("bytes=%d-%d", from, to-1)); resp.Body.String() != content[from:to] {
 			t.Errorf("a range got status %d and %d bytes, which differ from the file", resp.Code, resp.Body.Len())
 		}
 
 		stored[0] ^= 1
 		w.write(key, stored)
-		if resp := raw(t, c.Server.HTTP, "GET", path, ""); resp.Code != http.StatusInternalServerError {
+		if resp := rawRequest(t, c.Server.HTTP, "GET", path, ""); resp.Code != http.StatusInternalServerError {
 			t.Errorf("a changed object got status %d, want 500", resp.Code)
 		}
 	})
@@ -289,7 +289,7 @@ func TestNewObjectsAreEncryptedAndPlainOnesStayReadable(t *testing.T) {
 
 func TestTakeoverCoversOnlyObjectsOwnedBySourceCluster(t *testing.T) {
 	const production = `"s3://bytes/prod/files/"`
-	inWorld(t, func(t *testing.T, w *world) {
+	withEnv(t, func(t *testing.T, w *testEnv) {
 		original := w.start("prod", nil)
 		original.rest(newSpace, ok)
 		file := original.upload("hello")
@@ -308,14 +308,14 @@ func TestTakeoverCoversOnlyObjectsOwnedBySourceCluster(t *testing.T) {
 }
 
 // copyObjects copies objects to another prefix.
-func (w *world) copyObjects(keys []string, from, to string) {
+func (w *testEnv) copyObjects(keys []string, from, to string) {
 	for _, key := range keys {
 		w.write(to+strings.TrimPrefix(key, from), w.read(key))
 	}
 }
 
 func TestRestoreFallsBackIfBucketReplicaLacksObjects(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+	withEnv(t, func(t *testing.T, w *testEnv) {
 		old := w.start("east", nil)
 		old.rest(newSpace, ok)
 		var files []string
@@ -337,8 +337,8 @@ func TestRestoreFallsBackIfBucketReplicaLacksObjects(t *testing.T) {
 	})
 }
 
-func TestInheritedObjectsCanBeMovedToTheClustersOwnBucket(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+func TestInheritedObjectsCanBeMovedToOwnBucket(t *testing.T) {
+	withEnv(t, func(t *testing.T, w *testEnv) {
 		old := w.start("old", nil)
 		old.rest(newSpace, ok)
 		file := old.upload("hello")
@@ -357,7 +357,7 @@ func TestInheritedObjectsCanBeMovedToTheClustersOwnBucket(t *testing.T) {
 }
 
 func TestBucketOptionLocatesObjectsOfOlderBackup(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
+	withEnv(t, func(t *testing.T, w *testEnv) {
 		old := w.start("prod", nil)
 		old.rest(newSpace, ok)
 		file := old.upload("hello")

@@ -28,8 +28,8 @@ import (
 
 const bucketName = "bytes"
 
-// world is what several clusters share: a bucket, and a receiver of webhooks.
-type world struct {
+// testEnv fakes the external services that a test's clusters share: an S3 bucket and a webhook receiver.
+type testEnv struct {
 	t        *testing.T
 	listener *memnet.Listener
 	s3       *s3mem.Backend
@@ -39,18 +39,19 @@ type world struct {
 	received []string // the bodies of webhooks
 }
 
-func inWorld(t *testing.T, test func(t *testing.T, w *world)) {
+// withEnv runs a test in a synctest bubble with a new fake bucket and webhook receiver.
+func withEnv(t *testing.T, test func(t *testing.T, w *testEnv)) {
 	t.Setenv("AWS_ACCESS_KEY_ID", "id")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "secret")
 
 	synctest.Test(t, func(t *testing.T) {
-		w := &world{t: t, listener: memnet.Listen(1 << 20), s3: s3mem.New()}
+		w := &testEnv{t: t, listener: memnet.Listen(1 << 20), s3: s3mem.New()}
 		must(t, w.s3.CreateBucket(bucketName))
 
 		routes := http.NewServeMux()
 		routes.Handle("/", gofakes3.New(w.s3).Server())
 		routes.HandleFunc("/hook", func(_ http.ResponseWriter, r *http.Request) {
-			body, _ := io.ReadAll(r.Body) // a cut body fails the test's comparison
+			body, _ := io.ReadAll(r.Body) // a truncated body fails the test's comparison
 			w.mu.Lock()
 			defer w.mu.Unlock()
 			w.received = append(w.received, string(body))
@@ -63,7 +64,7 @@ func inWorld(t *testing.T, test func(t *testing.T, w *world)) {
 	})
 }
 
-func (w *world) dial(ctx context.Context, _, _ string) (net.Conn, error) {
+func (w *testEnv) dial(ctx context.Context, _, _ string) (net.Conn, error) {
 	return w.listener.DialContext(ctx)
 }
 
@@ -74,8 +75,8 @@ func bucketAt(prefix string) string {
 	return "s3://" + bucketName + "/" + prefix + "?region=here&endpoint=http://bucket.example:9000"
 }
 
-// start starts a cluster with an id of its own, and with a prefix in the bucket unless that is empty.
-func (w *world) start(prefix string, keys fieldcrypt.AEAD) cluster {
+// start starts a cluster with a unique id that stores objects under prefix. With an empty prefix, the cluster has no bucket.
+func (w *testEnv) start(prefix string, keys fieldcrypt.AEAD) cluster {
 	c := startWith(w.t, keys, bucketAt(prefix), w.dial)
 	w.clusters++
 	topology := *c.Topology()
@@ -84,8 +85,8 @@ func (w *world) start(prefix string, keys fieldcrypt.AEAD) cluster {
 	return c
 }
 
-// copyOf restores a cluster into a new one.
-func (w *world) copyOf(original cluster, prefix string, keys fieldcrypt.AEAD) cluster {
+// copyOf backs up original, and restores the backup into a new cluster.
+func (w *testEnv) copyOf(original cluster, prefix string, keys fieldcrypt.AEAD) cluster {
 	w.t.Helper()
 	c := w.start(prefix, keys)
 	b := original.backup(nil)
@@ -95,7 +96,7 @@ func (w *world) copyOf(original cluster, prefix string, keys fieldcrypt.AEAD) cl
 }
 
 // objects returns the keys in the bucket that begin with a prefix.
-func (w *world) objects(prefix string) (keys []string) {
+func (w *testEnv) objects(prefix string) (keys []string) {
 	list, err := w.s3.ListBucket(bucketName, &gofakes3.Prefix{HasPrefix: true, Prefix: prefix}, gofakes3.ListBucketPage{})
 	must(w.t, err)
 	for _, object := range list.Contents {
@@ -104,7 +105,7 @@ func (w *world) objects(prefix string) (keys []string) {
 	return keys
 }
 
-func (w *world) read(key string) []byte {
+func (w *testEnv) read(key string) []byte {
 	object, err := w.s3.GetObject(bucketName, key, nil)
 	must(w.t, err)
 	data, err := io.ReadAll(object.Contents)
@@ -112,14 +113,14 @@ func (w *world) read(key string) []byte {
 	return data
 }
 
-func (w *world) write(key string, data []byte) {
+func (w *testEnv) write(key string, data []byte) {
 	header := map[string]string{"Last-Modified": time.Now().UTC().Format(http.TimeFormat)}
 	_, err := w.s3.PutObject(bucketName, key, header, strings.NewReader(string(data)), int64(len(data)), nil)
 	must(w.t, err)
 }
 
 // expectWebhooks checks that exactly one webhook call has each of the texts, and that there are no others.
-func (w *world) expectWebhooks(texts ...string) {
+func (w *testEnv) expectWebhooks(texts ...string) {
 	w.t.Helper()
 	time.Sleep(10 * time.Second)
 	w.mu.Lock()
@@ -153,8 +154,8 @@ func (c cluster) field(request, path string) string {
 	return gjson.Get("{"+body, path).String()
 }
 
-// raw sends a request whose response need not be JSON.
-func raw(t *testing.T, handler http.Handler, method, target, body string, header ...string) *httptest.ResponseRecorder {
+// rawRequest sends a request whose response need not be JSON.
+func rawRequest(t *testing.T, handler http.Handler, method, target, body string, header ...string) *httptest.ResponseRecorder {
 	req := httptest.NewRequestWithContext(t.Context(), method, target, strings.NewReader(body))
 	for pair := range slices.Chunk(header, 2) {
 		req.Header.Set(pair[0], pair[1])
@@ -165,10 +166,10 @@ func raw(t *testing.T, handler http.Handler, method, target, body string, header
 	return resp
 }
 
-// upload stores a file of ann in the space docs, and returns its id.
+// upload stores a file owned by ann in the space "docs", and returns its id.
 func (c cluster) upload(content string) string {
 	c.t.Helper()
-	resp := raw(c.t, c.Server.HTTP, "POST", "/api/v1/spaces/docs/files?name=a&owner=ann", content)
+	resp := rawRequest(c.t, c.Server.HTTP, "POST", "/api/v1/spaces/docs/files?name=a&owner=ann", content)
 
 	var file struct {
 		ID string `json:"file_id"`
@@ -181,19 +182,19 @@ func (c cluster) upload(content string) string {
 
 func (c cluster) expectContent(id, want string) {
 	c.t.Helper()
-	if resp := raw(c.t, c.Server.HTTP, "GET", "/api/v1/files/"+id+"/content", ""); resp.Body.String() != want {
+	if resp := rawRequest(c.t, c.Server.HTTP, "GET", "/api/v1/files/"+id+"/content", ""); resp.Body.String() != want {
 		c.t.Fatalf("download: got status %d and %.100q, want %.100q", resp.Code, resp.Body, want)
 	}
 }
 
-// deleteFile deletes a file, and lets the time pass after which its object is deleted.
+// deleteFile deletes a file, and advances shard time until its object is due for deletion.
 func (c cluster) deleteFile(id string) {
 	c.t.Helper()
 	c.rest("DELETE files/"+id, ok)
 	c.sweep()
 }
 
-// sweep does what the leader of a real shard does in the next two hours.
+// sweep runs the expiry sweeps that the shard leaders would run in the next two hours.
 func (c cluster) sweep() {
 	for range 2 {
 		synctest.Wait()

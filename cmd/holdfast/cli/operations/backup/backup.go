@@ -1,4 +1,5 @@
-// Package backup implements the command holdfast backup.
+// Package backup implements holdfast backup and its subcommands, which create, verify, prune and restore backups. It also
+// defines the flags of holdfast start for scheduled backups.
 package backup
 
 import (
@@ -45,6 +46,7 @@ type summary struct {
 	Bucket    string    `json:"bucket,omitempty"`
 }
 
+// summarize returns the summary of a backup. The shard count excludes the catalog.
 func summarize(m *backup.Manifest) summary {
 	s := summary{ID: m.ID, Created: m.Created, ClusterID: m.ClusterID, Version: m.Version, Shards: len(m.Shards) - 1, Bucket: m.Bucket}
 	s.Rows, s.Bytes = m.Size()
@@ -55,18 +57,19 @@ func summarize(m *backup.Manifest) summary {
 	return s
 }
 
-func summaryTable(more ...string) *cli.Table {
-	return &cli.Table{Header: append([]string{"id", "shards", "rows", "size", "encryption"}, more...)}
+func summaryTable(extraColumns ...string) *cli.Table {
+	return &cli.Table{Header: append([]string{"id", "shards", "rows", "size", "encryption"}, extraColumns...)}
 }
 
-func (s summary) addTo(t *cli.Table, more ...string) {
+func (s summary) addTo(t *cli.Table, extraColumns ...string) {
 	key := "none"
 	if s.Encrypted {
 		key = fmt.Sprint("key ", s.Key)
 	}
-	t.Add(append([]string{s.ID, fmt.Sprint(s.Shards), fmt.Sprint(s.Rows), sizeText(s.Bytes), key}, more...)...)
+	t.Add(append([]string{s.ID, fmt.Sprint(s.Shards), fmt.Sprint(s.Rows), sizeText(s.Bytes), key}, extraColumns...)...)
 }
 
+// sizeText formats a number of bytes. Unlike cli.BytesText, it prints zero as "0 B" and not as a dash.
 func sizeText(n int64) string {
 	if n == 0 {
 		return "0 B"
@@ -79,7 +82,7 @@ func rateText(bytes int64, d time.Duration) string {
 }
 
 func newCreate(c *cli.CLI) *cobra.Command {
-	var to target
+	var flags writeFlags
 	cmd := &cobra.Command{
 		Use:   "create DIR",
 		Short: "Add a backup of the running cluster to a directory",
@@ -87,14 +90,15 @@ func newCreate(c *cli.CLI) *cobra.Command {
 grant admin:*. If create is interrupted, earlier backups stay intact.`,
 		Example: "  holdfast backup create ./backups\n  holdfast backup create ./encrypted --keys backup-keys.json --rate 8MiB",
 		Args:    cobra.ExactArgs(1),
-		RunE:    func(cmd *cobra.Command, args []string) error { return to.create(cmd.Context(), c, args[0]) },
+		RunE:    func(cmd *cobra.Command, args []string) error { return flags.create(cmd.Context(), c, args[0]) },
 	}
 
-	to.add(cmd.Flags(), "")
+	flags.add(cmd.Flags(), "")
 	return cmd
 }
 
-func (t *target) create(ctx context.Context, c *cli.CLI, dir string) error {
+// create runs holdfast backup create.
+func (t *writeFlags) create(ctx context.Context, c *cli.CLI, dir string) error {
 	if dir == "" {
 		return cli.UsageErrorf("DIR is empty: choose a directory for the backups")
 	}
@@ -112,28 +116,27 @@ func (t *target) create(ctx context.Context, c *cli.CLI, dir string) error {
 
 	bar := c.Progress("backing up", 0)
 	begin := time.Now()
-	r, err := sdk.Create(ctx, cluster.Conn(), dir, sdk.Options{
+	result, err := sdk.Create(ctx, cluster.Conn(), dir, sdk.Options{
 		Ring: ring, Plain: t.plain, Rate: int64(t.rate),
 		Progress: func(shard, shards int, bytes int64) {
 			bar.Say(fmt.Sprintf("shard %d of %d, %s, %s", shard, shards, sizeText(bytes), rateText(bytes, time.Since(begin))))
 		},
 	})
-
 	bar.Done()
 	if err != nil {
 		return cli.WithExitCode(err)
 	}
 
-	s := summarize(r.Manifest)
+	s := summarize(result.Manifest)
 	took := time.Since(begin)
 	table := summaryTable("written", "took", "rate")
-	s.addTo(table, sizeText(r.Written), took.Round(time.Millisecond).String(), rateText(s.Bytes, took))
+	s.addTo(table, sizeText(result.Written), took.Round(time.Millisecond).String(), rateText(s.Bytes, took))
 
 	return c.PrintValue(struct {
 		summary
 		WrittenBytes int64   `json:"writtenBytes"`
 		Seconds      float64 `json:"seconds"`
-	}{s, r.Written, took.Seconds()}, table)
+	}{s, result.Written, took.Seconds()}, table)
 }
 
 func newList(c *cli.CLI) *cobra.Command {
@@ -173,7 +176,7 @@ func newPrune(c *cli.CLI) *cobra.Command {
 				return err
 			}
 
-			p, err := backup.Prune(cmd.Context(), args[0], keep, dryRun)
+			pruned, err := backup.Prune(cmd.Context(), args[0], keep, dryRun)
 			if err != nil {
 				return err
 			}
@@ -186,20 +189,20 @@ func newPrune(c *cli.CLI) *cobra.Command {
 				freed = "would free"
 			}
 
-			for _, id := range p.Kept {
+			for _, id := range pruned.Kept {
 				t.Add("kept", id)
 			}
 
-			for _, id := range p.Removed {
+			for _, id := range pruned.Removed {
 				t.Add(removed, id)
 			}
 
-			t.Add(freed, sizeText(p.FreedBytes))
-			return c.PrintValue(p, t)
+			t.Add(freed, sizeText(pruned.FreedBytes))
+			return c.PrintValue(pruned, t)
 		},
 	}
 
-	addRetention(cmd.Flags(), "", &keep)
+	addRetentionFlags(cmd.Flags(), "", &keep)
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only show what would be deleted")
 	return cmd
 }

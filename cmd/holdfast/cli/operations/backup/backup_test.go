@@ -39,7 +39,7 @@ func TestCreateListPruneAndVerify(t *testing.T) {
 	})
 }
 
-func TestAnEncryptedBackupNeedsItsKeys(t *testing.T) {
+func TestEncryptedBackupNeedsItsKeys(t *testing.T) {
 	dir := t.TempDir()
 	file := filepath.Join(t.TempDir(), "keys.json")
 	ring, err := keyring.New()
@@ -55,7 +55,7 @@ func TestAnEncryptedBackupNeedsItsKeys(t *testing.T) {
 	shell.CheckExit(t, cli.ExitRejected, map[string]string{"backup verify " + dir: "it is encrypted", "backup create " + dir: "has encrypted backups"})
 }
 
-func TestABackupIsAudited(t *testing.T) {
+func TestBackupIsAudited(t *testing.T) {
 	shell.Must(t, "backup", "create", t.TempDir())
 	for r, err := range shell.Client().Audit().Records(t.Context(), &audit.Filter{}) {
 		if err != nil {
@@ -69,7 +69,7 @@ func TestABackupIsAudited(t *testing.T) {
 	t.Error("the audit log has no record of the backup")
 }
 
-func TestScheduleFlagsOfAnEncryptedNode(t *testing.T) {
+func TestScheduleFlagsOfEncryptedNode(t *testing.T) {
 	for line, want := range map[string]string{
 		"":                                 "",
 		"--backup-dir d --backup-plain":    "",

@@ -16,22 +16,22 @@ import (
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// keys holds the flags that locate the backup key ring. It never defaults to the data directory's key ring, because old keys are
+// keyFlags holds the flags that locate the backup key ring. It never defaults to the data directory's key ring, because old keys are
 // removed from that ring after a rotation while old backups still need them.
-type keys struct{ prefix, file, command string }
+type keyFlags struct{ prefix, file, command string }
 
-func (k *keys) add(f *pflag.FlagSet, prefix string) {
+func (k *keyFlags) add(f *pflag.FlagSet, prefix string) {
 	k.prefix = prefix
 	f.StringVar(&k.file, prefix+"keys", "", "file with the key ring that encrypts backups; make one with holdfast encryption create")
 	f.StringVar(&k.command, prefix+"keys-command", "", "shell command that prints the key ring of backups, for example from a KMS")
 }
 
-func (k *keys) given() bool { return k.file != "" || k.command != "" }
+func (k *keyFlags) isSet() bool { return k.file != "" || k.command != "" }
 
-// load returns nil if no ring was given.
-func (k *keys) load(ctx context.Context) (backup.Ring, error) {
+// load reads the key ring from the file or from the command's output. It returns nil if neither flag is set.
+func (k *keyFlags) load(ctx context.Context) (backup.Ring, error) {
 	switch {
-	case !k.given():
+	case !k.isSet():
 		return nil, nil
 	case k.file == "":
 		return keyring.Run(ctx, k.command)
@@ -46,18 +46,18 @@ func (k *keys) load(ctx context.Context) (backup.Ring, error) {
 	return ring, nil
 }
 
-// source has the flags of commands that read a backup.
-type source struct {
+// readFlags holds the flags that select and decrypt an existing backup.
+type readFlags struct {
 	id   string
-	keys keys
+	keys keyFlags
 }
 
-func (s *source) add(cmd *cobra.Command) {
+func (s *readFlags) add(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&s.id, "id", "", "id of the backup, from holdfast backup list; the default is the newest")
 	s.keys.add(cmd.Flags(), "")
 }
 
-func (s *source) open(ctx context.Context, dir string) (*backup.Backup, error) {
+func (s *readFlags) open(ctx context.Context, dir string) (*backup.Backup, error) {
 	ring, err := s.keys.load(ctx)
 	if err != nil {
 		return nil, err
@@ -70,23 +70,23 @@ func (s *source) open(ctx context.Context, dir string) (*backup.Backup, error) {
 	return b, err
 }
 
-// target has the flags for writing a backup.
-type target struct {
-	keys
+// writeFlags holds the flags that control how a backup is written.
+type writeFlags struct {
+	keyFlags
 	plain bool
 	rate  bytesize.Size
 }
 
-func (t *target) add(f *pflag.FlagSet, prefix string) {
-	t.keys.add(f, prefix)
+func (t *writeFlags) add(f *pflag.FlagSet, prefix string) {
+	t.keyFlags.add(f, prefix)
 	f.BoolVar(&t.plain, prefix+"plain", false, "allow unencrypted backups of a cluster that is encrypted at rest")
 	t.rate = service.DefaultRate
 	f.Var(&t.rate, prefix+"rate", "maximum rate at which a backup reads data, in bytes per second")
 }
 
-func (t *target) check() error {
+func (t *writeFlags) check() error {
 	switch {
-	case t.plain && t.given():
+	case t.plain && t.isSet():
 		return cli.UsageErrorf("use either --%splain or keys", t.prefix)
 	case t.rate < service.MinRate:
 		return cli.UsageErrorf("--%srate must be at least %dKiB", t.prefix, service.MinRate>>10)
@@ -94,7 +94,7 @@ func (t *target) check() error {
 	return nil
 }
 
-func addRetention(f *pflag.FlagSet, prefix string, r *backup.Retention) {
+func addRetentionFlags(f *pflag.FlagSet, prefix string, r *backup.Retention) {
 	f.IntVar(&r.Last, prefix+"keep", r.Last, "keep this many of the newest backups")
 	f.IntVar(&r.Daily, prefix+"keep-daily", r.Daily, "also keep the last backup of this many days (UTC)")
 }
@@ -108,43 +108,45 @@ func checkRetention(prefix string, r backup.Retention) error {
 
 // ScheduleFlags are the flags of holdfast start for scheduled backups.
 type ScheduleFlags struct {
-	flags  *pflag.FlagSet
-	dir    string
-	every  time.Duration
-	keep   backup.Retention
-	target target
+	flags    *pflag.FlagSet
+	dir      string
+	interval time.Duration
+	keep     backup.Retention
+	target   writeFlags
 }
 
-// Add adds the flags.
+// Add registers the flags in f.
 func (s *ScheduleFlags) Add(f *pflag.FlagSet) {
 	s.flags = f
 	s.keep = backup.Retention{Last: 24, Daily: 7}
 	f.StringVar(&s.dir, "backup-dir", "", "directory to which this node writes backups of the whole cluster; see holdfast backup")
-	f.DurationVar(&s.every, "backup-every", time.Hour, "time between two backups to --backup-dir")
-	addRetention(f, "backup-", &s.keep)
+	f.DurationVar(&s.interval, "backup-every", time.Hour, "time between two backups to --backup-dir")
+	addRetentionFlags(f, "backup-", &s.keep)
 	s.target.add(f, "backup-")
 }
 
-// Schedule checks the flags of a node, which may be encrypted at rest.
+// Schedule validates the flags and returns the backup schedule, which is zero without --backup-dir. encrypted says whether the
+// node is encrypted at rest.
 func (s *ScheduleFlags) Schedule(ctx context.Context, encrypted bool) (none service.Schedule, _ error) {
 	t := &s.target
 	switch {
-	case s.dir == "" && (t.given() || (s.flags != nil && s.flags.Changed("backup-every"))):
+	case s.dir == "" && (t.isSet() || (s.flags != nil && s.flags.Changed("backup-every"))):
 		return none, cli.UsageErrorf("scheduled backups need --backup-dir")
 	case s.dir == "":
 		return none, nil
-	case s.every < time.Minute:
+	case s.interval < time.Minute:
 		return none, cli.UsageErrorf("--backup-every must be at least 1m")
-	case encrypted && !t.given() && !t.plain:
+	case encrypted && !t.isSet() && !t.plain:
 		return none, cli.UsageErrorf("the node is encrypted at rest, but its backups would not be: add --backup-keys, or --backup-plain")
 	}
 
-	if t.file != "" { // a command is not tried: a KMS that is down must not keep the node from starting
+	// Check a key file now, but do not run a key command: a KMS outage must not keep the node from starting.
+	if t.file != "" {
 		if _, err := t.load(ctx); err != nil {
 			return none, err
 		}
 	}
 
-	return service.Schedule{Dir: s.dir, Every: s.every, Keep: s.keep, Ring: t.load, Plain: t.plain, Rate: int64(t.rate)},
+	return service.Schedule{Dir: s.dir, Every: s.interval, Keep: s.keep, Ring: t.load, Plain: t.plain, Rate: int64(t.rate)},
 		errors.Join(t.check(), checkRetention("backup-", s.keep))
 }

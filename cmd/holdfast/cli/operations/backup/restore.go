@@ -23,8 +23,8 @@ func restoreCommands(c *cli.CLI) []*cobra.Command {
 }
 
 func newRestore(c *cli.CLI) *cobra.Command {
-	var from source
-	var o load.Options
+	var flags readFlags
+	var opts load.Options
 	cmd := &cobra.Command{
 		Use:   "restore DIR",
 		Short: "Load a backup into a running cluster that has no data",
@@ -36,19 +36,19 @@ Restored queues, schedules, webhooks, back-channel logouts, notifications and al
 The cluster reads the original's objects in the bucket, but deletes none of them until holdfast backup take-over.`,
 		Example: "  holdfast backup restore ./backups\n  holdfast backup restore ./backups --type links,flags",
 		Args:    cobra.ExactArgs(1),
-		RunE:    func(cmd *cobra.Command, args []string) error { return from.restore(cmd.Context(), c, args[0], o) },
+		RunE:    func(cmd *cobra.Command, args []string) error { return flags.restore(cmd.Context(), c, args[0], opts) },
 	}
 
-	from.add(cmd)
-	cmd.Flags().StringSliceVar(&o.Types, "type", nil, "restore only "+serve.Enumerate(all.Types.Parts().Names(), "or")+" (default all)")
-	cmd.Flags().StringVar(&o.Bucket, "bucket", "", "another bucket that may have the objects, such as that of a backup below feature level 14")
-	cmd.Flags().BoolVar(&o.AcceptDamaged, "accept-damaged", false, "restore inconsistent rows, even though they can halt a shard")
-	cmd.Flags().BoolVar(&o.AcceptMissing, "accept-missing", false, "restore without checking that the objects in the bucket, and the keys of objects and secrets, are available")
+	flags.add(cmd)
+	cmd.Flags().StringSliceVar(&opts.Types, "type", nil, "restore only "+serve.Enumerate(all.Types.Parts().Names(), "or")+" (default all)")
+	cmd.Flags().StringVar(&opts.Bucket, "bucket", "", "another bucket that may have the objects, such as that of a backup below feature level 14")
+	cmd.Flags().BoolVar(&opts.AcceptDamaged, "accept-damaged", false, "restore inconsistent rows, even though they can halt a shard")
+	cmd.Flags().BoolVar(&opts.AcceptMissing, "accept-missing", false, "restore without checking that the objects in the bucket, and the keys of objects and secrets, are available")
 	return cmd
 }
 
-func (s *source) restore(ctx context.Context, c *cli.CLI, dir string, o load.Options) error {
-	if _, err := all.Types.Parts().IDs(o.Types); err != nil {
+func (s *readFlags) restore(ctx context.Context, c *cli.CLI, dir string, opts load.Options) error {
+	if _, err := all.Types.Parts().IDs(opts.Types); err != nil {
 		return cli.UsageErrorf("--type: %v", err)
 	}
 
@@ -66,8 +66,8 @@ func (s *source) restore(ctx context.Context, c *cli.CLI, dir string, o load.Opt
 
 	bar := c.Progress(b.ID, 0)
 	begin := time.Now()
-	o.Progress = restoreProgress(c, bar)
-	r, err := load.Run(ctx, cluster.Conn(), b, o)
+	opts.Progress = restoreProgress(c, bar)
+	result, err := load.Run(ctx, cluster.Conn(), b, opts)
 	bar.Done()
 
 	if errors.Is(err, load.ErrMissing) {
@@ -76,6 +76,7 @@ func (s *source) restore(ctx context.Context, c *cli.CLI, dir string, o load.Opt
 	if errors.Is(err, load.ErrDisagree) || errors.Is(err, backup.ErrCorrupt) {
 		return fmt.Errorf("%w; nothing was restored: choose another backup with --id, or other types with --type", err)
 	}
+	// Use the exit code of the cause, but keep the whole message, which says how to finish the restore.
 	if _, unfinished := errors.AsType[*load.UnfinishedError](err); unfinished {
 		return &cli.ExitError{Code: cli.ExitCode(cli.WithExitCode(err)), Err: err}
 	}
@@ -83,42 +84,43 @@ func (s *source) restore(ctx context.Context, c *cli.CLI, dir string, o load.Opt
 		return cli.WithExitCode(err)
 	}
 
-	return printRestored(c, r, time.Since(begin))
+	return printRestored(c, result, time.Since(begin))
 }
 
-// restoreProgress updates the bar. Without a terminal, it prints a line from time to time.
+// restoreProgress returns a callback that shows the progress of a restore on bar. If standard error is not a terminal, the
+// callback prints a line every two seconds instead.
 func restoreProgress(c *cli.CLI, bar *cli.Progress) func(step string, done, total int64) {
-	every := 100 * time.Millisecond
-	say := bar.Say
+	interval := 100 * time.Millisecond
+	report := bar.Say
 	if !cli.IsTerminal(c.Stderr) {
-		every = 2 * time.Second
-		say = func(text string) { fmt.Fprintln(c.Stderr, text) }
+		interval = 2 * time.Second
+		report = func(text string) { fmt.Fprintln(c.Stderr, text) }
 	}
 
-	var current string
-	var begin, shown time.Time
+	var currentStep string
+	var begin, lastReport time.Time
 	return func(step string, done, total int64) {
-		if step != current {
-			current, begin, shown = step, time.Now(), time.Now()
+		if step != currentStep {
+			currentStep, begin, lastReport = step, time.Now(), time.Now()
 		}
-		if time.Since(shown) < every {
+		if time.Since(lastReport) < interval {
 			return
 		}
 
-		shown = time.Now()
+		lastReport = time.Now()
 		if step == load.StepObjects {
-			say(fmt.Sprintf("%s %d of %d", step, done, total))
+			report(fmt.Sprintf("%s %d of %d", step, done, total))
 			return
 		}
-		say(fmt.Sprintf("%s %s of %s, %s", step, sizeText(done), sizeText(total), rateText(done, time.Since(begin))))
+		report(fmt.Sprintf("%s %s of %s, %s", step, sizeText(done), sizeText(total), rateText(done, time.Since(begin))))
 	}
 }
 
-func printRestored(c *cli.CLI, r load.Result, took time.Duration) error {
+func printRestored(c *cli.CLI, result load.Result, took time.Duration) error {
 	t := &cli.Table{Header: []string{"type", "rows", "size"}}
 	var bytes int64
-	paused := r.DeliveriesHeld
-	for _, size := range r.Types {
+	paused := result.DeliveriesHeld
+	for _, size := range result.Types {
 		t.Add(size.Type, fmt.Sprint(size.Rows), sizeText(size.Bytes))
 		bytes += size.Bytes
 		paused = paused || (size.Type == "queues" && size.Rows > 0)
@@ -127,18 +129,18 @@ func printRestored(c *cli.CLI, r load.Result, took time.Duration) error {
 	err := c.PrintValue(struct {
 		load.Result
 		Seconds float64 `json:"seconds"`
-	}{r, took.Seconds()}, t)
+	}{result, took.Seconds()}, t)
 
-	fmt.Fprintf(c.Stderr, "Restored %s in %v, %s.\n", r.Backup, took.Round(time.Millisecond), rateText(bytes, took))
+	fmt.Fprintf(c.Stderr, "Restored %s in %v, %s.\n", result.Backup, took.Round(time.Millisecond), rateText(bytes, took))
 	if paused {
 		fmt.Fprintln(c.Stderr, "Restored work is paused, and holdfast backup status lists it. When the old cluster has stopped, run: holdfast backup resume")
 	}
 
 	switch {
-	case r.OlderCluster:
+	case result.OlderCluster:
 		c.Warnf("the cluster has an older feature level, so it signs tickets with the keys of the old cluster: after its upgrade, run holdfast key rotate-signing")
-	case r.Objects > 0:
-		fmt.Fprintf(c.Stderr, "%d objects in the bucket still belong to the old cluster. If this one replaces it, run: holdfast backup take-over\n", r.Objects)
+	case result.Objects > 0:
+		fmt.Fprintf(c.Stderr, "%d objects in the bucket still belong to the old cluster. If this one replaces it, run: holdfast backup take-over\n", result.Objects)
 	}
 	return err
 }

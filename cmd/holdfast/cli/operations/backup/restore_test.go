@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-func TestOldTokensAreValidAfterARestore(t *testing.T) {
+func TestOldTokensAreValidAfterRestore(t *testing.T) {
 	issued, err := shell.ClientFor(t).Sessions().Create(t.Context(), sessions.Login{UserID: "ann"})
 	if err != nil {
 		t.Fatal(err)
@@ -37,7 +37,7 @@ func TestOldTokensAreValidAfterARestore(t *testing.T) {
 	target.CheckExit(t, cli.ExitUsage, map[string]string{"backup restore --type cats " + dir: "no data type"})
 }
 
-func TestResumeCancelsTheTasksThatWereDue(t *testing.T) {
+func TestResumeCancelsTasksThatWereDue(t *testing.T) {
 	source := *shell
 	target := *shell
 	source.Cluster, target.Cluster = holdfasttest.Start(t, 1), holdfasttest.Start(t, 1)
@@ -49,7 +49,7 @@ func TestResumeCancelsTheTasksThatWereDue(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if _, err := original.Enqueue(ctx, queues.NewTask{Queue: "files", Type: "scan"}); err != nil { // it must not be cancelled
+	if _, err := original.Enqueue(ctx, queues.NewTask{Queue: "files", Type: "scan"}); err != nil { // file processing steps are never cancelled
 		t.Fatal(err)
 	}
 	if _, err := original.Lease(ctx, queues.LeaseRequest{Queue: "mail", Max: 1}); err != nil {
@@ -67,7 +67,7 @@ func TestResumeCancelsTheTasksThatWereDue(t *testing.T) {
 		t.Error("the status does not list the paused queue with its three tasks")
 	}
 
-	var got resumed
+	var got resumeResult
 	if err := json.Unmarshal([]byte(target.Must(t, "backup", "resume", "--drop-due-before", "now", "-o", "json")), &got); err != nil {
 		t.Fatal(err)
 	}

@@ -21,9 +21,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// stepsQueue is the queue of file processing steps. Steps store their results in the cluster, so work that the original cluster
+// fileStepsQueue is the queue of file processing steps. Steps store their results in the cluster, so work that the original cluster
 // did after the backup is lost and must be repeated.
-const stepsQueue = "files"
+const fileStepsQueue = "files"
 
 func newStatus(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
@@ -64,12 +64,13 @@ func statusTable(state *pb.RestoreStatus) *cli.Table {
 	t.Add("This work is paused until holdfast backup resume:")
 	t.Add("TYPE", "KIND", "NAME", "WAITING", "DUE")
 	for _, held := range state.Held {
-		addHeld(t, held)
+		addPausedWork(t, held)
 	}
 	return t
 }
 
-func addHeld(t *cli.Table, held *pb.HeldType) {
+// addPausedWork adds a row for each item of a data type's paused work, and a note if the list is incomplete.
+func addPausedWork(t *cli.Table, held *pb.HeldType) {
 	for _, work := range held.Work {
 		waiting := "-"
 		due := "-"
@@ -82,24 +83,24 @@ func addHeld(t *cli.Table, held *pb.HeldType) {
 		t.Add(held.Type, work.Kind, work.Name, waiting, due)
 	}
 
-	switch more := int(held.Total) - len(held.Work); {
+	switch omitted := int(held.Total) - len(held.Work); {
 	case held.Error != "":
 		t.Add("The list of " + held.Type + " is incomplete: " + held.Error)
-	case more > 0:
-		t.Add(fmt.Sprintf("There are %d more of %s, with %d waiting in all.", more, held.Type, held.Waiting))
+	case omitted > 0:
+		t.Add(fmt.Sprintf("There are %d more of %s, with %d waiting in all.", omitted, held.Type, held.Waiting))
 	case held.Total == 0:
 		t.Add(held.Type, "-", "-", "0", "-")
 	}
 }
 
-// resumption has the flags of holdfast backup resume.
-type resumption struct {
+// resumeFlags holds the flags of holdfast backup resume.
+type resumeFlags struct {
 	types      []string
 	dropBefore string
 }
 
 func newResume(c *cli.CLI) *cobra.Command {
-	var r resumption
+	var r resumeFlags
 	cmd := &cobra.Command{
 		Use:   "resume",
 		Short: "Start the queues, schedules, webhooks, back-channel logouts, notifications and alerts of a restored cluster",
@@ -118,12 +119,12 @@ that cluster stopped to --drop-due-before. Such tasks are cancelled, and such me
 	return cmd
 }
 
-// request checks the flags. given reports whether a flag was on the command line.
-func (r *resumption) request(given func(flag string) bool) (*pb.ResumeDeliveriesRequest, error) {
+// request validates the flags and builds the request. isFlagSet reports whether a flag was on the command line.
+func (r *resumeFlags) request(isFlagSet func(flag string) bool) (*pb.ResumeDeliveriesRequest, error) {
 	if _, err := all.Types.Parts().IDs(r.types); err != nil {
 		return nil, cli.UsageErrorf("--type: %v", err)
 	}
-	if given("type") && len(r.types) == 0 {
+	if isFlagSet("type") && len(r.types) == 0 {
 		return nil, cli.UsageErrorf("--type is empty: name a data type, or leave it out to resume all")
 	}
 
@@ -131,7 +132,7 @@ func (r *resumption) request(given func(flag string) bool) (*pb.ResumeDeliveries
 	switch {
 	case r.dropBefore == "now":
 		req.DropDueBefore = timestamppb.Now()
-	case given("drop-due-before"):
+	case isFlagSet("drop-due-before"):
 		at, err := cli.ParseTime(r.dropBefore, true)
 		if err != nil {
 			return nil, cli.UsageErrorf("--drop-due-before: %w", err)
@@ -141,17 +142,17 @@ func (r *resumption) request(given func(flag string) bool) (*pb.ResumeDeliveries
 	return req, nil
 }
 
-// resumed is the result of holdfast backup resume.
-type resumed struct {
-	// Types are the data types whose deliveries were held.
+// resumeResult is the result of holdfast backup resume.
+type resumeResult struct {
+	// Types are the data types whose paused deliveries were resumed.
 	Types          []string `json:"types"`
 	Queues         int      `json:"queues"`
 	Schedules      int      `json:"schedules"`
 	CancelledTasks int      `json:"cancelledTasks"`
 }
 
-func (r *resumption) run(ctx context.Context, c *cli.CLI, given func(flag string) bool) error {
-	req, err := r.request(given)
+func (r *resumeFlags) run(ctx context.Context, c *cli.CLI, isFlagSet func(flag string) bool) error {
+	req, err := r.request(isFlagSet)
 	if err != nil {
 		return err
 	}
@@ -175,7 +176,9 @@ func (r *resumption) run(ctx context.Context, c *cli.CLI, given func(flag string
 	return c.PrintValue(result, t)
 }
 
-func resume(ctx context.Context, cluster *client.Client, req *pb.ResumeDeliveriesRequest) (result resumed, _ error) {
+// resume restarts the paused deliveries of the requested data types. If those include queues, it also cancels the tasks that
+// were due before req.DropDueBefore, and resumes the restored queues and schedules.
+func resume(ctx context.Context, cluster *client.Client, req *pb.ResumeDeliveriesRequest) (result resumeResult, _ error) {
 	isChosen := func(name string) bool { return len(req.Types) == 0 || slices.Contains(req.Types, name) }
 
 	// An older node would ignore the options, and resume everything.
@@ -196,7 +199,7 @@ func resume(ctx context.Context, cluster *client.Client, req *pb.ResumeDeliverie
 	}
 
 	if req.DropDueBefore != nil {
-		if result.CancelledTasks, err = cluster.Queues().CancelRestored(ctx, req.DropDueBefore.AsTime(), stepsQueue); err != nil {
+		if result.CancelledTasks, err = cluster.Queues().CancelRestored(ctx, req.DropDueBefore.AsTime(), fileStepsQueue); err != nil {
 			return result, err
 		}
 	}

@@ -15,9 +15,9 @@ import (
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// verifier has the flags of holdfast backup verify.
+// verifier holds the flags of holdfast backup verify.
 type verifier struct {
-	source
+	readFlags
 	sessionKeys string
 	options     load.VerifyOptions
 }
@@ -44,8 +44,8 @@ It needs no cluster and writes nothing. The exit code is 1 if a backup fails.`,
 	return cmd
 }
 
-// verdict is the result of verifying a backup.
-type verdict struct {
+// verifyResult is the result of verifying a backup.
+type verifyResult struct {
 	ID string `json:"id"`
 	// Intact is true if all checks ran and passed.
 	Intact    bool           `json:"intact"`
@@ -55,7 +55,7 @@ type verdict struct {
 	Error     string         `json:"error,omitempty"`
 }
 
-func (v *verdict) state() string {
+func (v *verifyResult) state() string {
 	switch {
 	case v.Error != "":
 		return "failed"
@@ -66,7 +66,7 @@ func (v *verdict) state() string {
 }
 
 func (v *verifier) verifyAll(ctx context.Context, c *cli.CLI, dir string) (failed error) {
-	if err := v.readFlags(); err != nil {
+	if err := v.loadFlags(); err != nil {
 		return err
 	}
 	ids, err := backup.IDs(dir)
@@ -77,7 +77,7 @@ func (v *verifier) verifyAll(ctx context.Context, c *cli.CLI, dir string) (faile
 		ids = []string{v.id}
 	}
 
-	var verdicts []verdict
+	var results []verifyResult
 	t := &cli.Table{Header: []string{"id", "state", "rows", "size", "rate"}}
 	for _, id := range ids {
 		begin := time.Now()
@@ -92,15 +92,15 @@ func (v *verifier) verifyAll(ctx context.Context, c *cli.CLI, dir string) (faile
 			failed = errors.Join(failed, fmt.Errorf("%s: %w", id, err))
 		}
 
-		verdicts = append(verdicts, result)
+		results = append(results, result)
 		t.Add(id, result.state(), fmt.Sprint(result.Rows), sizeText(result.Bytes), rateText(result.Bytes, time.Since(begin)))
 	}
 
-	v.warnUnchecked(c, verdicts)
-	return errors.Join(c.PrintValue(map[string]any{"backups": verdicts}, t), failed)
+	v.warnUnchecked(c, results)
+	return errors.Join(c.PrintValue(map[string]any{"backups": results}, t), failed)
 }
 
-func (v *verifier) readFlags() error {
+func (v *verifier) loadFlags() error {
 	if err := (&blobs.Flags{Bucket: v.options.Bucket}).Check(); err != nil {
 		return cli.UsageErrorf("%w", err)
 	}
@@ -119,15 +119,15 @@ func (v *verifier) readFlags() error {
 	return err
 }
 
-func (v *verifier) verify(ctx context.Context, c *cli.CLI, dir, id string) (verdict, error) {
-	result := verdict{ID: id}
-	b, err := (&source{id, v.keys}).open(ctx, dir)
+func (v *verifier) verify(ctx context.Context, c *cli.CLI, dir, id string) (verifyResult, error) {
+	result := verifyResult{ID: id}
+	b, err := (&readFlags{id, v.keys}).open(ctx, dir)
 	if err != nil {
 		return result, err
 	}
 	defer b.Close()
 
-	// This pass names every damaged shard and type. The checks of a restore stop at the first.
+	// Read all rows first. This pass reports every damaged shard and data type, whereas load.Verify stops at the first error.
 	_, total := b.Size()
 	bar := c.Progress(b.ID, total)
 	err = b.Verify(ctx, func(bytes int) {
@@ -150,10 +150,10 @@ func (v *verifier) verify(ctx context.Context, c *cli.CLI, dir, id string) (verd
 }
 
 // warnUnchecked prints a single hint on how to run the checks that were skipped.
-func (v *verifier) warnUnchecked(c *cli.CLI, verdicts []verdict) {
+func (v *verifier) warnUnchecked(c *cli.CLI, results []verifyResult) {
 	var hasObjects bool
 	var keys []uint32
-	for _, result := range verdicts {
+	for _, result := range results {
 		hasObjects = hasObjects || result.Unchecked.Objects > 0
 		if len(result.Unchecked.SessionKeys) > 0 {
 			keys = result.Unchecked.SessionKeys

@@ -1,4 +1,4 @@
-// Package cluster contains the commands for nodes, shards and replicas.
+// Package cluster implements holdfast cluster and its subcommands, which inspect and manage nodes, shards and replicas.
 package cluster
 
 import (
@@ -45,8 +45,8 @@ func completeNode(c *cli.CLI, position int) cobra.CompletionFunc {
 		defer cancel()
 
 		err := c.With(ctx, func(ctx context.Context, cl *client.Client) error {
-			r, err := pb.NewDataClient(cl.Conn()).ClusterMap(ctx, &pb.ClusterMapRequest{})
-			for _, n := range r.GetNodes() {
+			resp, err := pb.NewDataClient(cl.Conn()).ClusterMap(ctx, &pb.ClusterMapRequest{})
+			for _, n := range resp.GetNodes() {
 				names = append(names, n.Name)
 			}
 			return err

@@ -17,9 +17,9 @@ import (
 func TestCommandsThatMoveReplicas(t *testing.T) {
 	c := holdfasttest.Start(t, 4)
 	for _, step := range []struct {
-		line string
-		code int
-		says string
+		line       string
+		code       int
+		wantOutput string
 	}{
 		{"cluster health --wait 60s", cli.ExitDone, "healthy: 1 more node may fail"},
 		{"cluster rebalance", cli.ExitDone, "the cluster is balanced"},
@@ -51,31 +51,32 @@ func TestCommandsThatMoveReplicas(t *testing.T) {
 			continue
 		}
 
-		out, errs, code := on(t.Context(), c, step.line)
+		out, errs, code := runOn(t.Context(), c, step.line)
 
-		// Status fails while a shard changes its leader, which goes on after replicas have moved.
-		for end := time.Now().Add(time.Minute); step.line == "cluster status" && code != step.code && time.Now().Before(end); {
+		// Retry status: it fails during leadership transfers, which continue after the replicas have moved.
+		for deadline := time.Now().Add(time.Minute); step.line == "cluster status" && code != step.code && time.Now().Before(deadline); {
 			time.Sleep(100 * time.Millisecond)
-			out, errs, code = on(t.Context(), c, step.line)
+			out, errs, code = runOn(t.Context(), c, step.line)
 		}
 
-		if code != step.code || !strings.Contains(out+errs, step.says) {
-			t.Fatalf("holdfast %s: exit code %d, want %d and %q\n%s%s", step.line, code, step.code, step.says, out, errs)
+		if code != step.code || !strings.Contains(out+errs, step.wantOutput) {
+			t.Fatalf("holdfast %s: exit code %d, want %d and %q\n%s%s", step.line, code, step.code, step.wantOutput, out, errs)
 		}
 	}
 }
 
-func on(ctx context.Context, c *holdfasttest.Cluster, line string) (stdout, stderr string, code int) {
+// runOn runs a command line against cluster c.
+func runOn(ctx context.Context, c *holdfasttest.Cluster, line string) (stdout, stderr string, code int) {
 	return shell.RunAt(ctx, strings.Join(c.Addrs(), ","), strings.Fields(line)...)
 }
 
-func TestInterruptedCommandSaysWhatTheClusterDoesNext(t *testing.T) {
+func TestInterruptedCommandPrintsHint(t *testing.T) {
 	c := holdfasttest.Start(t, 2)
 	c.StopNode(1)                                  // without a quorum, the command has to wait
 	ctx, cancel := context.WithCancel(t.Context()) // not a deadline: the server would see it and respond first
 	defer time.AfterFunc(2*time.Second, cancel).Stop()
 
-	_, errs, code := on(ctx, c, "cluster replicas 1")
+	_, errs, code := runOn(ctx, c, "cluster replicas 1")
 	if code != cli.ExitRejected || !strings.Contains(errs, "interrupted: ") {
 		t.Errorf("exit code %d, want %d and a message about the interruption\n%s", code, cli.ExitRejected, errs)
 	}
@@ -113,9 +114,9 @@ func TestClusterCommandsPrintAllFormats(t *testing.T) {
 
 func TestNodesAndShardsPrintOnlyOneField(t *testing.T) {
 	for _, field := range []string{"nodes", "shards"} {
-		var answer map[string][]any
+		var resp map[string][]any
 		text := shell.Must(t, "cluster", field, "-o", "json")
-		if err := json.Unmarshal([]byte(text), &answer); err != nil || len(answer) != 1 || len(answer[field]) == 0 {
+		if err := json.Unmarshal([]byte(text), &resp); err != nil || len(resp) != 1 || len(resp[field]) == 0 {
 			t.Errorf("cluster %s: %v\n%s", field, err, text)
 		}
 	}
@@ -123,7 +124,7 @@ func TestNodesAndShardsPrintOnlyOneField(t *testing.T) {
 
 func TestRebalanceWaitsForJoiningNodes(t *testing.T) {
 	s := &pb.ClusterStatusResponse{Nodes: []*pb.NodeInfo{{State: "up"}, {State: "joining"}, {State: "down"}}}
-	if got := planLeft(s, &pb.PlacementPlan{}); got != 1 {
+	if got := remainingSteps(s, &pb.PlacementPlan{}); got != 1 {
 		t.Errorf("got %d steps, want 1", got)
 	}
 }

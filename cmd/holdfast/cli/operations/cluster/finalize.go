@@ -17,19 +17,19 @@ func newFinalize(c *cli.CLI) *cobra.Command {
 be up and run that version. This cannot be undone: afterwards, the previous version cannot start on the data.`,
 		Example: "  holdfast cluster finalize", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return operate(c, cmd, func(ctx context.Context, o *operation) error { return o.finalize(ctx) })
+			return runOperation(c, cmd, func(ctx context.Context, o *operation) error { return o.finalize(ctx) })
 		},
 	}
 }
 
 func (o *operation) finalize(ctx context.Context) error {
-	resp, err := call(ctx, o.cluster.FinalizeUpgrade, &pb.FinalizeUpgradeRequest{})
+	resp, err := callWithTimeout(ctx, o.cluster.FinalizeUpgrade, &pb.FinalizeUpgradeRequest{})
 	if err != nil {
 		return err
 	}
 
 	if resp.PreviousLevel == resp.Level {
-		return o.Print(resp, lines(fmt.Sprintf("the cluster already has feature level %d", resp.Level)))
+		return o.Print(resp, textTable(fmt.Sprintf("the cluster already has feature level %d", resp.Level)))
 	}
-	return o.Print(resp, lines(fmt.Sprintf("the upgrade is final: the feature level has risen from %d to %d", resp.PreviousLevel, resp.Level)))
+	return o.Print(resp, textTable(fmt.Sprintf("the upgrade is final: the feature level has risen from %d to %d", resp.PreviousLevel, resp.Level)))
 }

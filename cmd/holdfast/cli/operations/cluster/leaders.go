@@ -29,31 +29,31 @@ until you use --release. An unhealthy or drained node still gives up leadership.
 			return cli.UsageErrorf("give either a NODE or --release")
 		}
 
-		q := &pb.TransferLeaderRequest{Shard: uint32(shard), Release: *release}
+		req := &pb.TransferLeaderRequest{Shard: uint32(shard), Release: *release}
 		text := "the cluster chooses the leader of shard " + args[0]
 		if !*release {
-			q.Node = args[1]
+			req.Node = args[1]
 			text = "shard " + args[0] + " is led by " + args[1]
 		}
 
-		return operate(c, cmd, func(ctx context.Context, o *operation) error {
-			r, err := call(ctx, o.cluster.TransferLeader, q)
+		return runOperation(c, cmd, func(ctx context.Context, o *operation) error {
+			resp, err := callWithTimeout(ctx, o.cluster.TransferLeader, req)
 			if err != nil {
 				return err
 			}
-			return c.Print(r, lines(text))
+			return c.Print(resp, textTable(text))
 		})
 	}
 
 	return cmd
 }
 
-// drainLeaders waits until a node whose leadership is drained no longer leads any group.
-func (o *operation) drainLeaders(ctx context.Context, node string, plan *pb.PlacementPlan) error {
+// waitUntilLeadershipDrained waits until a node whose leadership is drained no longer leads any group.
+func (o *operation) waitUntilLeadershipDrained(ctx context.Context, node string, plan *pb.PlacementPlan) error {
 	o.interruptedHint = fmt.Sprintf("%[1]s keeps handing over; to stop that, run holdfast cluster undrain %[1]s", node)
-	err := o.settle(ctx, "drain "+node, func(r *pb.ClusterStatusResponse, _ *pb.PlacementPlan) (left int) {
-		for _, s := range r.Shards {
-			if s.Info.Leader == "" || s.Info.Leader == find(r, node).GetNodeId() {
+	err := o.waitForSteps(ctx, "drain "+node, func(resp *pb.ClusterStatusResponse, _ *pb.PlacementPlan) (left int) {
+		for _, s := range resp.Shards {
+			if s.Info.Leader == "" || s.Info.Leader == findNode(resp, node).GetNodeId() {
 				left++
 			}
 		}
@@ -62,7 +62,7 @@ func (o *operation) drainLeaders(ctx context.Context, node string, plan *pb.Plac
 	if err != nil {
 		return err
 	}
-	return o.finish(ctx, plan, fmt.Sprintf("%[1]s leads nothing, and keeps its replicas; to let it lead again, run holdfast cluster undrain %[1]s", node))
+	return o.printOutcome(ctx, plan, fmt.Sprintf("%[1]s leads nothing, and keeps its replicas; to let it lead again, run holdfast cluster undrain %[1]s", node))
 }
 
 func newLeaderZone(c *cli.CLI) *cobra.Command {
@@ -86,12 +86,12 @@ is back. Replicas stay spread over all zones. A shard that was moved with holdfa
 			text = "leaders move to zone " + args[0]
 		}
 
-		return operate(c, cmd, func(ctx context.Context, o *operation) error {
-			plan, err := call(ctx, o.cluster.Configure, &pb.ConfigureRequest{LeaderZone: &zone})
+		return runOperation(c, cmd, func(ctx context.Context, o *operation) error {
+			plan, err := callWithTimeout(ctx, o.cluster.Configure, &pb.ConfigureRequest{LeaderZone: &zone})
 			if err != nil {
 				return err
 			}
-			return o.Print(plan, lines(text))
+			return o.Print(plan, textTable(text))
 		})
 	}
 

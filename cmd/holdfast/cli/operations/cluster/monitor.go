@@ -22,10 +22,10 @@ func newMetric(c *cli.CLI) *cobra.Command {
 		Args: cobra.MinimumNArgs(1),
 	}
 
-	q := &pb.MetricQuery{Limit: 1000}
-	cmd.Flags().StringVar(&q.By, "by", "node", "label to group by; each value gets a row")
-	cmd.Flags().Float64Var(&q.Quantile, "quantile", 0, "quantile of a histogram, such as 0.99")
-	cmd.Flags().Uint32Var(&q.Points, "points", 1, "number of values per row, oldest first")
+	query := &pb.MetricQuery{Limit: 1000}
+	cmd.Flags().StringVar(&query.By, "by", "node", "label to group by; each value gets a row")
+	cmd.Flags().Float64Var(&query.Quantile, "quantile", 0, "quantile of a histogram, such as 0.99")
+	cmd.Flags().Uint32Var(&query.Points, "points", 1, "number of values per row, oldest first")
 
 	last := cmd.Flags().Duration("last", time.Minute, "how far to look back")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -33,15 +33,15 @@ func newMetric(c *cli.CLI) *cobra.Command {
 			return cli.UsageErrorf("--last must be 5s to 24h")
 		}
 
-		q.Metric, q.Where, q.Seconds = args[0], args[1:], uint32(last.Seconds())
+		query.Metric, query.Where, query.Seconds = args[0], args[1:], uint32(last.Seconds())
 		return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-			r, err := pb.NewMonitorClient(cl.Conn()).QueryMetrics(ctx, &pb.QueryMetricsRequest{Queries: []*pb.MetricQuery{q}})
+			resp, err := pb.NewMonitorClient(cl.Conn()).QueryMetrics(ctx, &pb.QueryMetricsRequest{Queries: []*pb.MetricQuery{query}})
 			if err != nil {
 				return err
 			}
 
 			t := &cli.Table{}
-			for _, s := range r.Results[0].Series {
+			for _, s := range resp.Results[0].Series {
 				row := []string{s.Name}
 				for _, v := range s.Values {
 					row = append(row, fmt.Sprintf("%.6g", v))
@@ -52,19 +52,19 @@ func newMetric(c *cli.CLI) *cobra.Command {
 			if len(t.Rows) == 0 {
 				t.Add("no values: the metric was 0, does not exist, or needs another grant")
 			}
-			if r.Results[0].Incomplete {
+			if resp.Results[0].Incomplete {
 				fmt.Fprintln(c.Stderr, "holdfast: the metric has too many series, so some are left out")
 			}
 
-			warnSilent(c, r.Silent)
-			return c.Print(r, t)
+			warnUnresponsive(c, resp.Silent)
+			return c.Print(resp, t)
 		})
 	}
 
 	return cmd
 }
 
-func warnSilent(c *cli.CLI, nodes []string) {
+func warnUnresponsive(c *cli.CLI, nodes []string) {
 	if len(nodes) > 0 {
 		fmt.Fprintln(c.Stderr, "holdfast: no response from", strings.Join(nodes, ", "))
 	}
@@ -76,20 +76,20 @@ func newDiagnostics(c *cli.CLI) *cobra.Command {
 		Example: "  holdfast cluster diagnostics\n  holdfast cluster diagnostics -o json > report.json", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				r, err := pb.NewMonitorClient(cl.Conn()).Inspect(ctx, &pb.InspectRequest{})
+				resp, err := pb.NewMonitorClient(cl.Conn()).Inspect(ctx, &pb.InspectRequest{})
 				if err != nil {
 					return err
 				}
 
 				t := &cli.Table{Header: []string{"NODE", "TIME", "AREA", "OPERATION", "SLOW CALLS", "SLOWEST"}}
-				for _, n := range r.Nodes {
+				for _, n := range resp.Nodes {
 					for _, s := range n.SlowCalls {
 						t.Add(n.Name, time.Unix(int64(s.At), 0).UTC().Format(time.RFC3339), s.Area, s.Operation, fmt.Sprint(s.Count), fmt.Sprintf("%.3fs", s.Seconds))
 					}
 				}
 
-				warnSilent(c, r.Silent)
-				return c.Print(r, t)
+				warnUnresponsive(c, resp.Silent)
+				return c.Print(resp, t)
 			})
 		},
 	}
@@ -106,18 +106,18 @@ flight for the last seconds of a node that runs with --flight-recorder.`,
 	seconds := cmd.Flags().Uint32("seconds", 5, "how long to record cpu and trace, 1 to 5")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-			r, err := pb.NewMonitorClient(cl.Conn()).Profile(ctx, &pb.ProfileRequest{Node: args[0], Kind: args[1], Seconds: *seconds})
+			resp, err := pb.NewMonitorClient(cl.Conn()).Profile(ctx, &pb.ProfileRequest{Node: args[0], Kind: args[1], Seconds: *seconds})
 			if err != nil {
 				return err
 			}
 
-			if err := os.WriteFile(args[2], r.Data, 0o600); err != nil {
+			if err := os.WriteFile(args[2], resp.Data, 0o600); err != nil {
 				return err
 			}
 
 			t := &cli.Table{}
-			t.Add(fmt.Sprintf("wrote %d bytes to %s", len(r.Data), args[2]))
-			return c.PrintValue(map[string]any{"file": args[2], "bytes": len(r.Data)}, t)
+			t.Add(fmt.Sprintf("wrote %d bytes to %s", len(resp.Data), args[2]))
+			return c.PrintValue(map[string]any{"file": args[2], "bytes": len(resp.Data)}, t)
 		})
 	}
 

@@ -14,9 +14,9 @@ func TestCommandsThatInspectNodes(t *testing.T) {
 	c := holdfasttest.Start(t, 1)
 	file := filepath.Join(t.TempDir(), "heap.pprof")
 	for _, step := range []struct {
-		line string
-		code int
-		says string
+		line       string
+		code       int
+		wantOutput string
 	}{
 		{"cluster profile n1 heap " + file, cli.ExitDone, "wrote"},
 		{"cluster profile n9 heap " + file, cli.ExitRejected, "no node"},
@@ -25,8 +25,8 @@ func TestCommandsThatInspectNodes(t *testing.T) {
 		{"cluster metric nothing", cli.ExitDone, "no values"},
 		{"cluster metric nothing mail", cli.ExitUsage, "LABEL=VALUE"},
 	} {
-		if out, errs, code := on(t.Context(), c, step.line); code != step.code || !strings.Contains(out+errs, step.says) {
-			t.Errorf("holdfast %s: exit code %d, want %d and %q\n%s%s", step.line, code, step.code, step.says, out, errs)
+		if out, errs, code := runOn(t.Context(), c, step.line); code != step.code || !strings.Contains(out+errs, step.wantOutput) {
+			t.Errorf("holdfast %s: exit code %d, want %d and %q\n%s%s", step.line, code, step.code, step.wantOutput, out, errs)
 		}
 	}
 

@@ -26,18 +26,18 @@ only stops leading, which also works with three nodes. To put the node back into
 	dryRun := dryRunFlag(cmd)
 	leaders := cmd.Flags().Bool("leaders", false, "move only the leadership")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return operate(c, cmd, func(ctx context.Context, o *operation) error {
-			plan, err := call(ctx, o.cluster.Drain, &pb.DrainRequest{Node: args[0], DryRun: *dryRun, Leaders: *leaders})
+		return runOperation(c, cmd, func(ctx context.Context, o *operation) error {
+			plan, err := callWithTimeout(ctx, o.cluster.Drain, &pb.DrainRequest{Node: args[0], DryRun: *dryRun, Leaders: *leaders})
 			if err != nil || *dryRun {
 				return o.printPlan(plan, err)
 			}
 			if *leaders {
-				return o.drainLeaders(ctx, args[0], plan)
+				return o.waitUntilLeadershipDrained(ctx, args[0], plan)
 			}
-			if err := o.empty(ctx, args[0]); err != nil {
+			if err := o.waitUntilDrained(ctx, args[0]); err != nil {
 				return err
 			}
-			return o.finish(ctx, plan, fmt.Sprintf("%[1]s is empty: stop it, or remove it with holdfast cluster remove %[1]s; to use it again, run holdfast cluster undrain %[1]s", args[0]))
+			return o.printOutcome(ctx, plan, fmt.Sprintf("%[1]s is empty: stop it, or remove it with holdfast cluster remove %[1]s; to use it again, run holdfast cluster undrain %[1]s", args[0]))
 		})
 	}
 
@@ -47,21 +47,22 @@ only stops leading, which also works with three nodes. To put the node back into
 // maxStatusDelay is how long a node may return a stale status after another node has confirmed a change.
 const maxStatusDelay = 2 * time.Second
 
-// empty waits until a draining node has no replicas.
-func (o *operation) empty(ctx context.Context, node string) error {
+// waitUntilDrained waits until a draining node has no replicas.
+func (o *operation) waitUntilDrained(ctx context.Context, node string) error {
 	o.interruptedHint = fmt.Sprintf("the cluster keeps draining %[1]s; to stop that, run holdfast cluster undrain %[1]s", node)
 	begun := time.Now()
 	undrained := false
-	err := o.settle(ctx, "drain "+node, func(r *pb.ClusterStatusResponse, _ *pb.PlacementPlan) int {
-		n := find(r, node)
+	err := o.waitForSteps(ctx, "drain "+node, func(status *pb.ClusterStatusResponse, _ *pb.PlacementPlan) int {
+		n := findNode(status, node)
 		if n == nil {
 			return 0 // the node was removed in the meantime
 		}
 
+		// A node that is up and not draining was undrained, unless the status is still stale.
 		if undrained = n.State == "up" && time.Since(begun) > maxStatusDelay; undrained {
 			return 0
 		}
-		return replicasOn(r, n.NodeId, false)
+		return replicasOn(status, n.NodeId, false)
 	})
 	if err == nil && undrained {
 		return &cli.ExitError{Code: cli.ExitRejected, Err: fmt.Errorf("%s is no longer draining: another user ran holdfast cluster undrain", node)}
@@ -78,17 +79,17 @@ func newUndrain(c *cli.CLI) *cobra.Command {
 
 	dryRun := dryRunFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return operate(c, cmd, func(ctx context.Context, o *operation) error {
-			plan, err := call(ctx, o.cluster.Undrain, &pb.UndrainRequest{Node: args[0], DryRun: *dryRun})
+		return runOperation(c, cmd, func(ctx context.Context, o *operation) error {
+			plan, err := callWithTimeout(ctx, o.cluster.Undrain, &pb.UndrainRequest{Node: args[0], DryRun: *dryRun})
 			if err != nil || *dryRun {
 				return o.printPlan(plan, err)
 			}
 
 			o.interruptedHint = hintReplicasMoving
-			if err := o.settle(ctx, "undrain "+args[0], planLeft); err != nil {
+			if err := o.waitForSteps(ctx, "undrain "+args[0], remainingSteps); err != nil {
 				return err
 			}
-			return o.finish(ctx, plan, args[0]+" takes replicas again")
+			return o.printOutcome(ctx, plan, args[0]+" takes replicas again")
 		})
 	}
 
@@ -109,43 +110,44 @@ directory and --join.`,
 	dryRun := dryRunFlag(cmd)
 	cmd.Flags().BoolVar(&force, "force", false, "the machine is lost: replace its replicas without draining it")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return operate(c, cmd, func(ctx context.Context, o *operation) error { return o.remove(ctx, args[0], force, *dryRun) })
+		return runOperation(c, cmd, func(ctx context.Context, o *operation) error { return o.remove(ctx, args[0], force, *dryRun) })
 	}
 	return cmd
 }
 
+// remove drains a node unless force is set, removes it from the cluster, and waits until no group has a replica on it.
 func (o *operation) remove(ctx context.Context, node string, force, dryRun bool) error {
-	status, err := call(ctx, o.cluster.Status, &pb.ClusterStatusRequest{})
+	status, err := callWithTimeout(ctx, o.cluster.Status, &pb.ClusterStatusRequest{})
 	if err != nil {
 		return err
 	}
 
-	n := find(status, node)
-	var drained *pb.PlacementPlan
+	n := findNode(status, node)
+	var drainPlan *pb.PlacementPlan
 
 	if n != nil && !force && replicasOn(status, n.NodeId, false) > 0 {
 		if n.State == "down" {
 			return &cli.ExitError{Code: cli.ExitRejected, Err: fmt.Errorf("%[1]s is down and still has replicas: start it again or, if the machine is lost, run holdfast cluster remove %[1]s --force", node)}
 		}
 
-		drained, err = call(ctx, o.cluster.Drain, &pb.DrainRequest{Node: node, DryRun: dryRun})
+		drainPlan, err = callWithTimeout(ctx, o.cluster.Drain, &pb.DrainRequest{Node: node, DryRun: dryRun})
 		if err != nil || dryRun {
-			return o.printPlan(drained, err)
+			return o.printPlan(drainPlan, err)
 		}
 
-		if err := o.empty(ctx, node); err != nil {
+		if err := o.waitUntilDrained(ctx, node); err != nil {
 			return err
 		}
 	}
 
-	request := &pb.RemoveNodeRequest{Node: node, Force: force, DryRun: dryRun}
+	req := &pb.RemoveNodeRequest{Node: node, Force: force, DryRun: dryRun}
 	if n != nil {
-		request.Node = n.NodeId // the id still identifies a removed node
+		req.Node = n.NodeId // the id still identifies a removed node
 	}
 
-	plan, err := call(ctx, o.cluster.RemoveNode, request)
-	if errors.Is(err, client.ErrOutcomeUnknown) { // the removed node itself may have taken the call and stopped
-		plan, err = call(ctx, o.cluster.RemoveNode, request)
+	plan, err := callWithTimeout(ctx, o.cluster.RemoveNode, req)
+	if errors.Is(err, client.ErrOutcomeUnknown) { // the removed node itself may have handled the call and exited before responding
+		plan, err = callWithTimeout(ctx, o.cluster.RemoveNode, req)
 	}
 	if err != nil || dryRun {
 		return o.printPlan(plan, err)
@@ -153,25 +155,25 @@ func (o *operation) remove(ctx context.Context, node string, force, dryRun bool)
 
 	o.interruptedHint = node + " is removed, and the cluster keeps replacing its replicas"
 	if n != nil {
-		err = o.settle(ctx, "remove "+node, func(r *pb.ClusterStatusResponse, _ *pb.PlacementPlan) int { return replicasOn(r, n.NodeId, true) })
+		err = o.waitForSteps(ctx, "remove "+node, func(s *pb.ClusterStatusResponse, _ *pb.PlacementPlan) int { return replicasOn(s, n.NodeId, true) })
 	}
 	if err != nil {
 		return err
 	}
-	if drained != nil {
-		plan = drained
+	if drainPlan != nil {
+		plan = drainPlan
 	}
 
-	return o.finish(ctx, plan, node+" is removed")
+	return o.printOutcome(ctx, plan, node+" is removed")
 }
 
-// replicasOn returns the number of shard replicas on a node, plus one if the node is a voter in the catalog. If gone is
-// set, the catalog replica also counts without a vote.
-func replicasOn(r *pb.ClusterStatusResponse, nodeID string, gone bool) int {
+// replicasOn returns the number of shard replicas on a node, plus one if the node is a voter in the catalog. If
+// includeCatalogNonVoter is set, a non-voting catalog replica counts too.
+func replicasOn(status *pb.ClusterStatusResponse, nodeID string, includeCatalogNonVoter bool) int {
 	count := 0
-	for _, s := range r.Shards {
-		if slices.ContainsFunc(s.Replicas, func(x *pb.ReplicaStatus) bool {
-			return x.NodeId == nodeID && (s.Info.Shard != 0 || gone || x.Role == "voter")
+	for _, s := range status.Shards {
+		if slices.ContainsFunc(s.Replicas, func(replica *pb.ReplicaStatus) bool {
+			return replica.NodeId == nodeID && (s.Info.Shard != 0 || includeCatalogNonVoter || replica.Role == "voter")
 		}) {
 			count++
 		}
@@ -179,9 +181,9 @@ func replicasOn(r *pb.ClusterStatusResponse, nodeID string, gone bool) int {
 	return count
 }
 
-// find returns the node with a name or id, or nil.
-func find(r *pb.ClusterStatusResponse, nameOrID string) *pb.NodeInfo {
-	for _, n := range r.Nodes {
+// findNode returns the node with the given name or id, or nil.
+func findNode(status *pb.ClusterStatusResponse, nameOrID string) *pb.NodeInfo {
+	for _, n := range status.Nodes {
 		if n.Name == nameOrID || n.NodeId == nameOrID {
 			return n
 		}

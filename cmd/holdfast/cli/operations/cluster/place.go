@@ -19,12 +19,12 @@ import (
 // If the command is interrupted, the cluster continues.
 
 const (
-	settleEvery = 300 * time.Millisecond
-	// settleTimeout is how long a command waits without progress or without a response.
-	settleTimeout = 30 * time.Second
+	pollInterval = 300 * time.Millisecond
+	// stallTimeout is how long a command waits without progress or without a response.
+	stallTimeout = 30 * time.Second
 )
 
-// operation is a command that waits for the cluster.
+// operation holds the state of a command that changes the cluster and may wait for the change to complete.
 type operation struct {
 	*cli.CLI
 	cluster pb.ClusterClient
@@ -34,8 +34,9 @@ type operation struct {
 
 const hintReplicasMoving = "the cluster keeps moving replicas"
 
-// operate connects and calls do, without a time limit.
-func operate(c *cli.CLI, cmd *cobra.Command, do func(context.Context, *operation) error) error {
+// runOperation connects to the cluster and calls do, without an overall timeout. If the user interrupts the command, the
+// error contains the operation's interruptedHint.
+func runOperation(c *cli.CLI, cmd *cobra.Command, do func(context.Context, *operation) error) error {
 	ctx := cmd.Context()
 	cl, err := c.Dial(ctx)
 	if err != nil {
@@ -50,26 +51,27 @@ func operate(c *cli.CLI, cmd *cobra.Command, do func(context.Context, *operation
 	return err
 }
 
-// call makes one call of an operation, with a time limit.
-func call[Q, R any](ctx context.Context, f func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (R, error) {
+// callWithTimeout invokes the RPC f with a timeout of cli.CallTimeout.
+func callWithTimeout[Q, R any](ctx context.Context, f func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (R, error) {
 	ctx, cancel := context.WithTimeout(ctx, cli.CallTimeout)
 	defer cancel()
-	return f(ctx, q)
+	return f(ctx, req)
 }
 
-// settle polls the cluster until left, the number of remaining steps, is 0. what names the operation in messages.
-func (o *operation) settle(ctx context.Context, what string, left func(*pb.ClusterStatusResponse, *pb.PlacementPlan) int) error {
-	bar := o.Progress(what, 0)
+// waitForSteps polls the cluster until left, which counts the remaining steps, returns 0. It fails after stallTimeout
+// without progress. label names the operation in messages.
+func (o *operation) waitForSteps(ctx context.Context, label string, left func(*pb.ClusterStatusResponse, *pb.PlacementPlan) int) error {
+	bar := o.Progress(label, 0)
 	defer bar.Done()
 
-	most := 0
-	last := -1
-	moved := time.Now()
+	maxLeft := 0
+	lastLeft := -1
+	lastProgress := time.Now()
 	for {
-		status, err := call(ctx, o.cluster.Status, &pb.ClusterStatusRequest{})
+		status, err := callWithTimeout(ctx, o.cluster.Status, &pb.ClusterStatusRequest{})
 		var plan *pb.PlacementPlan
 		if err == nil {
-			plan, err = call(ctx, o.cluster.Plan, &pb.PlanRequest{})
+			plan, err = callWithTimeout(ctx, o.cluster.Plan, &pb.PlanRequest{})
 		}
 
 		if err == nil {
@@ -77,39 +79,39 @@ func (o *operation) settle(ctx context.Context, what string, left func(*pb.Clust
 			if n == 0 {
 				return nil
 			}
-			if n != last || plan.UnderWay > 0 {
-				last, moved = n, time.Now()
+			if n != lastLeft || plan.UnderWay > 0 {
+				lastLeft, lastProgress = n, time.Now()
 			}
 
-			most = max(most, n)
-			bar.Set(int64(most-n), int64(most))
+			maxLeft = max(maxLeft, n)
+			bar.Set(int64(maxLeft-n), int64(maxLeft))
 		}
 
-		if time.Since(moved) > settleTimeout {
+		if time.Since(lastProgress) > stallTimeout {
 			if err != nil {
 				return err
 			}
-			return stuck(what, status.Health)
+			return noProgressError(label, status.Health)
 		}
 
-		if err := sleep.For(ctx, settleEvery); err != nil {
+		if err := sleep.For(ctx, pollInterval); err != nil {
 			return err
 		}
 	}
 }
 
-// stuck returns the error for an operation without progress.
-func stuck(what string, h *pb.ClusterHealth) error {
-	err := fmt.Errorf("%s: no progress for %v; the cluster continues when it can", what, settleTimeout)
+// noProgressError returns the error for an operation that has stalled, followed by the cluster's health advice.
+func noProgressError(label string, h *pb.ClusterHealth) error {
+	err := fmt.Errorf("%s: no progress for %v; the cluster continues when it can", label, stallTimeout)
 	for _, line := range h.Advice {
 		err = fmt.Errorf("%w\n%s", err, line)
 	}
 	return &cli.ExitError{Code: cli.ExitRejected, Err: err}
 }
 
-// planLeft returns the number of steps that are planned or under way. A joining node counts as one, because the plan does
+// remainingSteps returns the number of steps that are planned or under way. A joining node counts as one step, because the plan does
 // not include it yet.
-func planLeft(s *pb.ClusterStatusResponse, p *pb.PlacementPlan) int {
+func remainingSteps(s *pb.ClusterStatusResponse, p *pb.PlacementPlan) int {
 	left := len(p.Steps) + int(p.UnderWay)
 	for _, n := range s.Nodes {
 		if n.State == "joining" {
@@ -127,13 +129,13 @@ func planTable(p *pb.PlacementPlan) *cli.Table {
 	}
 
 	if len(p.Steps) == 0 {
-		return lines("no replica needs to move")
+		return textTable("no replica needs to move")
 	}
 	return t
 }
 
-// lines returns a table with one cell in each row.
-func lines(text ...string) *cli.Table {
+// textTable returns a table with one cell in each row.
+func textTable(text ...string) *cli.Table {
 	t := &cli.Table{}
 	for _, line := range text {
 		t.Add(line)
@@ -155,17 +157,17 @@ rebalance waits until no replica needs to move.`,
 
 	dryRun := dryRunFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		return operate(c, cmd, func(ctx context.Context, o *operation) error {
-			plan, err := call(ctx, o.cluster.Plan, &pb.PlanRequest{})
+		return runOperation(c, cmd, func(ctx context.Context, o *operation) error {
+			plan, err := callWithTimeout(ctx, o.cluster.Plan, &pb.PlanRequest{})
 			if err != nil || *dryRun {
 				return o.printPlan(plan, err)
 			}
 
 			o.interruptedHint = hintReplicasMoving
-			if err := o.settle(ctx, "rebalance", planLeft); err != nil {
+			if err := o.waitForSteps(ctx, "rebalance", remainingSteps); err != nil {
 				return err
 			}
-			return o.finish(ctx, plan, "the cluster is balanced")
+			return o.printOutcome(ctx, plan, "the cluster is balanced")
 		})
 	}
 
@@ -180,10 +182,10 @@ func (o *operation) printPlan(plan *pb.PlacementPlan, err error) error {
 	return o.Print(plan, planTable(plan))
 }
 
-// finish prints text, plus advice if the cluster is not healthy. With -o json or yaml it prints the plan instead.
-func (o *operation) finish(ctx context.Context, plan *pb.PlacementPlan, text string) error {
-	t := lines(text)
-	if h, err := call(ctx, o.cluster.Health, &pb.ClusterHealthRequest{}); err == nil && !h.Healthy {
+// printOutcome prints text, plus advice if the cluster is not healthy. With -o json or yaml it prints the plan instead.
+func (o *operation) printOutcome(ctx context.Context, plan *pb.PlacementPlan, text string) error {
+	t := textTable(text)
+	if h, err := callWithTimeout(ctx, o.cluster.Health, &pb.ClusterHealthRequest{}); err == nil && !h.Healthy {
 		addHealth(t, "the cluster is ", h)
 	}
 	return o.Print(plan, t)
@@ -205,15 +207,15 @@ tolerates two. The cluster needs at least that many nodes.`,
 			return cli.UsageErrorf("N is %q: use a number from 1 to 9", args[0])
 		}
 
-		return operate(c, cmd, func(ctx context.Context, o *operation) error {
-			plan, err := call(ctx, o.cluster.Configure, &pb.ConfigureRequest{Replicas: new(uint32(n)), DryRun: *dryRun})
+		return runOperation(c, cmd, func(ctx context.Context, o *operation) error {
+			plan, err := callWithTimeout(ctx, o.cluster.Configure, &pb.ConfigureRequest{Replicas: new(uint32(n)), DryRun: *dryRun})
 			if err != nil || *dryRun {
 				return o.printPlan(plan, err)
 			}
 
 			o.interruptedHint = hintReplicasMoving
-			err = o.settle(ctx, "replicas", func(s *pb.ClusterStatusResponse, p *pb.PlacementPlan) int {
-				left := planLeft(s, p)
+			err = o.waitForSteps(ctx, "replicas", func(s *pb.ClusterStatusResponse, p *pb.PlacementPlan) int {
+				left := remainingSteps(s, p)
 				if left == 0 && !s.Healthy {
 					return 1
 				}
@@ -223,7 +225,7 @@ tolerates two. The cluster needs at least that many nodes.`,
 				return err
 			}
 
-			return o.finish(ctx, plan, "replicas of each shard: "+args[0])
+			return o.printOutcome(ctx, plan, "replicas of each shard: "+args[0])
 		})
 	}
 
@@ -246,9 +248,9 @@ func newRepairAfter(c *cli.CLI) *cobra.Command {
 			}
 		}
 
-		return operate(c, cmd, func(ctx context.Context, o *operation) error {
+		return runOperation(c, cmd, func(ctx context.Context, o *operation) error {
 			o.interruptedHint = "the setting may or may not have changed"
-			plan, err := call(ctx, o.cluster.Configure, &pb.ConfigureRequest{RepairAfter: new(after.Seconds()), DryRun: *dryRun})
+			plan, err := callWithTimeout(ctx, o.cluster.Configure, &pb.ConfigureRequest{RepairAfter: new(after.Seconds()), DryRun: *dryRun})
 			if err != nil || *dryRun {
 				return o.printPlan(plan, err)
 			}
@@ -260,7 +262,7 @@ func newRepairAfter(c *cli.CLI) *cobra.Command {
 			case after < time.Minute:
 				text += "; this includes a node that takes longer to restart"
 			}
-			return o.Print(plan, lines(text))
+			return o.Print(plan, textTable(text))
 		})
 	}
 

@@ -22,7 +22,7 @@ that time to pause the queue or stop the clients. Without --yes, skip only shows
 	}
 
 	yes := cmd.Flags().Bool("yes", false, "skip the command")
-	gone := cmd.Flags().StringSlice("gone", nil, "a node that is permanently lost; if it has applied the command, that effect is lost")
+	lostNodes := cmd.Flags().StringSlice("gone", nil, "a node that is permanently lost; if it has applied the command, that effect is lost")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		shard, err := strconv.ParseUint(args[0], 10, 32)
 		if err != nil {
@@ -34,22 +34,22 @@ that time to pause the queue or stop the clients. Without --yes, skip only shows
 			return cli.UsageErrorf("ENTRY %q is not a number", args[1])
 		}
 
-		q := &pb.SkipEntryRequest{Shard: uint32(shard), Entry: entry, DryRun: !*yes, Gone: *gone}
-		return operate(c, cmd, func(ctx context.Context, o *operation) error { return o.skip(ctx, q) })
+		req := &pb.SkipEntryRequest{Shard: uint32(shard), Entry: entry, DryRun: !*yes, Gone: *lostNodes}
+		return runOperation(c, cmd, func(ctx context.Context, o *operation) error { return o.skip(ctx, req) })
 	}
 
 	return cmd
 }
 
-func (o *operation) skip(ctx context.Context, q *pb.SkipEntryRequest) error {
-	r, err := call(ctx, o.cluster.SkipEntry, q)
+func (o *operation) skip(ctx context.Context, req *pb.SkipEntryRequest) error {
+	resp, err := callWithTimeout(ctx, o.cluster.SkipEntry, req)
 	if err != nil {
 		return err
 	}
 
-	what := fmt.Sprintf("%s in entry %d of shard %d, which failed with: %s", r.Command, q.Entry, q.Shard, r.Reason)
-	if q.DryRun {
-		return fmt.Errorf("nothing was changed: repeat this with --yes to skip %s", what)
+	description := fmt.Sprintf("%s in entry %d of shard %d, which failed with: %s", resp.Command, req.Entry, req.Shard, resp.Reason)
+	if req.DryRun {
+		return fmt.Errorf("nothing was changed: repeat this with --yes to skip %s", description)
 	}
-	return o.Print(r, lines("skipped "+what, "stop the clients that send this command now, or it may halt the shard again: see holdfast cluster health"))
+	return o.Print(resp, textTable("skipped "+description, "stop the clients that send this command now, or it may halt the shard again: see holdfast cluster health"))
 }

@@ -28,30 +28,32 @@ over its nodes. Shards never merge, and more shards only add throughput if there
 		if err != nil {
 			return cli.UsageErrorf("SHARD %q is not a number", args[0])
 		}
-		return operate(c, cmd, func(ctx context.Context, o *operation) error { return o.split(ctx, uint32(shard), *dryRun) })
+		return runOperation(c, cmd, func(ctx context.Context, o *operation) error { return o.split(ctx, uint32(shard), *dryRun) })
 	}
 	return cmd
 }
 
+// split splits a shard and waits for the split to finish. It starts with a dry run to learn the shard's last slot. Sending
+// that slot with the real request keeps a retry from splitting the shard a second time.
 func (o *operation) split(ctx context.Context, shard uint32, dryRun bool) error {
-	r, err := call(ctx, o.cluster.SplitShard, &pb.SplitShardRequest{Shard: shard, DryRun: true})
+	resp, err := callWithTimeout(ctx, o.cluster.SplitShard, &pb.SplitShardRequest{Shard: shard, DryRun: true})
 	if err != nil {
 		return err
 	}
 
-	lower := fmt.Sprintf("slots %d-%d", r.FirstSlot, r.SplitSlot-1)
-	upper := fmt.Sprintf("slots %d-%d", r.SplitSlot, r.LastSlot)
+	lower := fmt.Sprintf("slots %d-%d", resp.FirstSlot, resp.SplitSlot-1)
+	upper := fmt.Sprintf("slots %d-%d", resp.SplitSlot, resp.LastSlot)
 	if dryRun {
-		return o.Print(r, lines(fmt.Sprintf("shard %d would keep %s, and a new shard would get %s", shard, lower, upper)))
+		return o.Print(resp, textTable(fmt.Sprintf("shard %d would keep %s, and a new shard would get %s", shard, lower, upper)))
 	}
 
 	o.interruptedHint = "a split that has begun continues; see holdfast cluster shards"
-	if r, err = call(ctx, o.cluster.SplitShard, &pb.SplitShardRequest{Shard: shard, LastSlot: &r.LastSlot}); err != nil {
+	if resp, err = callWithTimeout(ctx, o.cluster.SplitShard, &pb.SplitShardRequest{Shard: shard, LastSlot: &resp.LastSlot}); err != nil {
 		return err
 	}
 
-	err = o.settle(ctx, "split", func(s *pb.ClusterStatusResponse, _ *pb.PlacementPlan) int {
-		if slices.ContainsFunc(s.Shards, func(x *pb.ShardStatus) bool { return x.Info.Shard == r.NewShard && !x.Splitting }) {
+	err = o.waitForSteps(ctx, "split", func(s *pb.ClusterStatusResponse, _ *pb.PlacementPlan) int {
+		if slices.ContainsFunc(s.Shards, func(x *pb.ShardStatus) bool { return x.Info.Shard == resp.NewShard && !x.Splitting }) {
 			return 0
 		}
 		return 1
@@ -60,10 +62,11 @@ func (o *operation) split(ctx context.Context, shard uint32, dryRun bool) error 
 		return err
 	}
 
-	r.Finished = true
-	return o.Print(r, lines(fmt.Sprintf("shard %d keeps %s, and the new shard %d has %s", shard, lower, r.NewShard, upper)))
+	resp.Finished = true
+	return o.Print(resp, textTable(fmt.Sprintf("shard %d keeps %s, and the new shard %d has %s", shard, lower, resp.NewShard, upper)))
 }
 
+// splitText returns the cell for the split column of holdfast cluster shards.
 func splitText(s *pb.ShardStatus) string {
 	switch {
 	case s.Splitting:
@@ -90,7 +93,7 @@ It is not split if nearly all of its data or load would end up in one half. New 
 	cmd.Flags().DurationVar(&busy, "busy", 0, "split shards that are busy for this long: at least 1m, or 0 for never")
 
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		q := &pb.ConfigureRequest{}
+		req := &pb.ConfigureRequest{}
 		off := len(args) > 0
 		if off && args[0] != "off" {
 			return cli.UsageErrorf("unknown argument %q: use off, or turn splits on with --size 4GiB --busy 10m", args[0])
@@ -98,37 +101,37 @@ It is not split if nearly all of its data or load would end up in one half. New 
 		if off && (size != 0 || busy != 0) {
 			return cli.UsageErrorf("off cannot be combined with --size or --busy")
 		}
-		if off || cmd.Flags().Changed("size") {
-			q.SplitBytes = new(float64(size))
-		}
 
-		if off || cmd.Flags().Changed("busy") {
-			q.SplitAfter = new(busy.Seconds())
+		if off || cmd.Flags().Changed("size") {
+			req.SplitBytes = new(float64(size))
 		}
-		return operate(c, cmd, func(ctx context.Context, o *operation) error { return o.autoSplit(ctx, q) })
+		if off || cmd.Flags().Changed("busy") {
+			req.SplitAfter = new(busy.Seconds())
+		}
+		return runOperation(c, cmd, func(ctx context.Context, o *operation) error { return o.autoSplit(ctx, req) })
 	}
 
 	return cmd
 }
 
-func (o *operation) autoSplit(ctx context.Context, q *pb.ConfigureRequest) error {
-	if q.SplitBytes != nil || q.SplitAfter != nil {
-		if _, err := call(ctx, o.cluster.Configure, q); err != nil {
+func (o *operation) autoSplit(ctx context.Context, req *pb.ConfigureRequest) error {
+	if req.SplitBytes != nil || req.SplitAfter != nil {
+		if _, err := callWithTimeout(ctx, o.cluster.Configure, req); err != nil {
 			return err
 		}
 	}
 
-	status, err := call(ctx, o.cluster.Status, &pb.ClusterStatusRequest{})
+	status, err := callWithTimeout(ctx, o.cluster.Status, &pb.ClusterStatusRequest{})
 	if err != nil {
 		return err
 	}
 
 	s := status.Settings
-	if q.SplitBytes != nil { // the response may come from another node with a stale catalog
-		s.SplitBytes = *q.SplitBytes
+	if req.SplitBytes != nil { // the response may come from another node with a stale catalog
+		s.SplitBytes = *req.SplitBytes
 	}
-	if q.SplitAfter != nil {
-		s.SplitAfter = *q.SplitAfter
+	if req.SplitAfter != nil {
+		s.SplitAfter = *req.SplitAfter
 	}
 
 	bySize := "off"
@@ -139,5 +142,5 @@ func (o *operation) autoSplit(ctx context.Context, q *pb.ConfigureRequest) error
 	if s.SplitAfter > 0 {
 		byLoad = "when busy for " + cli.DurationText(time.Duration(s.SplitAfter)*time.Second)
 	}
-	return o.Print(s, lines("splits by size: "+bySize, "splits by load: "+byLoad))
+	return o.Print(s, textTable("splits by size: "+bySize, "splits by load: "+byLoad))
 }

@@ -11,9 +11,9 @@ import (
 func TestCommandsThatSplitShards(t *testing.T) {
 	c := holdfasttest.Start(t, 1)
 	for _, step := range []struct {
-		line string
-		code int
-		says string
+		line       string
+		code       int
+		wantOutput string
 	}{
 		{"cluster split 1 --dry-run", cli.ExitDone, "would keep slots 0-8191"},
 		{"cluster split 1", cli.ExitDone, "the new shard 5 has slots 8192-16383"},
@@ -31,8 +31,8 @@ func TestCommandsThatSplitShards(t *testing.T) {
 		{"cluster auto-split off --busy 2m", cli.ExitUsage, "cannot be combined"},
 		{"cluster auto-split on", cli.ExitUsage, "--size"},
 	} {
-		if out, errs, code := on(t.Context(), c, step.line); code != step.code || !strings.Contains(out+errs, step.says) {
-			t.Fatalf("holdfast %s: exit code %d, want %d and %q\n%s%s", step.line, code, step.code, step.says, out, errs)
+		if out, errs, code := runOn(t.Context(), c, step.line); code != step.code || !strings.Contains(out+errs, step.wantOutput) {
+			t.Fatalf("holdfast %s: exit code %d, want %d and %q\n%s%s", step.line, code, step.code, step.wantOutput, out, errs)
 		}
 	}
 }

@@ -19,14 +19,14 @@ import (
 )
 
 // showStatus prints the status of the cluster. With field set, JSON and YAML contain only that field.
-func showStatus(ctx context.Context, c *cli.CLI, field string, show func(*pb.ClusterStatusResponse) *cli.Table) (r *pb.ClusterStatusResponse, err error) {
+func showStatus(ctx context.Context, c *cli.CLI, field string, toTable func(*pb.ClusterStatusResponse) *cli.Table) (resp *pb.ClusterStatusResponse, err error) {
 	err = c.With(ctx, func(ctx context.Context, cl *client.Client) error {
-		if r, err = pb.NewClusterClient(cl.Conn()).Status(ctx, &pb.ClusterStatusRequest{}); err != nil {
+		if resp, err = pb.NewClusterClient(cl.Conn()).Status(ctx, &pb.ClusterStatusRequest{}); err != nil {
 			return err
 		}
-		return c.PrintField(r, field, show(r))
+		return c.PrintField(resp, field, toTable(resp))
 	})
-	return r, err
+	return resp, err
 }
 
 func newStatus(c *cli.CLI) *cobra.Command {
@@ -34,8 +34,8 @@ func newStatus(c *cli.CLI) *cobra.Command {
 		Use: "status", Short: "Show nodes, leaders and advice; exit code 1 if the cluster is not healthy",
 		Example: "  holdfast cluster status\n  holdfast cluster status -o json", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			r, err := showStatus(cmd.Context(), c, "", statusTable)
-			return errors.Join(err, unhealthy(r.GetHealth()))
+			resp, err := showStatus(cmd.Context(), c, "", statusTable)
+			return errors.Join(err, healthError(resp.GetHealth()))
 		},
 	}
 }
@@ -60,20 +60,21 @@ func newShards(c *cli.CLI) *cobra.Command {
 	}
 }
 
-// ignorable lists the kinds of health issue that do not make it unsafe to restart a node.
-var ignorable = []string{"settings_differ", "clock_wrong", "shard_time", "zone_at_risk"}
+// ignorableIssues lists the kinds of health issue that do not make it unsafe to restart a node.
+var ignorableIssues = []string{"settings_differ", "clock_wrong", "shard_time", "zone_at_risk"}
 
-// unhealthy returns ErrDenied if the cluster is known to be unhealthy, unless all reasons are ignored. h may be nil.
-func unhealthy(h *pb.ClusterHealth, ignored ...string) error {
-	counts := func(f *pb.HealthFinding) bool { return !f.Warning && !slices.Contains(ignored, f.Kind) }
-	if h == nil || h.Healthy || (h.State == "degraded" && !slices.ContainsFunc(h.Findings, counts)) {
+// healthError returns cli.ErrDenied if the cluster is unhealthy. It returns nil if h is nil, or if the cluster is only
+// degraded and each of its health issues is a warning or of an ignored kind.
+func healthError(h *pb.ClusterHealth, ignored ...string) error {
+	isBlocking := func(f *pb.HealthFinding) bool { return !f.Warning && !slices.Contains(ignored, f.Kind) }
+	if h == nil || h.Healthy || (h.State == "degraded" && !slices.ContainsFunc(h.Findings, isBlocking)) {
 		return nil
 	}
 	return cli.ErrDenied
 }
 
-// healthEvery is the interval at which health --wait asks the cluster.
-const healthEvery = 500 * time.Millisecond
+// healthPollInterval is the interval at which health --wait polls the cluster.
+const healthPollInterval = 500 * time.Millisecond
 
 func newHealth(c *cli.CLI) *cobra.Command {
 	var wait time.Duration
@@ -92,8 +93,8 @@ Failing backups and paused work are only warnings.`,
 			if wait < 0 {
 				return cli.UsageErrorf("--wait must be at least 0")
 			}
-			if slices.ContainsFunc(ignored, func(kind string) bool { return !slices.Contains(ignorable, kind) }) {
-				return cli.UsageErrorf("--ignore: use %s", strings.Join(ignorable, ", "))
+			if slices.ContainsFunc(ignored, func(kind string) bool { return !slices.Contains(ignorableIssues, kind) }) {
+				return cli.UsageErrorf("--ignore: use %s", strings.Join(ignorableIssues, ", "))
 			}
 
 			h, err := waitHealthy(cmd.Context(), c, wait, ignored)
@@ -103,32 +104,32 @@ Failing backups and paused work are only warnings.`,
 
 			t := &cli.Table{}
 			addHealth(t, "", h)
-			return errors.Join(c.Print(h, t), unhealthy(h, ignored...))
+			return errors.Join(c.Print(h, t), healthError(h, ignored...))
 		},
 	}
 
 	cmd.Flags().DurationVar(&wait, "wait", 0, "wait up to this long for the cluster to become healthy")
-	cmd.Flags().StringSliceVar(&ignored, "ignore", nil, "kinds of health issues that do not affect the exit code: "+strings.Join(ignorable, ", "))
+	cmd.Flags().StringSliceVar(&ignored, "ignore", nil, "kinds of health issues that do not affect the exit code: "+strings.Join(ignorableIssues, ", "))
 	return cmd
 }
 
-// waitHealthy polls the cluster until it is healthy or the time is up, and returns the last response. It connects anew
+// waitHealthy polls the cluster until it is healthy or the time is up, and returns the last response. It reconnects
 // for each call, because the previous node may be restarting.
 func waitHealthy(ctx context.Context, c *cli.CLI, wait time.Duration, ignored []string) (h *pb.ClusterHealth, err error) {
 	bar := c.Progress("waiting", 0)
 	defer bar.Done()
 
-	for end := time.Now().Add(wait); ; {
+	for deadline := time.Now().Add(wait); ; {
 		err = c.With(ctx, func(ctx context.Context, cl *client.Client) (err error) {
 			h, err = pb.NewClusterClient(cl.Conn()).Health(ctx, &pb.ClusterHealthRequest{})
 			return err
 		})
-		if (err == nil && unhealthy(h, ignored...) == nil) || (err != nil && cli.ExitCode(err) != cli.ExitUnreachable) || time.Until(end) < healthEvery {
+		if (err == nil && healthError(h, ignored...) == nil) || (err != nil && cli.ExitCode(err) != cli.ExitUnreachable) || time.Until(deadline) < healthPollInterval {
 			return h, err
 		}
 
 		bar.Say(unhealthyReason(h, err))
-		if sleep.For(ctx, healthEvery) != nil {
+		if sleep.For(ctx, healthPollInterval) != nil {
 			return h, err
 		}
 	}
@@ -145,49 +146,49 @@ func unhealthyReason(h *pb.ClusterHealth, err error) string {
 	return "the cluster is " + h.State
 }
 
-// addHealth adds a line with the state of the cluster, and one for each piece of advice.
-func addHealth(t *cli.Table, about string, h *pb.ClusterHealth) {
-	spare := "one more failure can cause an outage"
+// addHealth adds a line with the cluster's state and fault tolerance, and then a line for each piece of advice.
+func addHealth(t *cli.Table, prefix string, h *pb.ClusterHealth) {
+	tolerance := "one more failure can cause an outage"
 	switch {
 	case h.State == "unavailable":
-		spare = "requests for a part of the data fail"
+		tolerance = "requests for a part of the data fail"
 	case h.MayFail == 1:
-		spare = "1 more node may fail without an outage"
+		tolerance = "1 more node may fail without an outage"
 	case h.MayFail > 1:
-		spare = fmt.Sprintf("any %d more nodes may fail without an outage", h.MayFail)
+		tolerance = fmt.Sprintf("any %d more nodes may fail without an outage", h.MayFail)
 	}
 
 	if h.GetZoneMayFail() {
-		spare += ", or any one zone"
+		tolerance += ", or any one zone"
 	} else if h.ZoneMayFail != nil && h.State != "unavailable" {
-		spare += "; the loss of a zone can cause one"
+		tolerance += "; the loss of a zone can cause one"
 	}
 
-	t.Add(about + strings.ReplaceAll(h.State, "_", "-") + ": " + spare)
+	t.Add(prefix + strings.ReplaceAll(h.State, "_", "-") + ": " + tolerance)
 	for _, line := range h.Advice {
 		t.Add(line)
 	}
 }
 
-func nodeNames(r *pb.ClusterStatusResponse) map[string]string {
-	names := make(map[string]string, len(r.Nodes))
-	for _, n := range r.Nodes {
+func nodeNames(resp *pb.ClusterStatusResponse) map[string]string {
+	names := make(map[string]string, len(resp.Nodes))
+	for _, n := range resp.Nodes {
 		names[n.NodeId] = n.Name
 	}
 	return names
 }
 
-func statusTable(r *pb.ClusterStatusResponse) *cli.Table {
+func statusTable(resp *pb.ClusterStatusResponse) *cli.Table {
 	leads := map[string]int{}
 	replicas := map[string]int{}
 	catalog := map[string]string{}
-	for _, s := range r.Shards {
-		for _, x := range s.Replicas {
+	for _, s := range resp.Shards {
+		for _, replica := range s.Replicas {
 			if s.Info.Shard == 0 {
-				catalog[x.NodeId] = x.Role
+				catalog[replica.NodeId] = replica.Role
 				continue
 			}
-			replicas[x.NodeId]++
+			replicas[replica.NodeId]++
 		}
 
 		switch {
@@ -199,32 +200,32 @@ func statusTable(r *pb.ClusterStatusResponse) *cli.Table {
 	}
 
 	t := &cli.Table{Header: []string{"node", "state", "leads", "replicas", "catalog", "grpc", "http", "zone"}}
-	for _, n := range r.Nodes {
+	for _, n := range resp.Nodes {
 		t.Add(n.Name, n.State, strconv.Itoa(leads[n.NodeId]), strconv.Itoa(replicas[n.NodeId]), catalog[n.NodeId], n.GrpcAddr, n.HttpAddr, n.Zone)
 	}
 
-	if slices.ContainsFunc(r.Nodes, func(n *pb.NodeInfo) bool { return n.CertificateExpiresAt != "" }) {
+	if slices.ContainsFunc(resp.Nodes, func(n *pb.NodeInfo) bool { return n.CertificateExpiresAt != "" }) {
 		t.Header = append(t.Header, "certificate expires")
-		for i, n := range r.Nodes {
+		for i, n := range resp.Nodes {
 			t.Rows[i] = append(t.Rows[i], n.CertificateExpiresAt)
 		}
 	}
 
 	t.Add()
-	addLeaderRules(t, r)
-	addHealth(t, fmt.Sprintf("cluster %s, shards: %d, replicas of each: %d, ", r.ClusterId, len(r.Shards)-1, r.Settings.GetReplicas()), r.Health)
+	addLeaderRules(t, resp)
+	addHealth(t, fmt.Sprintf("cluster %s, shards: %d, replicas of each: %d, ", resp.ClusterId, len(resp.Shards)-1, resp.Settings.GetReplicas()), resp.Health)
 	return t
 }
 
 // addLeaderRules adds a line for each leader placement rule that an operator has set.
-func addLeaderRules(t *cli.Table, r *pb.ClusterStatusResponse) {
-	if zone := r.Settings.GetLeaderZone(); zone != "" {
+func addLeaderRules(t *cli.Table, resp *pb.ClusterStatusResponse) {
+	if zone := resp.Settings.GetLeaderZone(); zone != "" {
 		t.Add("leaders prefer zone " + zone)
 	}
 
-	for _, n := range r.Nodes {
+	for _, n := range resp.Nodes {
 		var pinned []string
-		for _, s := range r.Shards {
+		for _, s := range resp.Shards {
 			if s.PinnedLeader == n.NodeId {
 				pinned = append(pinned, strconv.Itoa(int(s.Info.Shard)))
 			}
@@ -239,19 +240,19 @@ func addLeaderRules(t *cli.Table, r *pb.ClusterStatusResponse) {
 	}
 }
 
-func nodesTable(r *pb.ClusterStatusResponse) *cli.Table {
+func nodesTable(resp *pb.ClusterStatusResponse) *cli.Table {
 	t := &cli.Table{Header: []string{"name", "id", "state", "version", "level", "grpc", "http", "zone"}}
-	for _, n := range r.Nodes {
+	for _, n := range resp.Nodes {
 		t.Add(n.Name, n.NodeId, n.State, cmp.Or(n.Version, "-"), formatCount(&n.Level), n.GrpcAddr, n.HttpAddr, n.Zone)
 	}
 	return t
 }
 
-func shardsTable(r *pb.ClusterStatusResponse) *cli.Table {
-	names := nodeNames(r)
+func shardsTable(resp *pb.ClusterStatusResponse) *cli.Table {
+	names := nodeNames(resp)
 	t := &cli.Table{Header: []string{"shard", "slots", "node", "role", "state", "term", "applied", "lag", "size", "split"}}
-	for _, s := range r.Shards {
-		for i, x := range s.Replicas {
+	for _, s := range resp.Shards {
+		for i, replica := range s.Replicas {
 			shard := ""
 			slots := ""
 			split := ""
@@ -264,11 +265,11 @@ func shardsTable(r *pb.ClusterStatusResponse) *cli.Table {
 				slots = "catalog"
 			}
 
-			name := names[x.NodeId]
+			name := names[replica.NodeId]
 			if name == "" { // the node was removed, but is still a member of the Raft group
-				name = x.NodeId
+				name = replica.NodeId
 			}
-			t.Add(shard, slots, name, x.Role, x.State, formatCount(x.Term), formatCount(x.AppliedIndex), formatCount(x.Lag), cli.BytesText(x.GetSizeBytes()), split)
+			t.Add(shard, slots, name, replica.Role, replica.State, formatCount(replica.Term), formatCount(replica.AppliedIndex), formatCount(replica.Lag), cli.BytesText(replica.GetSizeBytes()), split)
 		}
 	}
 
@@ -290,20 +291,20 @@ func newEvents(c *cli.CLI) *cobra.Command {
 		Example: "  holdfast cluster events\n  holdfast cluster events --limit 500 -o json", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				r, err := pb.NewClusterClient(cl.Conn()).Events(ctx, &pb.ClusterEventsRequest{Limit: limit})
+				resp, err := pb.NewClusterClient(cl.Conn()).Events(ctx, &pb.ClusterEventsRequest{Limit: limit})
 				if err != nil {
 					return err
 				}
 
 				t := &cli.Table{Header: []string{"time", "shard", "node", "event", "reason"}}
-				for _, e := range r.Events {
+				for _, e := range resp.Events {
 					shard := ""
 					if e.Shard != 0 {
 						shard = strconv.Itoa(int(e.Shard))
 					}
 					t.Add(e.At.AsTime().Format(time.RFC3339), shard, e.Node, e.What, e.Reason)
 				}
-				return c.Print(r, t)
+				return c.Print(resp, t)
 			})
 		},
 	}

@@ -28,29 +28,29 @@ Correct the clocks first. Without --yes, reset-time only shows what it would do.
 
 	yes := cmd.Flags().Bool("yes", false, "set the time")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		return operate(c, cmd, func(ctx context.Context, o *operation) error { return o.resetTime(ctx, *yes) })
+		return runOperation(c, cmd, func(ctx context.Context, o *operation) error { return o.resetTime(ctx, *yes) })
 	}
 	return cmd
 }
 
 func (o *operation) resetTime(ctx context.Context, yes bool) error {
-	r, err := call(ctx, o.cluster.ResetTime, &pb.ResetTimeRequest{DryRun: !yes})
+	resp, err := callWithTimeout(ctx, o.cluster.ResetTime, &pb.ResetTimeRequest{DryRun: !yes})
 	if err != nil {
 		return err
 	}
 
-	now := r.Now.AsTime().Format(time.RFC3339)
-	if len(r.Shards) == 0 {
-		return o.Print(r, lines("the time of all shards agrees with the nodes' clocks, which say "+now))
+	now := resp.Now.AsTime().Format(time.RFC3339)
+	if len(resp.Shards) == 0 {
+		return o.Print(resp, textTable("the time of all shards agrees with the nodes' clocks, which say "+now))
 	}
 
 	t := &cli.Table{Header: []string{"shard", "ahead by"}}
-	for _, s := range r.Shards {
+	for _, s := range resp.Shards {
 		t.Add(strconv.Itoa(int(s.Shard)), offsetText(s.Offset))
 	}
 
 	if !yes {
-		return errors.Join(o.Print(r, t), fmt.Errorf("nothing was changed: if it is %s now, as the nodes' clocks say, repeat this with --yes", now))
+		return errors.Join(o.Print(resp, t), fmt.Errorf("nothing was changed: if it is %s now, as the nodes' clocks say, repeat this with --yes", now))
 	}
 
 	o.interruptedHint = "the shards continue in the background"
@@ -60,7 +60,7 @@ func (o *operation) resetTime(ctx context.Context, yes bool) error {
 
 	t.Add()
 	t.Add("shard time was set to " + now)
-	return o.Print(r, t)
+	return o.Print(resp, t)
 }
 
 // awaitRewinds waits until all shards have finished rewinding their time, which can be slow for large shards.
@@ -69,7 +69,7 @@ func (o *operation) awaitRewinds(ctx context.Context) error {
 	defer bar.Done()
 
 	for {
-		h, err := call(ctx, o.cluster.Health, &pb.ClusterHealthRequest{})
+		h, err := callWithTimeout(ctx, o.cluster.Health, &pb.ClusterHealthRequest{})
 		if err != nil {
 			return err
 		}
@@ -80,7 +80,7 @@ func (o *operation) awaitRewinds(ctx context.Context) error {
 		}
 
 		bar.Say(h.Findings[i].Advice)
-		if err := sleep.For(ctx, settleEvery); err != nil {
+		if err := sleep.For(ctx, pollInterval); err != nil {
 			return err
 		}
 	}
