@@ -60,7 +60,7 @@ func (h *handler) handleAction(w http.ResponseWriter, r *http.Request, a *action
 
 	req, calls := h.newRequest(w, r, r.Form)
 	// Derive the idempotency keys from the whole form, so that a resubmission is deduplicated but a corrected form is not.
-	if req.Get(page.FieldOnce) != "" && !a.Public {
+	if req.Get(page.FieldNonce) != "" && !a.Public {
 		calls.idempotencyPrefix = fmt.Sprintf("%x", sha256.Sum256([]byte(a.Path+"?"+r.Form.Encode())))
 	}
 
@@ -87,7 +87,7 @@ func (h *handler) handleAction(w http.ResponseWriter, r *http.Request, a *action
 		h.showOutcome(w, r, a, next, outcome{done: done})
 	default:
 		h.messages.store(w, r, done)
-		redirect(w, page.Local(next))
+		redirect(w, page.LocalURL(next))
 	}
 }
 
@@ -138,7 +138,7 @@ func (h *handler) confirmed(w http.ResponseWriter, r *http.Request, a *action) b
 
 	values.Set(fieldConfirmed, "1")
 	values.Del(fieldName)
-	values.Del(page.FieldOnce)
+	values.Del(page.FieldNonce)
 	plan.Values = values
 	v := page.View{Path: a.Path, Title: plan.Title, Template: "layout-plan", Load: func(*page.Request) (any, error) { return plan, nil }}
 	h.show(w, r, &view{v, a.section}, url.Values{page.FieldBack: {req.Back()}}, outcome{err: err}).send(w, r)

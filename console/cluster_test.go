@@ -72,7 +72,7 @@ func TestPagesLoadInTimeAndListUnreachableNode(t *testing.T) {
 		c.get("node?name=n3").submit("node-remove").status(http.StatusOK).has("holdfast cluster remove n3 --force")
 	}, func(cfg *process.Config) {
 		cfg.Console.Extra = []page.Section{{Views: []page.View{{Path: "stuck", Load: func(r *page.Request) (any, error) {
-			r.Need(func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() })
+			r.GoRequired(func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() })
 			return nil, r.Wait()
 		}}}}}
 	})

@@ -40,7 +40,7 @@ func auditedMethods(t *serve.Table) map[string]bool {
 	for _, s := range t.Services() {
 		if s.Hook != nil {
 			for _, op := range t.Operations() {
-				audited[op.Method] = s.Hook.Watches(op)
+				audited[op.Method] = s.Hook.Intercepts(op)
 			}
 		}
 	}

@@ -133,14 +133,14 @@ func New(env serve.ConsoleEnv, o Options) (_ serve.Console, err error) {
 func (h *handler) add(s *section) error {
 	s.templates = sync.OnceValues(s.parse)
 	for _, v := range s.Views {
-		if h.views[v.Path] != nil || v.Path == streamPath || page.Local(v.Path) != page.URL(v.Path) {
+		if h.views[v.Path] != nil || v.Path == streamPath || page.LocalURL(v.Path) != page.URL(v.Path) {
 			return fmt.Errorf("the path of the view %q is taken or invalid", v.Path)
 		}
 		h.views[v.Path] = &view{v, s}
 	}
 
 	for _, a := range s.Actions {
-		if h.actions[a.Path] != nil || page.Local(a.Path) != a.Path {
+		if h.actions[a.Path] != nil || page.LocalURL(a.Path) != a.Path {
 			return fmt.Errorf("the path of the action %q is taken or invalid", a.Path)
 		}
 		h.actions[a.Path] = &action{a, s}
@@ -197,7 +197,7 @@ func (h *handler) get(w http.ResponseWriter, r *http.Request, name string) {
 		h.stream(w, r)
 	case name == "" && first != nil && (v == nil || v.section != first):
 		redirect(w, first.url())
-	case v != nil && page.Background(r):
+	case v != nil && page.IsBackground(r):
 		h.refresh(w, r, v).send(w, r)
 	case v != nil:
 		h.show(w, r, v, r.URL.Query(), outcome{}).send(w, r)
@@ -219,14 +219,14 @@ func (h *handler) identify(w http.ResponseWriter, r *http.Request, public bool) 
 	switch {
 	case err == nil:
 		return authenticated, true
-	case statusOf(err) != http.StatusUnauthorized || page.Background(r):
+	case statusOf(err) != http.StatusUnauthorized || page.IsBackground(r):
 		h.showError(w, r, err)
 	case r.Method == http.MethodPost:
 		_ = readForm(w, r, maxPublicFormBytes) // on an error, the login redirects to the home page
-		redirect(w, page.URL("login", "next", page.Local(r.PostForm.Get(page.FieldBack))))
+		redirect(w, page.URL("login", "next", page.LocalURL(r.PostForm.Get(page.FieldBack))))
 	default:
 		next := cmp.Or(strings.TrimPrefix(r.URL.Path, h.path), "./") + "?" + r.URL.RawQuery
-		redirect(w, page.URL("login", "next", page.Local(strings.TrimSuffix(next, "?"))))
+		redirect(w, page.URL("login", "next", page.LocalURL(strings.TrimSuffix(next, "?"))))
 	}
 
 	return nil, false

@@ -47,8 +47,8 @@ func withToy(cfg *process.Config) {
 	cfg.Console.Extra = []page.Section{{
 		Title: "Toy", Area: access.Links, Templates: fstest.MapFS{"toy.html": {Data: []byte(toyTemplate)}},
 		Views: []page.View{
-			{Path: "toy", Title: "Toy", Template: "toy", Live: page.Numbers, Load: count},
-			{Path: "toy-shared", Template: "toy", Live: page.Numbers, Shared: true, Load: count},
+			{Path: "toy", Title: "Toy", Template: "toy", Live: page.EverySecond, Load: count},
+			{Path: "toy-shared", Template: "toy", Live: page.EverySecond, Shared: true, Load: count},
 			{Path: "toy-slow", Template: "toy", Live: page.Catalog, Load: toySlow},
 		},
 		Actions: toyActions(),

@@ -101,7 +101,7 @@ func (c *site) startNode(replicas int, options []func(*process.Config)) {
 		},
 		Node: node.Config{
 			Name: fmt.Sprint("n", number), Dir: "data", FS: vfs.NewMem(), Memory: 64 << 20, Shards: 2, Replicas: replicas, Bootstrap: number == 1,
-			Gossip: host.Addr(7402), GossipTransport: must(host.Packets(7402)), Dial: host.Dial, Timing: shard.Timing{Heartbeat: time.Second},
+			Gossip: host.Addr(7402), GossipTransport: must(host.ListenGossip(7402)), Dial: host.Dial, Timing: shard.Timing{Heartbeat: time.Second},
 		},
 	}
 

@@ -71,12 +71,12 @@ func (h *handler) stream(w http.ResponseWriter, r *http.Request) {
 	_ = control.SetReadDeadline(time.Time{}) // fails only if the connection does not support deadlines
 
 	var lastSentUnix int64
-	for serve.CheckValid(r.Context()) == nil {
+	for serve.CheckCredential(r.Context()) == nil {
 		now := time.Now()
 		if now.Unix() != lastSentUnix {
 			lastSentUnix = now.Unix()
 			_ = control.SetWriteDeadline(now.Add(writeTimeout))
-			_, err := fmt.Fprintf(w, "event: changed\ndata: {%q:%d,%q:%d}\n\n", page.Catalog, h.catalogVersion.Load(), page.Numbers, lastSentUnix)
+			_, err := fmt.Fprintf(w, "event: changed\ndata: {%q:%d,%q:%d}\n\n", page.Catalog, h.catalogVersion.Load(), page.EverySecond, lastSentUnix)
 			if err != nil || control.Flush() != nil {
 				return
 			}
@@ -100,7 +100,7 @@ func (h *handler) refresh(w http.ResponseWriter, r *http.Request, v *view) *resp
 	load := func() *response { return h.show(w, r, v, r.URL.Query(), outcome{}) }
 
 	p := access.From(r.Context())
-	if p == nil || serve.CheckValid(r.Context()) != nil {
+	if p == nil || serve.CheckCredential(r.Context()) != nil {
 		return load()
 	}
 

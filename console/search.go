@@ -42,7 +42,7 @@ func (h *handler) search(r *page.Request) (any, error) {
 			hitsBySection[i] = hits[:min(len(hits), maxHits)]
 
 			for _, part := range sectionReq.Missing() {
-				r.Miss(s.Title, part)
+				r.AddMissing(s.Title, part)
 			}
 
 			switch statusOf(err) {

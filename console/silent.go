@@ -27,7 +27,7 @@ func (h *handler) watchUnresponsive(r *page.Request) (stop func()) {
 	if t := h.env.Node.Topology(); ok && t != nil {
 		for i := range t.Nodes {
 			if n := &t.Nodes[i]; n.State != catalog.Removed && !gossip.Alive(n.ID) {
-				r.Silent(n.Name)
+				r.AddUnresponsiveNodes(n.Name)
 			}
 		}
 	}
@@ -45,7 +45,7 @@ func (h *handler) watchUnresponsive(r *page.Request) (stop func()) {
 		defer cancel()
 
 		if resp, _ := pb.NewMonitorClient(h.env.API).QueryMetrics(ctx, &pb.QueryMetricsRequest{}); loadCtx.Err() == nil {
-			r.Silent(resp.GetSilent()...)
+			r.AddUnresponsiveNodes(resp.GetSilent()...)
 		}
 	})
 

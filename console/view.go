@@ -73,7 +73,7 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 	f.Page = &page.Page{Request: req, Path: v.Path, Result: o.done.Show, Posted: o.posted, Once: rand.Text()}
 
 	if serve.KindOf(o.err) == serve.OutcomeUnknown { // keep the idempotency keys, so that a retry cannot apply the action twice
-		f.Once = o.posted.Values.Get(page.FieldOnce)
+		f.Once = o.posted.Values.Get(page.FieldNonce)
 	}
 
 	err := checkUTF8(query)
@@ -90,7 +90,7 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 		req.Live = "" // a refresh would lose the outcome
 	case raw != nil && err == nil:
 		return raw
-	case !page.Background(r):
+	case !page.IsBackground(r):
 		f.Done = h.messages.take(w, r)
 	}
 
@@ -108,7 +108,7 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 		f.Failure = text
 	}
 	if req.Live != "" && (len(req.Missing()) > 0 || statusOf(err) >= http.StatusTooManyRequests) {
-		req.Live = page.Numbers // retry every second, even if the catalog does not change
+		req.Live = page.EverySecond // retry every second, even if the catalog does not change
 	}
 	if req.Expensive || calls.denied.Load() { // each denied call writes an audit record, so refresh less often
 		f.Pause = expensiveRefreshInterval
@@ -142,7 +142,7 @@ func (h *handler) renderLayout(f *layoutData, v *view, code int) *response {
 	f.OffersLogin = f.Principal != nil && f.Principal.Name == access.AnonymousName
 	name := "layout"
 
-	if page.Background(f.HTTP) {
+	if page.IsBackground(f.HTTP) {
 		name = "layout-main"
 	}
 

@@ -13,9 +13,9 @@ import (
 // ChecksumLevel is the feature level that all members need before a Checksum entry may enter the log.
 const ChecksumLevel = 5
 
-// Sum is the hash of a shard's whole state after the entry at Index. It is the same on all replicas that applied the
+// StateHash is the hash of a shard's whole state after the entry at Index. It is the same on all replicas that applied the
 // same log.
-type Sum struct {
+type StateHash struct {
 	Index uint64
 	Hash  uint64
 }

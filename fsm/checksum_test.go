@@ -22,13 +22,13 @@ func hashOf(t *testing.T, r kv.Reader) uint64 {
 // checksumCall records the arguments of one call of the OnChecksum callback.
 type checksumCall struct {
 	Index, Hash uint64
-	agreed      Sum
+	agreed      StateHash
 }
 
 func (r *harness) recordChecksums() *[]checksumCall {
 	list := new([]checksumCall)
 	r.m.OnChecksum(func(index uint64, e *Entry, view kv.View) {
-		*list = append(*list, checksumCall{index, hashOf(r.t.(*testing.T), view), e.Agreed})
+		*list = append(*list, checksumCall{index, hashOf(r.t.(*testing.T), view), e.MajorityHash})
 		if err := view.Close(); err != nil {
 			r.t.Error(err)
 		}
@@ -47,7 +47,7 @@ func TestChecksumsDependOnlyOnTheLog(t *testing.T) {
 	entries := []Entry{
 		{Frames: []Frame{{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{call(opAppendRow, "a", 1), expiringAppend("b", 2, 50)}}}},
 		{Frames: []Frame{{Client: [16]byte{2}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{call(opAppendRow, "a", 3)}}}},
-		{Kind: Checksum, Agreed: Sum{Index: 7, Hash: 8}},
+		{Kind: Checksum, MajorityHash: StateHash{Index: 7, Hash: 8}},
 		{Kind: Checksum},
 		{Kind: Sweep},
 		{Frames: []Frame{{Calls: []Call{call(opAppend, "c", 1)}}}},
@@ -61,7 +61,7 @@ func TestChecksumsDependOnlyOnTheLog(t *testing.T) {
 		eager.flush()
 	}
 
-	if len(*sums) != 3 || (*sums)[0].agreed != (Sum{Index: 7, Hash: 8}) || (*sums)[0].Index != 3 || (*sums)[2].Index != 7 {
+	if len(*sums) != 3 || (*sums)[0].agreed != (StateHash{Index: 7, Hash: 8}) || (*sums)[0].Index != 3 || (*sums)[2].Index != 7 {
 		t.Fatalf("%+v", *sums)
 	}
 
@@ -89,7 +89,7 @@ func TestChecksumIsRepeatedAfterRestart(t *testing.T) {
 	r.apply(Entry{Kind: Checksum})
 
 	first := (*sums)[0]
-	r.store = fsmtest.NewMemory()
+	r.store = fsmtest.NewMemoryStore()
 	m, err := Open(r.reg, r.store)
 	if err != nil {
 		t.Fatal(err)
@@ -112,8 +112,8 @@ func TestChecksumIsRepeatedAfterRestart(t *testing.T) {
 }
 
 func TestEveryDifferenceChangesTheHash(t *testing.T) {
-	state := func(pairs ...string) *fsmtest.Memory {
-		m := fsmtest.NewMemory()
+	state := func(pairs ...string) *fsmtest.MemoryStore {
+		m := fsmtest.NewMemoryStore()
 		for i := 0; i < len(pairs); i += 2 {
 			m.Keys[pairs[i]] = []byte(pairs[i+1])
 		}
@@ -121,7 +121,7 @@ func TestEveryDifferenceChangesTheHash(t *testing.T) {
 	}
 
 	hashes := make(map[uint64]int)
-	for i, m := range []*fsmtest.Memory{
+	for i, m := range []*fsmtest.MemoryStore{
 		state(), state("a", ""), state("a", "b"), state("a", "b", "c", ""), state("a", "", "b", ""), state("ab", ""),
 		state("a", "bc"), state("ab", "c"), state("a", "c", "b", ""), state("a", "\x01b"), state("a", "", "\x01b", ""),
 	} {
@@ -134,7 +134,7 @@ func TestEveryDifferenceChangesTheHash(t *testing.T) {
 }
 
 func TestHashStateStopsWhenPauseFails(t *testing.T) {
-	m := fsmtest.NewMemory()
+	m := fsmtest.NewMemoryStore()
 	m.Keys["a"], m.Keys["b"] = []byte("1"), []byte("2")
 
 	errStop := errors.New("end")

@@ -12,24 +12,24 @@ import (
 const maxScanned = 4096
 
 // spans returns the key ranges that hold the rows of a data type, including rows that a shared type keeps on its behalf.
-func (r *Registry) spans(typeID uint8) (spans []Span) {
+func (r *Registry) spans(typeID uint8) (spans []KeyRange) {
 	for i := range r.types {
 		t := &r.types[i]
 		prefix := string([]byte{t.ID})
 
-		if t.Shared != nil {
-			for _, s := range t.Shared.Spans[typeID] {
-				spans = append(spans, Span{prefix + s.Lower, prefix + s.Upper})
+		if t.RestoreHooks != nil {
+			for _, s := range t.RestoreHooks.KeyRanges[typeID] {
+				spans = append(spans, KeyRange{prefix + s.Lower, prefix + s.Upper})
 			}
 		} else if t.ID == typeID {
-			spans = append(spans, Span{prefix, string([]byte{t.ID + 1})})
+			spans = append(spans, KeyRange{prefix, string([]byte{t.ID + 1})})
 		}
 	}
 	return spans
 }
 
 // scan calls f for each key in the spans, starting at the key from, until f returns false.
-func scan(r kv.Reader, spans []Span, from string, f func(key, value []byte) bool) error {
+func scan(r kv.Reader, spans []KeyRange, from string, f func(key, value []byte) bool) error {
 	for _, s := range spans {
 		if from >= s.Upper {
 			continue
@@ -59,7 +59,7 @@ func scan(r kv.Reader, spans []Span, from string, f func(key, value []byte) bool
 // (rows without a slot) do not count as data, because totals remain after all items have been deleted.
 func (r *Registry) occupied(reader kv.Reader, state *Restore, types []uint8) (occupied []uint8, _ error) {
 	for _, id := range types {
-		if state.Fences(id) {
+		if state.IsFenced(id) {
 			continue
 		}
 
@@ -88,18 +88,18 @@ func (r *Registry) occupied(reader kv.Reader, state *Restore, types []uint8) (oc
 func clearSome(tx *Tx, req *Restore) (Restore, error) {
 	m := tx.m
 	state := &m.restore
-	if err := state.Expect(req.Attempt, Clearing, Loading); err != nil {
+	if err := state.CheckAttempt(req.Attempt, Clearing, Loading); err != nil {
 		return *state, err
 	}
 	if state.Phase == Loading { // nothing is left to clear
 		return *state, nil
 	}
 
-	spans := []Span{{prefixPiece, afterPieces}, {prefixExpiry, afterExpiry}}
+	spans := []KeyRange{{prefixPiece, afterPieces}, {prefixExpiry, afterExpiry}}
 	for _, id := range state.Types {
 		spans = append(spans, m.reg.spans(id)...)
 	}
-	slices.SortFunc(spans, func(a, b Span) int { return strings.Compare(a.Lower, b.Lower) })
+	slices.SortFunc(spans, func(a, b KeyRange) int { return strings.Compare(a.Lower, b.Lower) })
 
 	// Clearing is complete unless the scan below stops at its limit.
 	from := string(state.Cursor)

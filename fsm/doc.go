@@ -36,7 +36,7 @@
 //
 // A window cannot be kept forever, so every frame of a client has a deadline, and the window is deleted only after the
 // deadlines of all its frames (I5). A request with an idempotency key uses the same mechanism: package rpc/serve derives
-// a one-shot client id from the key (see [OneShot]), and the window of that client is the request's idempotency record.
+// a one-shot client id from the key (see [OneShotClientID]), and the window of that client is the request's idempotency record.
 //
 // # Why a read is linearizable
 //

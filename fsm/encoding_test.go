@@ -25,7 +25,7 @@ func samples() []struct {
 	calls := []Call{{Type: 1, Op: 2, Body: []byte("body")}, Noop()}
 	anonymous := Frame{Deadline: 1234, Calls: calls}
 	client := Frame{Client: id, Seq: 300, AckUpTo: 299, Deadline: 1234, Calls: calls}
-	keyed := Frame{Client: id, Seq: 1, Deadline: 1234, Retain: 24 * 3600 * 1000, Fingerprint: 0x0102030405060708, Calls: calls}
+	keyed := Frame{Client: id, Seq: 1, Deadline: 1234, Retention: 24 * 3600 * 1000, Fingerprint: 0x0102030405060708, Calls: calls}
 	results := []Result{{Body: []byte("fine")}, {Code: Conflict, Body: []byte("taken")}}
 	slot := windowSlot{seq: 300, ackUpTo: 299, deadline: 1234, retain: 5, fingerprint: 7, index: 1000, time: 1233, results: AppendResults(nil, results)}
 	applied := Applied{Index: 1000, Term: 3, Time: 1233, Clients: 2, ConfigIndex: 9, Configuration: []byte("voters")}
@@ -41,9 +41,9 @@ func samples() []struct {
 		{"entry term start", (&Entry{Kind: TermStart, Time: 1233}).Append(nil)},
 		{"entry sweep", (&Entry{Kind: Sweep, Time: 1233}).Append(nil)},
 		{"entry nudge", (&Entry{Kind: NoopEntry, Time: 1233}).Append(nil)},
-		{"entry checksum", (&Entry{Kind: OldChecksum, Time: 1233, Agreed: Sum{Index: 900, Hash: 0x0102030405060708}}).Append(nil)},
-		{"entry checksum, a replica differs", (&Entry{Kind: OldChecksum, Time: 1233, Agreed: Sum{Index: 900, Hash: 1}, Differ: 300}).Append(nil)},
-		{"entry checksum of level 5", (&Entry{Kind: Checksum, Time: 1233, Agreed: Sum{Index: 900, Hash: 1}, Differ: 300}).Append(nil)},
+		{"entry checksum", (&Entry{Kind: LegacyChecksum, Time: 1233, MajorityHash: StateHash{Index: 900, Hash: 0x0102030405060708}}).Append(nil)},
+		{"entry checksum, a replica differs", (&Entry{Kind: LegacyChecksum, Time: 1233, MajorityHash: StateHash{Index: 900, Hash: 1}, DivergedReplicas: 300}).Append(nil)},
+		{"entry checksum of level 5", (&Entry{Kind: Checksum, Time: 1233, MajorityHash: StateHash{Index: 900, Hash: 1}, DivergedReplicas: 300}).Append(nil)},
 		{"frame anonymous", anonymous.Append(nil)},
 		{"frame of a client", client.Append(nil)},
 		{"frame of a key", keyed.Append(nil)},
@@ -126,7 +126,7 @@ func FuzzDecodeFrame(f *testing.F) {
 		if err != nil {
 			return
 		}
-		if len(frame.Calls) > MaxOps || frame.Retain > MaxRetain {
+		if len(frame.Calls) > MaxOps || frame.Retention > MaxRetention {
 			t.Errorf("decoded frame exceeds MaxOps or MaxRetain: %+v", frame)
 		}
 
@@ -186,7 +186,7 @@ func TestSafeErrors(t *testing.T) {
 		{ErrNotLeader, true}, {ErrOverloaded, true}, {ErrClosed, true}, {ErrOutcomeUnknown, false},
 		{fmt.Errorf("ask node 2: %w", ErrNotLeader), true}, {errors.New("anything"), false}, {nil, false},
 	} {
-		if got := Safe(test.err); got != test.safe {
+		if got := IsSafeToRetry(test.err); got != test.safe {
 			t.Errorf("Safe(%v) = %v, want %v", test.err, got, test.safe)
 		}
 	}

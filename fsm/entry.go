@@ -15,8 +15,8 @@ const (
 	MaxWindow     = 16               // unacknowledged frames of one client in one shard
 	MaxDeadline   = 60_000           // longest time from the first receipt of a frame to its deadline, in milliseconds
 	MaxClients    = 65_536           // client records in one shard
-	MaxOneShots   = 1 << 20          // records of one-shot clients in one shard; see OneShot
-	MaxRetain     = 24 * 3600 * 1000 // longest Frame.Retain, in milliseconds
+	MaxOneShots   = 1 << 20          // records of one-shot clients in one shard; see OneShotClientID
+	MaxRetention  = 24 * 3600 * 1000 // longest Frame.Retention, in milliseconds
 )
 
 // EntryKind says what an entry does. The values are stored in the log and must not change.
@@ -28,21 +28,21 @@ const (
 	TermStart EntryKind = 1 // first entry of a new leader; committing it commits all earlier entries
 	Sweep     EntryKind = 2 // deletes a bounded number of expired rows
 	NoopEntry EntryKind = 3 // only advances shard time
-	// OldChecksum is the checksum entry of feature level 4, whose hash included error messages. This build computes no
+	// LegacyChecksum is the checksum entry of feature level 4, whose hash included error messages. This build computes no
 	// hash for it and treats it as a NoopEntry.
-	OldChecksum EntryKind = 4
-	Split       EntryKind = 5 // gives the upper slots to a new shard; see split.go
-	Checksum    EntryKind = 6 // every replica hashes its state at this entry; see checksum.go
-	Skip        EntryKind = 7 // skips a part of an earlier entry that no replica could apply; see fault.go
-	SetBack     EntryKind = 8 // starts to set shard time back to the entry's time; see rewind.go
+	LegacyChecksum EntryKind = 4
+	Split          EntryKind = 5 // gives the upper slots to a new shard; see split.go
+	Checksum       EntryKind = 6 // every replica hashes its state at this entry; see checksum.go
+	Skip           EntryKind = 7 // skips a part of an earlier entry that no replica could apply; see fault.go
+	StartRewind    EntryKind = 8 // starts to set shard time back to the entry's time; see rewind.go
 )
 
-func (k EntryKind) hasSum() bool { return k == Checksum || k == OldChecksum }
+func (k EntryKind) hasSum() bool { return k == Checksum || k == LegacyChecksum }
 
 // Frame is a list of commands from one client for one shard. The commands are executed together, in order and exactly
 // once. A frame is not a transaction: a command that fails does not affect the others.
 type Frame struct {
-	// Client is the random id of the client process, or an id made by OneShot. If it is zero, the frame is anonymous: it
+	// Client is the random id of the client process, or an id made by OneShotClientID. If it is zero, the frame is anonymous: it
 	// is not recorded, and a retry executes it again.
 	Client [16]byte
 	// Seq is the frame's sequence number. It starts at 1 for each pair of client and shard.
@@ -51,15 +51,15 @@ type Frame struct {
 	AckUpTo uint64
 	// Deadline is the shard time after which the frame is rejected. Retries keep the deadline of the first attempt.
 	Deadline Time
-	// Retain is how long the client's record is kept after the deadline; 0 means twice MaxDeadline. Requests with an
+	// Retention is how long the client's record is kept after the deadline; 0 means twice MaxDeadline. Requests with an
 	// idempotency key use 24 hours.
-	Retain Millis
+	Retention Millis
 	// Fingerprint is a hash of the request as the client sent it, or 0 to disable the check. A frame that reuses the
 	// sequence number or idempotency key of a different request is rejected with Conflict. Comparing Calls would not
 	// work: they include the policies in force when the node built them, so they can differ between attempts.
 	Fingerprint uint64
 	// Owner is the hash of the principal whose fair share the client's record counts against, or 0 for a sender that
-	// needs no credential. A non-zero value requires SharesLevel.
+	// needs no credential. A non-zero value requires FairShareLevel.
 	Owner uint64
 	Calls []Call
 }
@@ -75,14 +75,14 @@ type Entry struct {
 	// topology.
 	Level  int
 	Frames []Frame
-	// Agreed, in a Checksum entry, is the hash that most replicas had at an earlier Checksum entry; zero if unknown.
-	Agreed Sum
-	// Differ, in a Checksum entry, is the number of replicas whose hash was different from Agreed.
-	Differ uint64
-	// Division describes a Split entry.
-	Division Division
-	// Skipping describes a Skip entry.
-	Skipping Skipping
+	// MajorityHash, in a Checksum entry, is the hash that most replicas had at an earlier Checksum entry; zero if unknown.
+	MajorityHash StateHash
+	// DivergedReplicas, in a Checksum entry, is the number of replicas whose hash was different from Agreed.
+	DivergedReplicas uint64
+	// Split describes a Split entry.
+	Split SplitSpec
+	// Skip describes a Skip entry.
+	Skip SkipSpec
 }
 
 // ErrCorrupt is wrapped by errors about data that cannot be decoded.
@@ -104,7 +104,7 @@ func (e *Entry) Append(dst []byte) []byte {
 	version := byte(entryVersion)
 
 	switch {
-	case e.Differ != 0:
+	case e.DivergedReplicas != 0:
 		version = entryVersionDiffer
 	case e.Level != 0:
 		version = entryVersionLevel
@@ -122,18 +122,18 @@ func (e *Entry) Append(dst []byte) []byte {
 	}
 
 	if e.Kind.hasSum() {
-		dst = binary.AppendUvarint(dst, e.Agreed.Index)
-		dst = binary.LittleEndian.AppendUint64(dst, e.Agreed.Hash)
-		if e.Differ != 0 {
-			dst = binary.AppendUvarint(dst, e.Differ)
+		dst = binary.AppendUvarint(dst, e.MajorityHash.Index)
+		dst = binary.LittleEndian.AppendUint64(dst, e.MajorityHash.Hash)
+		if e.DivergedReplicas != 0 {
+			dst = binary.AppendUvarint(dst, e.DivergedReplicas)
 		}
 	}
 
 	if e.Kind == Split {
-		dst = e.Division.append(dst)
+		dst = e.Split.append(dst)
 	}
 	if e.Kind == Skip {
-		dst = binary.AppendUvarint(e.Skipping.append(dst), e.Skipping.Term)
+		dst = binary.AppendUvarint(e.Skip.append(dst), e.Skip.Term)
 	}
 
 	sum := crc32.Checksum(dst[start+entryHeader:], castagnoli)
@@ -164,7 +164,7 @@ func DecodeEntry(b []byte) (Entry, error) {
 	}
 
 	n := d.Count(1)
-	if e.Kind > SetBack {
+	if e.Kind > StartRewind {
 		return Entry{}, fmt.Errorf("%w: entry kind %d: upgrade this node", ErrCorrupt, e.Kind)
 	}
 
@@ -178,23 +178,23 @@ func DecodeEntry(b []byte) (Entry, error) {
 	}
 
 	if e.Kind.hasSum() {
-		e.Agreed = Sum{Index: d.Uvarint(), Hash: d.Uint64()}
+		e.MajorityHash = StateHash{Index: d.Uvarint(), Hash: d.Uint64()}
 		if b[0] == entryVersionDiffer {
-			e.Differ = d.Uvarint()
+			e.DivergedReplicas = d.Uvarint()
 		}
 	}
 
 	if e.Kind == Split {
-		e.Division = decodeDivision(&d)
+		e.Split = decodeDivision(&d)
 	}
 	if e.Kind == Skip {
-		e.Skipping = Skipping{Place{Index: d.Uvarint(), Frame: d.Uint32(), Call: d.Uint32()}, d.Uvarint()}
+		e.Skip = SkipSpec{LogPosition{Index: d.Uvarint(), Frame: d.Uint32(), Call: d.Uint32()}, d.Uvarint()}
 	}
-	if (b[0] == entryVersionDiffer) != (e.Differ != 0) {
+	if (b[0] == entryVersionDiffer) != (e.DivergedReplicas != 0) {
 		return Entry{}, fmt.Errorf("%w: entry of kind %d in format %d", ErrCorrupt, e.Kind, b[0])
 	}
 
-	return e, d.End("entry")
+	return e, d.Finish("entry")
 }
 
 // The first byte of an encoded frame says which fields follow.
@@ -211,7 +211,7 @@ func (f *Frame) Append(dst []byte) []byte {
 	switch {
 	case f.Client == [16]byte{}:
 		kind = frameAnonymous
-	case f.Retain != 0 || f.Fingerprint != 0:
+	case f.Retention != 0 || f.Fingerprint != 0:
 		kind = frameOfKey
 	}
 
@@ -228,7 +228,7 @@ func (f *Frame) Append(dst []byte) []byte {
 	}
 
 	if kind == frameOfKey {
-		dst = binary.AppendUvarint(dst, uint64(f.Retain))
+		dst = binary.AppendUvarint(dst, uint64(f.Retention))
 		dst = binary.LittleEndian.AppendUint64(dst, f.Fingerprint)
 	}
 
@@ -272,10 +272,10 @@ func DecodeFrame(b []byte) (Frame, []byte, error) {
 	if kind == frameOfKey {
 		retain := d.Uvarint()
 		f.Fingerprint = d.Uint64()
-		if retain > MaxRetain || (retain == 0 && f.Fingerprint == 0) {
+		if retain > MaxRetention || (retain == 0 && f.Fingerprint == 0) {
 			d.Fail()
 		}
-		f.Retain = Millis(retain)
+		f.Retention = Millis(retain)
 	}
 
 	f.Deadline = Time(d.Varint())
@@ -295,7 +295,7 @@ func DecodeFrame(b []byte) (Frame, []byte, error) {
 		f.Calls[i].Body = d.Bytes(d.Count(1))
 	}
 
-	if d.Bad() {
+	if d.Failed() {
 		return Frame{}, nil, fmt.Errorf("%w: frame", ErrCorrupt)
 	}
 	return f, d.Rest(), nil

@@ -85,9 +85,9 @@ var (
 // ErrHalted is matched in addition to one of the errors above when the cause is a halted shard; see Fault.
 var ErrHalted = errors.New("the shard has halted")
 
-// Safe reports whether err guarantees that the frame had no effect and will have none. It returns false for errors that
+// IsSafeToRetry reports whether err guarantees that the frame had no effect and will have none. It returns false for errors that
 // wrap ErrOutcomeUnknown, whatever else they wrap.
-func Safe(err error) bool {
+func IsSafeToRetry(err error) bool {
 	if errors.Is(err, ErrOutcomeUnknown) {
 		return false
 	}

@@ -42,8 +42,8 @@ func (r *Registry) needsSpace(c Call) bool {
 	return !op.essential && (c.Type != 0 || c.Op != 0)
 }
 
-// Essential reports whether all commands of the frame are essential.
-func (r *Registry) Essential(f *Frame) bool { return !slices.ContainsFunc(f.Calls, r.needsSpace) }
+// AllEssential reports whether all commands of the frame are essential.
+func (r *Registry) AllEssential(f *Frame) bool { return !slices.ContainsFunc(f.Calls, r.needsSpace) }
 
 // OnlyEssential returns the frame to propose instead of f while disks are nearly full. Non-essential commands are
 // replaced by placeholders whose result is Exhausted. The frame still goes through the log, so that a retry of an
@@ -58,7 +58,7 @@ func rejectCalls(f *Frame, reject func(Call) bool) (*Frame, error) {
 	if !slices.ContainsFunc(f.Calls, reject) {
 		return f, nil
 	}
-	if isOneShot(&f.Client) || f.Retain != 0 {
+	if isOneShot(&f.Client) || f.Retention != 0 {
 		return nil, ErrDiskFull
 	}
 

@@ -36,7 +36,7 @@ func TestAFullDiskRejectsOnlyNewCommandsThatAreNotEssential(t *testing.T) {
 		t.Errorf("got the rows %s and %s, want none", a, b)
 	}
 
-	f.Client = OneShot(f.Client)
+	f.Client = OneShotClientID(f.Client)
 	if _, err := r.reg.OnlyEssential(&f); !errors.Is(err, ErrDiskFull) {
 		t.Errorf("single request: got %v, want ErrDiskFull", err)
 	}

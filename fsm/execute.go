@@ -71,7 +71,7 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 	}
 
 	// Exhausted is temporary. If it were recorded, retries with the same idempotency key could never succeed.
-	if f.hasIdempotencyKey() && out.Results[0].Code == Exhausted && tx.Level() >= SharesLevel {
+	if f.hasIdempotencyKey() && out.Results[0].Code == Exhausted && tx.Level() >= FairShareLevel {
 		return nil
 	}
 
@@ -79,7 +79,7 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 }
 
 // hasIdempotencyKey reports whether the frame is a single request with an idempotency key.
-func (f *Frame) hasIdempotencyKey() bool { return f.Retain != 0 && len(f.Calls) == 1 }
+func (f *Frame) hasIdempotencyKey() bool { return f.Retention != 0 && len(f.Calls) == 1 }
 
 // rejection returns the outcome of a frame that the current entry rejects as a whole.
 func (m *Machine) rejection(code Code, message string) FrameOutcome {

@@ -12,33 +12,33 @@ import (
 // SkipLevel is the feature level that all members need before a Skip entry may enter the log.
 const SkipLevel = 6
 
-// Place identifies a log entry, or a frame or call within it.
-type Place struct {
+// LogPosition identifies a log entry, or a frame or call within it.
+type LogPosition struct {
 	Index uint64
 	// Frame is the position of a frame in the entry, or of a row in a sweep. Call is the position of a call in that
 	// frame. Both count from 1, and 0 means the whole entry or frame.
 	Frame, Call uint32
 }
 
-func (p Place) append(dst []byte) []byte {
+func (p LogPosition) append(dst []byte) []byte {
 	dst = binary.AppendUvarint(dst, p.Index)
 	dst = binary.AppendUvarint(dst, uint64(p.Frame))
 	return binary.AppendUvarint(dst, uint64(p.Call))
 }
 
-func (p Place) key() []byte { return p.append([]byte(prefixSkipped)) }
+func (p LogPosition) key() []byte { return p.append([]byte(prefixSkipped)) }
 
 // Fault is the error for an entry that the machine cannot apply because of corrupt data or a bug. The store remains
 // intact and contains no effect of that entry. Reload makes the machine usable again.
 type Fault struct {
-	Place
+	LogPosition
 	// Command says what failed, such as "the command queues.lease".
 	Command string
 	Reason  string
 
 	cause     error
 	stack     []byte
-	target    Target
+	target    CommandClass
 	hasTarget bool
 }
 
@@ -51,33 +51,33 @@ func (f *Fault) Unwrap() error { return f.cause }
 // Stack returns the stack of the panic, or "" if there was none.
 func (f *Fault) Stack() string { return string(f.stack) }
 
-// Skipping is the content of a Skip entry. The entry takes effect only if it was appended in Term. Otherwise the leader
+// SkipSpec is the content of a Skip entry. The entry takes effect only if it was appended in Term. Otherwise the leader
 // of an intervening term may have applied the skipped part and acknowledged its results.
-type Skipping struct {
-	Place
+type SkipSpec struct {
+	LogPosition
 	Term uint64
 }
 
-// SkippedBy returns the place that a log entry skips. ok is false unless e is a Skip entry that takes effect.
-func SkippedBy(e LogEntry) (_ Place, ok bool) {
+// SkippedPosition returns the place that a log entry skips. ok is false unless e is a Skip entry that takes effect.
+func SkippedPosition(e LogEntry) (_ LogPosition, ok bool) {
 	if !isKind(e.Data, Skip) {
-		return Place{}, false
+		return LogPosition{}, false
 	}
 	entry, err := DecodeEntry(e.Data)
-	return entry.Skipping.Place, err == nil && entry.Skipping.Term == e.Term
+	return entry.Skip.LogPosition, err == nil && entry.Skip.Term == e.Term
 }
 
 // Skip tells the machine to skip p when it applies the entry that contains p. A skipped command gets the result
 // Unapplied. The log must contain a committed Skip entry for p, so that all replicas do the same. The setting survives
 // Reload.
-func (m *Machine) Skip(p Place) { m.skips = append(m.skips, p) }
+func (m *Machine) Skip(p LogPosition) { m.skips = append(m.skips, p) }
 
 // skippedMessage is the result of a command that was skipped.
 const skippedMessage = "the command had no effect: it halted its shard, and an operator skipped it"
 
 // progress identifies the part of an entry that is being applied, so that a Fault can name it.
 type progress struct {
-	Place
+	LogPosition
 	typeID, op uint8  // of the call; op is 0 for a sweep
 	body       []byte // of the call
 }
@@ -91,7 +91,7 @@ func (m *Machine) enter(frame, call int) (skipped bool) {
 	m.current.op = 0
 	m.current.body = nil
 
-	if len(m.skips) == 0 || !slices.Contains(m.skips, m.current.Place) {
+	if len(m.skips) == 0 || !slices.Contains(m.skips, m.current.LogPosition) {
 		return false
 	}
 
@@ -101,7 +101,7 @@ func (m *Machine) enter(frame, call int) (skipped bool) {
 
 // confirmSkip applies a Skip entry by verifying that this replica did skip the place. A replica that applied it instead,
 // for example with a fixed binary, has diverged from the others and must halt.
-func (m *Machine) confirmSkip(s Skipping) error {
+func (m *Machine) confirmSkip(s SkipSpec) error {
 	if s.Term != m.applied.Term {
 		return nil
 	}
@@ -121,14 +121,14 @@ func (m *Machine) fault(err error) error {
 	if err == nil {
 		return nil
 	}
-	f := &Fault{Place: m.current.Place, Command: m.describe(), Reason: fmt.Sprintf("%.*s", maxReason, err), cause: err}
+	f := &Fault{LogPosition: m.current.LogPosition, Command: m.describe(), Reason: fmt.Sprintf("%.*s", maxReason, err), cause: err}
 	if p, ok := errors.AsType[*panicError](err); ok {
 		f.stack = p.stack
 	}
 
 	// Finding the target decodes the call, which may be what panicked. In that case the fault has no target.
 	_ = catchPanic(nil, func() error {
-		f.target, f.hasTarget = m.reg.TargetOf(Call{Type: m.current.typeID, Op: m.current.op, Body: m.current.body})
+		f.target, f.hasTarget = m.reg.CommandClassOf(Call{Type: m.current.typeID, Op: m.current.op, Body: m.current.body})
 		return nil
 	})
 	return f

@@ -76,7 +76,7 @@ func TestStoreIsConsistentWhileRowsAreWrittenInSteps(t *testing.T) {
 				partialFlushes++
 			}
 
-			stored := &harness{t: t, reg: r.reg, store: &fsmtest.Memory{Keys: r.store.Keys}}
+			stored := &harness{t: t, reg: r.reg, store: &fsmtest.MemoryStore{Keys: r.store.Keys}}
 			applied, err := ReadApplied(stored.store.View())
 			if err != nil {
 				rt.Fatal(err)
@@ -216,9 +216,9 @@ func TestReloadDiscardsFrozenRows(t *testing.T) {
 }
 
 // unreadableStore is a store whose reads fail.
-type unreadableStore struct{ *fsmtest.Memory }
+type unreadableStore struct{ *fsmtest.MemoryStore }
 
-func (s unreadableStore) View() kv.View { return unreadableView{s.Memory.View()} }
+func (s unreadableStore) View() kv.View { return unreadableView{s.MemoryStore.View()} }
 
 type unreadableView struct{ kv.View }
 

@@ -36,7 +36,7 @@ func TestNewCommandIsRejectedBelowItsFeatureLevel(t *testing.T) {
 	reg := levelRegistry(t, true)
 	f := &Frame{Calls: []Call{Noop(), {Type: 1, Op: 1}, {Type: 1, Op: 2}}}
 	for level, want := range map[int]bool{Level: false, Level + 1: true} {
-		if got := reg.Allowed(f, level); got != want {
+		if got := reg.SupportedAt(f, level); got != want {
 			t.Errorf("allowed at level %d: got %t, want %t", level, got, want)
 		}
 	}
@@ -55,7 +55,7 @@ func TestOnlyEntriesOfKnownLevelsAreExecuted(t *testing.T) {
 		{0, true, AdviceTooOld},
 		{0, false, ""},
 	} {
-		m, err := Open(levelRegistry(t, tt.inShard), fsmtest.NewMemory())
+		m, err := Open(levelRegistry(t, tt.inShard), fsmtest.NewMemoryStore())
 		if err != nil {
 			t.Fatal(err)
 		}

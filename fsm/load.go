@@ -31,7 +31,7 @@ func (l *Load) Call() Call {
 	if l.More {
 		body[0] = 1
 	}
-	if l.From.Heir {
+	if l.From.OwnsFirstSlot {
 		body[1] = 1
 	}
 
@@ -43,12 +43,12 @@ func (l *Load) Call() Call {
 func (l *Load) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	l.More = d.Byte() == 1
-	l.From.Heir = d.Byte() == 1
+	l.From.OwnsFirstSlot = d.Byte() == 1
 	l.Attempt = d.Uvarint()
 	l.Number = d.Uvarint()
 	l.From.First = uint16(d.Uvarint())
 	l.Rows = d.Bytes(len(d.Rest()))
-	return d.End("load")
+	return d.Finish("load")
 }
 
 // AppendRow appends a row to dst in the format of Load.Rows. key is the stored key, which starts with the type's number.
@@ -60,7 +60,7 @@ func AppendRow(dst, key, value []byte) []byte {
 // ScanBackup calls f for the rows that belong in a backup, starting at the key from, until f returns false. It omits rows
 // that are meaningless in another Raft group, such as the log position, the membership and the client windows.
 func ScanBackup(r kv.Reader, from []byte, f func(key, value []byte) bool) error {
-	return scan(r, []Span{{KeyRestore, KeyRestore + "\x00"}, {prefixExpiry, afterTypes}}, string(from), f)
+	return scan(r, []KeyRange{{KeyRestore, KeyRestore + "\x00"}, {prefixExpiry, afterTypes}}, string(from), f)
 }
 
 // OwnerOf returns the data type that owns a stored key, the key relative to that type, and whether the stored key is an
@@ -76,7 +76,7 @@ func OwnerOf(stored []byte) (typeID uint8, key []byte, expiry bool) {
 // is then marked as failed, and the next attempt clears those rows.
 func load(tx *Tx, req *Load) (Restore, error) {
 	state := &tx.m.restore
-	if err := state.Expect(req.Attempt, Loading); err != nil {
+	if err := state.CheckAttempt(req.Attempt, Loading); err != nil {
 		return Restore{}, err
 	}
 
@@ -88,7 +88,7 @@ func load(tx *Tx, req *Load) (Restore, error) {
 	}
 
 	state.Loads++
-	req.From.Heir = req.From.Heir && tx.Slots().Has(req.From.First) // the sender may not know of a recent split
+	req.From.OwnsFirstSlot = req.From.OwnsFirstSlot && tx.Slots().Has(req.From.First) // the sender may not know of a recent split
 	err := tx.m.loadRows(tx, req)
 	if err != nil {
 		state.Phase = Failed
@@ -127,7 +127,7 @@ func (m *Machine) loadRows(tx *Tx, req *Load) error {
 	for d := wire.NewDecoder(append(rows, req.Rows...)); len(d.Rest()) > 0; {
 		key := d.Bytes(d.Count(1))
 		value := d.Bytes(d.Count(1))
-		if d.Bad() {
+		if d.Failed() {
 			return Errorf(Invalid, "the backup has an incomplete row")
 		}
 
@@ -142,7 +142,7 @@ func (m *Machine) loadRows(tx *Tx, req *Load) error {
 func (m *Machine) loadRow(tx *Tx, from Origin, stored, value []byte) error {
 	typeID, key, expiry := OwnerOf(stored)
 	t := m.reg.byID[typeID]
-	if t == nil || (t.Shared == nil && !m.restore.Fences(typeID)) {
+	if t == nil || (t.RestoreHooks == nil && !m.restore.IsFenced(typeID)) {
 		return Errorf(Invalid, "the backup has a row of data type %d, which is not being restored in this group", typeID)
 	}
 
@@ -168,33 +168,33 @@ func (m *Machine) loadRow(tx *Tx, from Origin, stored, value []byte) error {
 
 // acceptsExpiry reports whether a backup may contain an entry of the expiry index for key.
 func (t *Type) acceptsExpiry(key []byte) bool {
-	if t.Sweep == nil || t.Shared != nil {
+	if t.Sweep == nil || t.RestoreHooks != nil {
 		return false
 	}
-	return t.Sweeps == nil || t.Sweeps(key)
+	return t.CanSweep == nil || t.CanSweep(key)
 }
 
 // CheckBackup runs Type.Check on the backed-up rows of a shard that owned the given slots.
-func (t *Type) CheckBackup(rows kv.Reader, slots Slots, now Time) error {
+func (t *Type) CheckBackup(rows kv.Reader, slots SlotRange, now Time) error {
 	if t.Check == nil {
 		return nil
 	}
 
 	// Totals are exact only in a shard that has never split. A backup does not record splits, so assume that there was
 	// one.
-	applied := Applied{Time: now, Half: halfWith(slots)}
+	applied := Applied{Time: now, LastSplit: halfWith(slots)}
 	return catchPanic(nil, func() error { return t.Check(withRows{rows, applied.rows()}, now) })
 }
 
 // halfWith returns a synthetic split that leaves a shard with the given slots.
-func halfWith(s Slots) Half {
+func halfWith(s SlotRange) SplitState {
 	switch {
 	case s.First > 0:
-		return Half{Division: Division{Child: 1, Whole: Slots{0, s.Last}, At: s.First}, Index: 1, Upper: true}
+		return SplitState{SplitSpec: SplitSpec{Child: 1, Whole: SlotRange{0, s.Last}, At: s.First}, Index: 1, Upper: true}
 	case s.Last < math.MaxUint16:
-		return Half{Division: Division{Child: 1, Whole: Slots{0, math.MaxUint16}, At: s.Last + 1}, Index: 1}
+		return SplitState{SplitSpec: SplitSpec{Child: 1, Whole: SlotRange{0, math.MaxUint16}, At: s.Last + 1}, Index: 1}
 	}
-	return Half{}
+	return SplitState{}
 }
 
 // withRows overlays rows on a reader. Get finds the added rows, but Iter does not.

@@ -35,15 +35,15 @@ type Applied struct {
 	// ConfigIndex and Configuration are the index and content of the last configuration entry.
 	ConfigIndex   uint64
 	Configuration []byte
-	// Half describes the shard's last split, and so the slots that it owns.
-	Half Half
+	// LastSplit describes the shard's last split, and so the slots that it owns.
+	LastSplit SplitState
 	// Rewind is zero unless shard time is being set back.
 	Rewind Rewind
 	// Outage is the latest period in which the shard may have had no leader.
 	Outage Outage
 }
 
-// Machine is the replicated state machine of one shard. Applied, NextExpiry and CacheUse may be called at any time, from
+// Machine is the replicated state machine of one shard. Applied, NextExpiry and CacheUsage may be called at any time, from
 // any goroutine. The caller must serialize calls to all other methods.
 //
 // The Raft log is already durable, so Apply does not write its changes immediately. It buffers them in memory and flushes
@@ -92,13 +92,13 @@ type Machine struct {
 	request  any // the last reusable request; see Command
 
 	onChecksum func(index uint64, e *Entry, view kv.View)
-	skips      []Place // see Skip
-	failed     error   // why the machine stopped: the state may include half an entry and must not be written to the store
+	skips      []LogPosition // see Skip
+	failed     error         // why the machine stopped: the state may include half an entry and must not be written to the store
 
 	// Published for other goroutines.
 	published    atomic.Pointer[Applied]
 	nextExpiry   atomic.Int64
-	publishedReg atomic.Pointer[Registry] // reg, for CacheUse
+	publishedReg atomic.Pointer[Registry] // reg, for CacheUsage
 	cacheBytes   []atomic.Int64           // size of the cached rows, in the order of Registry.Types
 }
 
@@ -248,9 +248,9 @@ func (m *Machine) Flush() error {
 	return m.Wait()
 }
 
-// FlushSome performs one short step of a flush and reports whether more steps remain. Set begin for the first step.
+// FlushStep performs one short step of a flush and reports whether more steps remain. Set begin for the first step.
 // Entries may be applied between steps. The last step starts the commit but does not wait for it; see Wait.
-func (m *Machine) FlushSome(begin bool) (more bool, _ error) {
+func (m *Machine) FlushStep(begin bool) (more bool, _ error) {
 	if begin {
 		if err := m.beginFlush(); err != nil {
 			return false, err
@@ -333,7 +333,7 @@ func (m *Machine) applyEntry(e *LogEntry, out *Outcome) error {
 	}
 
 	// An operator may have skipped the whole entry. Check before decoding, which may be the step that failed.
-	m.current = progress{Place: Place{Index: e.Index}}
+	m.current = progress{LogPosition: LogPosition{Index: e.Index}}
 	if m.enter(0, 0) {
 		m.applied.Index = e.Index
 		m.applied.Term = e.Term
@@ -371,15 +371,15 @@ func (m *Machine) applyEntry(e *LogEntry, out *Outcome) error {
 			m.beginTerm(before.Time)
 		}
 		return nil
-	case SetBack:
+	case StartRewind:
 		m.beginRewind(entry.Time)
 		return nil
 	case Split:
-		return m.split(entry.Division, before, out)
+		return m.split(entry.Split, before, out)
 	case Checksum:
 		return m.checksum(&entry)
 	case Skip:
-		return m.confirmSkip(entry.Skipping)
+		return m.confirmSkip(entry.Skip)
 	}
 
 	return m.fault(catchPanic(m.reg.stack, func() error { return m.applyFrames(&tx, entry.Frames, out) }))
@@ -456,13 +456,13 @@ func ReadApplied(r kv.Reader) (Applied, error) {
 		a.Rewind = Rewind{From: Time(d.Varint()), To: Time(d.Varint())}
 	}
 	if len(d.Rest()) > 0 {
-		a.Outage = Outage{From: Time(d.Varint()), To: Time(d.Varint()), CalmFrom: Time(d.Varint()), CalmTo: Time(d.Varint())}
+		a.Outage = Outage{From: Time(d.Varint()), To: Time(d.Varint()), AvailableFrom: Time(d.Varint()), AvailableTo: Time(d.Varint())}
 	}
 
-	if err := d.End("applied index"); err != nil {
+	if err := d.Finish("applied index"); err != nil {
 		return Applied{}, err
 	}
-	if a.Half, err = readHalf(r); err != nil {
+	if a.LastSplit, err = readHalf(r); err != nil {
 		return Applied{}, err
 	}
 
@@ -477,7 +477,7 @@ func ReadApplied(r kv.Reader) (Applied, error) {
 	d = wire.NewDecoder(value)
 	a.ConfigIndex = d.Uvarint()
 	a.Configuration = append([]byte(nil), d.Rest()...)
-	if d.Bad() {
+	if d.Failed() {
 		return Applied{}, fmt.Errorf("%w: configuration", ErrCorrupt)
 	}
 	return a, nil
@@ -499,7 +499,7 @@ func appendApplied(dst []byte, a *Applied) []byte {
 	}
 
 	if hasOutage {
-		for _, t := range [...]Time{a.Outage.From, a.Outage.To, a.Outage.CalmFrom, a.Outage.CalmTo} {
+		for _, t := range [...]Time{a.Outage.From, a.Outage.To, a.Outage.AvailableFrom, a.Outage.AvailableTo} {
 			dst = binary.AppendVarint(dst, int64(t))
 		}
 	}

@@ -42,7 +42,7 @@ func (req *appendRequest) Append(dst []byte) []byte {
 func (req *appendRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	req.key, req.number, req.ttl = d.Text(), d.Uvarint(), d.Uvarint()
-	return d.End("append")
+	return d.Finish("append")
 }
 
 // numbers is a list, used as stored value, response and row.
@@ -61,7 +61,7 @@ func decodeNumbers(b []byte) (Row, error) {
 	for len(d.Rest()) > 0 {
 		n = append(n, d.Uvarint())
 	}
-	return &n, d.End("list")
+	return &n, d.Finish("list")
 }
 
 func lists() Type {
@@ -155,7 +155,7 @@ func expiringAppend(key string, number, ttl uint64) Call {
 type harness struct {
 	t     testing.TB
 	reg   *Registry
-	store *fsmtest.Memory
+	store *fsmtest.MemoryStore
 	m     *Machine
 	log   []LogEntry
 	now   Time
@@ -170,7 +170,7 @@ func newHarness(t testing.TB) *harness {
 		t.Fatal(err)
 	}
 
-	r := &harness{t: t, reg: reg, store: fsmtest.NewMemory(), now: epoch}
+	r := &harness{t: t, reg: reg, store: fsmtest.NewMemoryStore(), now: epoch}
 	r.reopen()
 	return r
 }

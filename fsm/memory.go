@@ -49,19 +49,19 @@ func (m *Machine) SetBudget(b Budget) {
 	}
 }
 
-// CacheUse is the estimated memory of the cached rows of one data type, in bytes. Bytes exceeds Share while the type
+// CacheUsage is the estimated memory of the cached rows of one data type, in bytes. Bytes exceeds Share while the type
 // borrows memory that other types do not use.
-type CacheUse struct {
+type CacheUsage struct {
 	Type         string
 	Bytes, Share int
 }
 
-// CacheUse returns the memory use of each data type. It may be called at any time.
-func (m *Machine) CacheUse() []CacheUse {
+// CacheUsage returns the memory use of each data type. It may be called at any time.
+func (m *Machine) CacheUsage() []CacheUsage {
 	reg := m.publishedReg.Load()
-	uses := make([]CacheUse, len(m.cacheBytes))
+	uses := make([]CacheUsage, len(m.cacheBytes))
 	for i := range uses {
-		uses[i] = CacheUse{Type: reg.types[i].Name, Bytes: int(m.cacheBytes[i].Load()), Share: reg.memory.rows[i].bytes}
+		uses[i] = CacheUsage{Type: reg.types[i].Name, Bytes: int(m.cacheBytes[i].Load()), Share: reg.memory.rows[i].bytes}
 	}
 	return uses
 }

@@ -59,7 +59,7 @@ func TestRowCacheIsBoundedBySize(t *testing.T) {
 				t.Fatalf("the cache is not full with %d rows of %d bytes", i, len(row))
 			}
 			c.put([]byte{1, byte(i >> 8), byte(i)}, &row)
-			c.flush(&c.types[0], fsmtest.NewMemory().NewBatch())
+			c.flush(&c.types[0], fsmtest.NewMemoryStore().NewBatch())
 		}
 
 		c.evict()
@@ -82,7 +82,7 @@ func TestRowCacheCountsSizedRowsBeforeTheyAreWritten(t *testing.T) {
 	c.put([]byte("k"), make(sizedRow, 1<<20))
 	before := c.types[0].young.bytes
 
-	c.flush(&c.types[0], fsmtest.NewMemory().NewBatch())
+	c.flush(&c.types[0], fsmtest.NewMemoryStore().NewBatch())
 	if want := rowOverhead + 1<<20; before != want || c.types[0].young.bytes != want {
 		t.Errorf("got %d bytes before the flush and %d after it, want %d", before, c.types[0].young.bytes, want)
 	}
@@ -144,7 +144,7 @@ func TestMemoryBudgetDoesNotAffectResults(t *testing.T) {
 		t.Error("the stored states differ")
 	}
 
-	if use := small.m.CacheUse(); use[1].Share != 3*use[0].Share || use[0].Bytes == 0 || use[1].Bytes == 0 {
+	if use := small.m.CacheUsage(); use[1].Share != 3*use[0].Share || use[0].Bytes == 0 || use[1].Bytes == 0 {
 		t.Errorf("got %v, want rows of both types and shares of 1 to 3", use)
 	}
 }

@@ -4,9 +4,9 @@ package fsm
 // term. Lease holders could not renew or complete their leases during it, so data types extend those leases; see Outage.ExtendLease.
 type Outage struct {
 	From, To Time
-	// If several outages were merged, CalmFrom to CalmTo is a period between two of them in which the shard was
+	// If several outages were merged, AvailableFrom to AvailableTo is a period between two of them in which the shard was
 	// available. A lease that started and ended within that period is not extended, even if its timer has not fired yet.
-	CalmFrom, CalmTo Time
+	AvailableFrom, AvailableTo Time
 }
 
 const (
@@ -20,7 +20,7 @@ const (
 // least until the end of the grace period.
 func (o Outage) ExtendLease(start, end Time) Time {
 	overlaps := start < o.To && end > o.From
-	withinCalm := start >= o.CalmFrom && end <= o.CalmTo
+	withinCalm := start >= o.AvailableFrom && end <= o.AvailableTo
 	if !overlaps || withinCalm {
 		return end
 	}
@@ -42,10 +42,10 @@ func (m *Machine) beginTerm(previous Time) {
 	case previous >= o.To+OutageGrace:
 		// The grace period of the last outage is over, so this is a new outage. Otherwise the two are merged.
 		*o = Outage{From: previous}
-	case previous-o.To >= minOutage || o.CalmTo == 0:
+	case previous-o.To >= minOutage || o.AvailableTo == 0:
 		// A very short period of availability does not replace the recorded one, whose timers may not have fired yet.
-		o.CalmFrom = o.To
-		o.CalmTo = previous
+		o.AvailableFrom = o.To
+		o.AvailableTo = previous
 	}
 
 	o.To = m.applied.Time

@@ -69,7 +69,7 @@ func DecodeFrameOutcome(b []byte) (FrameOutcome, []byte, error) {
 	o.Message = string(d.Bytes(d.Count(1)))
 	o.Results = decodeResults(&d)
 
-	if d.Bad() {
+	if d.Failed() {
 		return FrameOutcome{}, nil, fmt.Errorf("%w: frame outcome", ErrCorrupt)
 	}
 	return o, d.Rest(), nil
@@ -90,7 +90,7 @@ func AppendResults(dst []byte, results []Result) []byte {
 func DecodeResults(b []byte) ([]Result, error) {
 	d := wire.NewDecoder(b)
 	results := decodeResults(&d)
-	return results, d.End("results")
+	return results, d.Finish("results")
 }
 
 func decodeResults(d *wire.Decoder) []Result {

@@ -82,7 +82,7 @@ func newEventHarness(t *testing.T, memory int) *harness {
 		t.Fatal(err)
 	}
 
-	r := &harness{t: t, reg: reg.WithMemory(memory), store: fsmtest.NewMemory(), now: epoch}
+	r := &harness{t: t, reg: reg.WithMemory(memory), store: fsmtest.NewMemoryStore(), now: epoch}
 	r.reopen()
 	return r
 }
@@ -159,7 +159,7 @@ func TestPointIsTrueOnlyForPointQueries(t *testing.T) {
 		"an unknown type":       {[]Call{{Type: 99, Op: opPointRead}}, false},
 		"two point queries":     {[]Call{eventCall(opPointRead, "a", 0), eventCall(opPointRead, "b", 0)}, true},
 	} {
-		if got := reg.Point(test.calls); got != test.want {
+		if got := reg.AllPointQueries(test.calls); got != test.want {
 			t.Errorf("%s: Point returns %v, want %v", name, got, test.want)
 		}
 	}

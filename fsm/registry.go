@@ -30,7 +30,7 @@ func (r *Registry) WithBudget(b Budget) *Registry {
 // used twice, or if the slots of an operation cannot be determined.
 func New(types ...Type) (*Registry, error) {
 	r := &Registry{types: types, byID: make(map[uint8]*Type, len(types)), memory: divideBudget(Budget{Memory: defaultMemory}, types)}
-	r.ops[0] = append(r.restoreOps(), halfOp()) // OpHalf directly follows OpInspect, the last element
+	r.ops[0] = append(r.restoreOps(), halfOp()) // OpSplitState directly follows OpInspect, the last element
 
 	for i := range types {
 		t := &types[i]
@@ -79,8 +79,8 @@ func (r *Registry) Lookup(typeID, op uint8) (Op, bool) {
 	return ops[op], true
 }
 
-// Allowed reports whether members at the given feature level support all operations of the frame.
-func (r *Registry) Allowed(f *Frame, level int) bool {
+// SupportedAt reports whether members at the given feature level support all operations of the frame.
+func (r *Registry) SupportedAt(f *Frame, level int) bool {
 	for i := range f.Calls {
 		c := &f.Calls[i]
 		if c.Type == 0 && c.Op == 0 { // Noop
@@ -96,8 +96,8 @@ func (r *Registry) Allowed(f *Frame, level int) bool {
 	return true
 }
 
-// Point reports whether all calls are point queries, which Machine.Query can serve without a flush.
-func (r *Registry) Point(calls []Call) bool {
+// AllPointQueries reports whether all calls are point queries, which Machine.Query can serve without a flush.
+func (r *Registry) AllPointQueries(calls []Call) bool {
 	for _, call := range calls {
 		if op, ok := r.Lookup(call.Type, call.Op); !ok || !op.Point {
 			return false
@@ -107,13 +107,13 @@ func (r *Registry) Point(calls []Call) bool {
 }
 
 // Query runs point queries on the current state, including unflushed changes, and returns their results and the position
-// of that state. Registry.Point must be true for the calls. Query must not run concurrently with Apply, Flush or Reload.
+// of that state. Registry.AllPointQueries must be true for the calls. Query must not run concurrently with Apply, Flush or Reload.
 func (m *Machine) Query(calls []Call) ([]Result, Applied, error) {
 	if m.failed != nil {
 		return nil, Applied{}, m.failed
 	}
 
-	view := &View{reader: m.batch, rows: m.rows, now: m.applied.Time, reg: m.reg, half: m.applied.Half, rewinding: m.applied.Rewinding()}
+	view := &View{reader: m.batch, rows: m.rows, now: m.applied.Time, reg: m.reg, half: m.applied.LastSplit, rewinding: m.applied.Rewinding()}
 	results, err := m.reg.query(view, &m.restore, calls)
 	m.publishCacheUse()
 	return results, m.applied, err

@@ -9,7 +9,7 @@ import (
 
 // batchCountingStore is a store that counts its open batches.
 type batchCountingStore struct {
-	*fsmtest.Memory
+	*fsmtest.MemoryStore
 	open int
 }
 
@@ -20,7 +20,7 @@ type countedBatch struct {
 
 func (s *batchCountingStore) NewBatch() kv.Batch {
 	s.open++
-	return &countedBatch{s.Memory.NewBatch(), s}
+	return &countedBatch{s.MemoryStore.NewBatch(), s}
 }
 
 func (b *countedBatch) Close() error {
@@ -30,7 +30,7 @@ func (b *countedBatch) Close() error {
 
 // An open batch may keep files of the store open, so that the store could not be closed.
 func TestReloadClosesThePreviousBatch(t *testing.T) {
-	store := &batchCountingStore{Memory: fsmtest.NewMemory()}
+	store := &batchCountingStore{MemoryStore: fsmtest.NewMemoryStore()}
 	reg, err := New()
 	if err != nil {
 		t.Fatal(err)

@@ -81,9 +81,9 @@ type ObjectSource struct {
 	Via string `json:",omitempty"`
 }
 
-// Of returns the restore state of a data type. r must be the catalog's Restore. restored is false if the type's data did
+// ForType returns the restore state of a data type. r must be the catalog's Restore. restored is false if the type's data did
 // not come from a backup.
-func (r *Restore) Of(typeID uint8) (_ RestoredType, restored bool) {
+func (r *Restore) ForType(typeID uint8) (_ RestoredType, restored bool) {
 	if !r.PerType {
 		// The restore did not record its types, so assume all of them. Their objects are in the cluster's own bucket.
 		if r.Backup == "" && !r.Held {
@@ -130,8 +130,8 @@ func (r *Restore) Decode(b []byte) error {
 	return nil
 }
 
-// Fences reports whether a data type is being restored.
-func (r *Restore) Fences(typeID uint8) bool {
+// IsFenced reports whether a data type is being restored.
+func (r *Restore) IsFenced(typeID uint8) bool {
 	return slices.Contains(r.Types, typeID) && r.Phase != Committed
 }
 
@@ -147,15 +147,15 @@ func ReadRestore(r kv.Reader) (state Restore, _ error) {
 	return state, err
 }
 
-// Span is the range of keys from Lower up to, but not including, Upper.
-type Span struct{ Lower, Upper string }
+// KeyRange is the range of keys from Lower up to, but not including, Upper.
+type KeyRange struct{ Lower, Upper string }
 
-// Shared describes a data type that the cluster needs during a restore. Such a type is never fenced, and its Type.Load
+// RestoreHooks describes a data type that the cluster needs during a restore. Such a type is never fenced, and its Type.Load
 // merges the rows of the backup with the existing rows.
-type Shared struct {
-	// Spans lists the rows that the shared type keeps on behalf of other data types, by the number of the other type.
+type RestoreHooks struct {
+	// KeyRanges lists the rows that the shared type keeps on behalf of other data types, by the number of the other type.
 	// These rows count as that type's data and are cleared with it.
-	Spans map[uint8][]Span
+	KeyRanges map[uint8][]KeyRange
 	// Begin can reject a restore by returning an error. It is not called for an attempt that only aborts an earlier one.
 	// It may be nil.
 	Begin func(tx *Tx) error
@@ -165,9 +165,9 @@ type Shared struct {
 
 const restoringMessage = "this data type is being restored from a backup: try again when the restore has finished"
 
-// Fence returns a Restoring error if the given data type is being restored. Only shared types need to call it.
-func (tx *Tx) Fence(typeID uint8) error {
-	if tx.m.restore.Fences(typeID) {
+// CheckFence returns a Restoring error if the given data type is being restored. Only shared types need to call it.
+func (tx *Tx) CheckFence(typeID uint8) error {
+	if tx.m.restore.IsFenced(typeID) {
 		return Errorf(Restoring, restoringMessage)
 	}
 	return nil
@@ -178,10 +178,10 @@ func (tx *Tx) Restoring() bool { return tx.m.restore.Phase != Idle }
 
 // fenced reports whether commands, queries and sweeps of a type must not run.
 func (r *Registry) fenced(state *Restore, typeID uint8) bool {
-	return state.Fences(typeID) && r.byID[typeID] != nil && r.byID[typeID].Shared == nil
+	return state.IsFenced(typeID) && r.byID[typeID] != nil && r.byID[typeID].RestoreHooks == nil
 }
 
-// restoreOps returns the built-in operations except OpHalf, indexed by number.
+// restoreOps returns the built-in operations except OpSplitState, indexed by number.
 func (r *Registry) restoreOps() []Op {
 	ops := make([]Op, OpInspect+1)
 	for _, op := range []Op{
@@ -191,7 +191,7 @@ func (r *Registry) restoreOps() []Op {
 		Command(OpCommitRestore, "commit_restore", commitRestore).Essential(),
 		Command(OpEndRestore, "end_restore", endRestore).Essential(),
 		Command(OpResume, "resume", resume).Essential(),
-		Command(opFree, "free_records", freeRecords).Essential().Since(SharesLevel),
+		Command(opFree, "free_records", freeRecords).Essential().Since(FairShareLevel),
 		QueryOp(OpInspect, "inspect", r.inspect),
 	} {
 		ops[op.Number] = op
@@ -214,8 +214,8 @@ func (m *Machine) dropRows() {
 	m.rows = newRowCache(m.reg.memory.rows)
 }
 
-// Expect returns a Conflict error unless attempt is the current attempt and the restore is in one of the given phases.
-func (r *Restore) Expect(attempt uint64, phases ...Phase) error {
+// CheckAttempt returns a Conflict error unless attempt is the current attempt and the restore is in one of the given phases.
+func (r *Restore) CheckAttempt(attempt uint64, phases ...Phase) error {
 	if attempt != r.Attempt {
 		return Errorf(Conflict, "another restore has taken over")
 	}
@@ -249,9 +249,9 @@ func beginRestore(tx *Tx, req *Restore) (Restore, error) {
 	}
 
 	for i := range m.reg.types {
-		if t := &m.reg.types[i]; t.Shared != nil && t.Shared.Begin != nil && len(req.Types) > 0 {
+		if t := &m.reg.types[i]; t.RestoreHooks != nil && t.RestoreHooks.Begin != nil && len(req.Types) > 0 {
 			tx.typeID = t.ID
-			if err := t.Shared.Begin(tx); err != nil {
+			if err := t.RestoreHooks.Begin(tx); err != nil {
 				return old, err
 			}
 		}
@@ -283,7 +283,7 @@ func beginRestore(tx *Tx, req *Restore) (Restore, error) {
 func commitRestore(tx *Tx, req *Restore) (Restore, error) {
 	m := tx.m
 	state := &m.restore
-	if err := state.Expect(req.Attempt, Loading, Committed, Idle); err != nil {
+	if err := state.CheckAttempt(req.Attempt, Loading, Committed, Idle); err != nil {
 		return *state, err
 	}
 	if state.Phase != Loading { // already committed
@@ -292,9 +292,9 @@ func commitRestore(tx *Tx, req *Restore) (Restore, error) {
 
 	m.dropRows()
 	for i := range m.reg.types {
-		if t := &m.reg.types[i]; t.Shared != nil && t.Shared.Commit != nil {
+		if t := &m.reg.types[i]; t.RestoreHooks != nil && t.RestoreHooks.Commit != nil {
 			tx.typeID = t.ID
-			if err := t.Shared.Commit(tx); err != nil {
+			if err := t.RestoreHooks.Commit(tx); err != nil {
 				return *state, err
 			}
 		}
@@ -311,7 +311,7 @@ func commitRestore(tx *Tx, req *Restore) (Restore, error) {
 }
 
 func endRestore(tx *Tx, req *Restore) (Restore, error) {
-	if err := tx.m.restore.Expect(req.Attempt, Committed, Idle); err != nil {
+	if err := tx.m.restore.CheckAttempt(req.Attempt, Committed, Idle); err != nil {
 		return Restore{}, err
 	}
 	tx.m.restore.Phase = Idle

@@ -49,7 +49,7 @@ func TestATypeIsFencedUntilItsRestoreIsCommitted(t *testing.T) {
 	r.reopen()
 	r.expect(Restoring, call(opAppend, "a", 2))
 
-	keyed := Frame{Client: [16]byte{15: 1}, Seq: 1, Deadline: epoch, Retain: MaxRetain, Calls: []Call{call(opAppend, "a", 3)}}
+	keyed := Frame{Client: [16]byte{15: 1}, Seq: 1, Deadline: epoch, Retention: MaxRetention, Calls: []Call{call(opAppend, "a", 3)}}
 	r.frame(keyed)
 	r.apply(Entry{Kind: Sweep})
 
@@ -140,7 +140,7 @@ func TestBackupOmitsGroupLocalRows(t *testing.T) {
 	r := newHarness(t)
 	r.beginRestore(1)
 	r.expect(OK, restoreCall(OpCommitRestore, 1))
-	r.frame(Frame{Client: [16]byte{15: 1}, Seq: 1, Deadline: epoch, Retain: MaxRetain, Calls: []Call{call(opAppend, "a", 3)}})
+	r.frame(Frame{Client: [16]byte{15: 1}, Seq: 1, Deadline: epoch, Retention: MaxRetention, Calls: []Call{call(opAppend, "a", 3)}})
 	r.flush()
 
 	row := string([]byte{listType, 'a'})

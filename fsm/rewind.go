@@ -10,7 +10,7 @@ import (
 
 // A rewind sets shard time back. It happens only when an operator requests it, to recover from clocks that were all ahead.
 //
-// A SetBack entry starts the rewind, and Sweep entries carry it out in bounded steps. The first steps delete what has expired
+// A StartRewind entry starts the rewind, and Sweep entries carry it out in bounded steps. The first steps delete what has expired
 // at the old time. The later steps set the new time and adjust the timestamps in client windows, in the expiry index and in
 // the rows of each data type. Until the rewind ends, shard time does not advance, and new commands and queries are rejected
 // without being recorded.
@@ -48,8 +48,8 @@ func (r Rewind) Due(t, setAt Time) Time {
 	return r.Date(t)
 }
 
-// Move converts each of the timestamps in place with method, which is a method of Rewind.
-func Move[T ~int64](method func(Time) Time, times ...*T) {
+// RewindTimes converts each of the timestamps in place with method, which is a method of Rewind.
+func RewindTimes[T ~int64](method func(Time) Time, times ...*T) {
 	for _, t := range times {
 		*t = T(method(Time(*t)))
 	}
@@ -67,7 +67,7 @@ const (
 	rewindingMessage = "the shard's time is being set back: try again in a moment"
 )
 
-// beginRewind applies a SetBack entry. It has no effect during a restore or another rewind.
+// beginRewind applies a StartRewind entry. It has no effect during a restore or another rewind.
 func (m *Machine) beginRewind(to Time) {
 	if to < m.applied.Time && !m.applied.Rewinding() && !m.Restoring() {
 		m.applied.Rewind = Rewind{From: m.applied.Time, To: to}
@@ -145,7 +145,7 @@ func (m *Machine) keysToRewind() (keys [][]byte, _ error) {
 		return nil, err
 	}
 
-	err = scan(m.batch, []Span{{prefixWindow, afterTypes}}, string(from), func(key, _ []byte) bool {
+	err = scan(m.batch, []KeyRange{{prefixWindow, afterTypes}}, string(from), func(key, _ []byte) bool {
 		keys = append(keys, bytes.Clone(key))
 		return len(keys) < maxRewound
 	})

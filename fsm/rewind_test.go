@@ -12,7 +12,7 @@ func (r *harness) beginRewind(meanwhile func()) {
 	r.now += year
 	meanwhile()
 	r.now -= year
-	r.apply(Entry{Kind: SetBack})
+	r.apply(Entry{Kind: StartRewind})
 }
 
 func (r *harness) finishRewind() {
@@ -78,7 +78,7 @@ func TestOnlyASetBackEntryMovesTimeBack(t *testing.T) {
 	}
 
 	r.now += 2 * year
-	if r.apply(Entry{Kind: SetBack}); r.m.Applied().Rewinding() || r.m.Applied().Time != r.now {
+	if r.apply(Entry{Kind: StartRewind}); r.m.Applied().Rewinding() || r.m.Applied().Time != r.now {
 		t.Errorf("after a SetBack to a later time: %+v", r.m.Applied())
 	}
 }

@@ -25,12 +25,12 @@ func TestCommandSlotDefaultsToRoutingKey(t *testing.T) {
 	op := Command(1, "put", func(*Tx, *keyedRequest) (Restore, error) { return Restore{}, nil })
 	call := Call{Type: 1, Op: 1, Body: []byte("ann")}
 	typ := shardedType(op)
-	if got, ok := typ.Touched(call); !ok || got != OneSlot(routing.Slot("ann")) {
+	if got, ok := typ.TouchedSlots(call); !ok || got != OneSlot(routing.Slot("ann")) {
 		t.Errorf("got %v, %v, want slot %d", got, ok, routing.Slot("ann"))
 	}
 
 	typ = shardedType(op.WholeShard())
-	if got, ok := typ.Touched(call); ok {
+	if got, ok := typ.TouchedSlots(call); ok {
 		t.Errorf("with WholeShard: got %v, want no slots", got)
 	}
 }
@@ -55,7 +55,7 @@ func TestOperationsHaveTheLevelOfTheirType(t *testing.T) {
 	}
 
 	f := &Frame{Calls: []Call{{Type: 1, Op: 1}}}
-	if before, since := reg.Allowed(f, Level-1), reg.Allowed(f, Level); before || !since {
+	if before, since := reg.SupportedAt(f, Level-1), reg.SupportedAt(f, Level); before || !since {
 		t.Errorf("got allowed %v before the level and %v with it, want false and true", before, since)
 	}
 }

@@ -48,7 +48,7 @@ func (r *Registry) Scan(reader kv.Reader, at Applied, calls []Call) ([]Result, A
 		return nil, Applied{}, err
 	}
 
-	view := &View{reader: reader, now: applied.Time, reg: r, half: applied.Half, rewinding: applied.Rewinding()}
+	view := &View{reader: reader, now: applied.Time, reg: r, half: applied.LastSplit, rewinding: applied.Rewinding()}
 	results, err := r.query(view, &restore, calls)
 	return results, applied, err
 }

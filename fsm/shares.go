@@ -15,9 +15,9 @@ import (
 // A frame with only essential commands is accepted even when a limit is reached. Its record is then not counted, and has
 // only the default retention period, so the shard's throughput bounds the number of such records.
 
-// SharesLevel is the feature level from which frames may have an owner and each owner is limited to a fair share of the
+// FairShareLevel is the feature level from which frames may have an owner and each owner is limited to a fair share of the
 // client records.
-const SharesLevel = 6
+const FairShareLevel = 6
 
 // opFree is the built-in command that FreeRecords returns.
 const opFree = 7
@@ -46,7 +46,7 @@ func decodeCharge(b []byte) (charge, error) {
 	}
 	d := wire.NewDecoder(b)
 	c := charge{owner: d.Uint64(), generation: d.Uvarint()}
-	return c, d.End("owner of a record")
+	return c, d.Finish("owner of a record")
 }
 
 // share is the row that counts the records of one owner. FreeRecords starts a new generation.
@@ -75,7 +75,7 @@ func (m *Machine) loadShare(key []byte) (share, error) {
 
 	d := wire.NewDecoder(value)
 	s := share{generation: d.Uvarint(), counted: d.Uvarint(), freed: d.Uvarint()}
-	return s, d.End("share of records")
+	return s, d.Finish("share of records")
 }
 
 func (m *Machine) putShare(key []byte, s share) {
@@ -113,7 +113,7 @@ func (m *Machine) chargeRecord(tx *Tx, f *Frame) (_ charge, reason string, err e
 		return charge{owner: f.Owner, generation: own.generation}, "", nil
 	}
 
-	if tx.Level() >= SharesLevel && m.reg.Essential(f) {
+	if tx.Level() >= FairShareLevel && m.reg.AllEssential(f) {
 		return charge{uncounted: true}, "", nil
 	}
 	return charge{}, reason, nil
@@ -167,7 +167,7 @@ func (n Number) Append(dst []byte) []byte { return binary.AppendUvarint(dst, uin
 func (n *Number) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	*n = Number(d.Uvarint())
-	return d.End("number")
+	return d.Finish("number")
 }
 
 // FreeRecords returns a command that stops the existing one-shot records of an owner from counting against the limits.

@@ -11,7 +11,7 @@ import (
 
 // withKey returns the frame of a request with an idempotency key.
 func withKey(owner uint64, key byte, c Call) Frame {
-	return Frame{Client: OneShot([16]byte{14: byte(owner), 15: key << 1}), Owner: owner, Seq: 1, Deadline: epoch + 100, Retain: MaxRetain, Calls: []Call{c}}
+	return Frame{Client: OneShotClientID([16]byte{14: byte(owner), 15: key << 1}), Owner: owner, Seq: 1, Deadline: epoch + 100, Retention: MaxRetention, Calls: []Call{c}}
 }
 
 // newNearlyFullHarness returns a harness whose shard had capacity for only 12 more owned idempotency records, of which owner 1 has
@@ -90,7 +90,7 @@ func TestFreedRecordsReleaseTheirCapacityOnce(t *testing.T) {
 		t.Errorf("a retry got %+v, want the first results", out)
 	}
 
-	r.now = epoch + 100 + MaxRetain
+	r.now = epoch + 100 + MaxRetention
 	r.apply(Entry{Kind: Sweep})
 	if got := r.m.Applied().OneShots; got != others {
 		t.Errorf("after their expiry, %d records are counted, want %d", got, others)
@@ -103,8 +103,8 @@ func TestFreedRecordsReleaseTheirCapacityOnce(t *testing.T) {
 
 func TestOwnerAndSkipEncodingsDoNotChange(t *testing.T) {
 	for want, e := range map[string]Entry{
-		"03109bf70400000601050700000000000000010000000000000000000000000000000100000101020103": {Level: SharesLevel, Frames: []Frame{{Client: [16]byte{1}, Owner: 7, Seq: 1, Calls: []Call{{Type: 1, Op: 2, Body: []byte{3}}}}}},
-		"01ae2c2c25070000ac02020304": {Kind: Skip, Skipping: Skipping{Place{Index: 300, Frame: 2, Call: 3}, 4}},
+		"03109bf70400000601050700000000000000010000000000000000000000000000000100000101020103": {Level: FairShareLevel, Frames: []Frame{{Client: [16]byte{1}, Owner: 7, Seq: 1, Calls: []Call{{Type: 1, Op: 2, Body: []byte{3}}}}}},
+		"01ae2c2c25070000ac02020304": {Kind: Skip, Skip: SkipSpec{LogPosition{Index: 300, Frame: 2, Call: 3}, 4}},
 	} {
 		encoded := e.Append(nil)
 		if got := hex.EncodeToString(encoded); got != want {

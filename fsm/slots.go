@@ -9,32 +9,34 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// Slots is the inclusive range of hash slots from First to Last.
-type Slots struct{ First, Last uint16 }
+// SlotRange is the inclusive range of hash slots from First to Last.
+type SlotRange struct{ First, Last uint16 }
 
 // OneSlot returns the range of a single slot.
-func OneSlot(slot uint16) Slots { return Slots{slot, slot} }
+func OneSlot(slot uint16) SlotRange { return SlotRange{slot, slot} }
 
 // With returns the smallest range that includes s and slot.
-func (s Slots) With(slot uint16) Slots { return Slots{min(s.First, slot), max(s.Last, slot)} }
+func (s SlotRange) With(slot uint16) SlotRange {
+	return SlotRange{min(s.First, slot), max(s.Last, slot)}
+}
 
 // Has reports whether slot is in s.
-func (s Slots) Has(slot uint16) bool { return s.First <= slot && slot <= s.Last }
+func (s SlotRange) Has(slot uint16) bool { return s.First <= slot && slot <= s.Last }
 
 // Covers reports whether all slots of other are in s.
-func (s Slots) Covers(other Slots) bool { return s.Has(other.First) && s.Has(other.Last) }
+func (s SlotRange) Covers(other SlotRange) bool { return s.Has(other.First) && s.Has(other.Last) }
 
-// Division describes the split of a shard. The parent keeps the slots of Whole below At, and the child gets the others.
-type Division struct {
+// SplitSpec describes the split of a shard. The parent keeps the slots of Whole below At, and the child gets the others.
+type SplitSpec struct {
 	Child uint32
-	Whole Slots
+	Whole SlotRange
 	At    uint16
 }
 
-// Half describes the last split in which a shard took part, and which of the two halves the shard became. It is zero if
+// SplitState describes the last split in which a shard took part, and which of the two halves the shard became. It is zero if
 // the shard has never taken part in a split.
-type Half struct {
-	Division
+type SplitState struct {
+	SplitSpec
 	// Index is the log index of the split.
 	Index uint64
 	// Upper is true in the child.
@@ -43,27 +45,27 @@ type Half struct {
 
 // Slots returns the slots for which the shard accepts calls. Before its first split a shard accepts all slots: only the
 // catalog knows its range, and no client can have a stale route to it.
-func (h Half) Slots() Slots {
+func (h SplitState) Slots() SlotRange {
 	switch {
 	case h.Index == 0:
-		return Slots{0, math.MaxUint16}
+		return SlotRange{0, math.MaxUint16}
 	case h.Upper:
-		return Slots{h.At, h.Whole.Last}
+		return SlotRange{h.At, h.Whole.Last}
 	}
-	return Slots{h.Whole.First, h.At - 1}
+	return SlotRange{h.Whole.First, h.At - 1}
 }
 
 // Slots returns the slots for which the shard accepts calls; see Half.Slots.
-func (tx *Tx) Slots() Slots { return tx.m.applied.Half.Slots() }
+func (tx *Tx) Slots() SlotRange { return tx.m.applied.LastSplit.Slots() }
 
 // Slots returns the slots for which the shard accepts calls; see Half.Slots.
-func (v *View) Slots() Slots { return v.half.Slots() }
+func (v *View) Slots() SlotRange { return v.half.Slots() }
 
 // movedFormat is the message of a Moved result. It is stored in windows and parsed by MovedSlots, so it must not change.
 const movedFormat = "slots %d to %d are no longer all in this shard"
 
 // MovedSlots returns the slots that a rejected call touches. ok is false unless err is an *Error with the code Moved.
-func MovedSlots(err error) (s Slots, ok bool) {
+func MovedSlots(err error) (s SlotRange, ok bool) {
 	moved, ok := errors.AsType[*Error](err)
 	if !ok || moved.Code != Moved {
 		return s, false
@@ -73,7 +75,7 @@ func MovedSlots(err error) (s Slots, ok bool) {
 }
 
 // checkSlots returns a Moved error if a decoded request touches slots that the shard does not own.
-func (r *Registry) checkSlots(h Half, typeID, op uint8, request any) error {
+func (r *Registry) checkSlots(h SplitState, typeID, op uint8, request any) error {
 	if h.Index == 0 || inject.On(inject.AcceptMoved) {
 		return nil
 	}
@@ -119,7 +121,7 @@ func (o Op) IsWholeShard() bool { return o.wholeShard }
 // split would acknowledge writes to keys whose reads go to the child.
 func (t *Type) checkRouting(op *Op) error {
 	inCatalog := t.Slot == nil
-	hasRouting := op.routed || op.wholeShard || t.Touches != nil
+	hasRouting := op.routed || op.wholeShard || t.CallSlots != nil
 	if inCatalog || hasRouting {
 		return nil
 	}
@@ -128,14 +130,14 @@ func (t *Type) checkRouting(op *Op) error {
 }
 
 // touches returns the slots of a decoded request, or false if it is for the shard as a whole.
-func (t *Type) touches(op *Op, request any) (s Slots, ok bool) {
+func (t *Type) touches(op *Op, request any) (s SlotRange, ok bool) {
 	if op.wholeShard {
 		return s, false
 	}
 
 	request = unwrap(request)
-	if t.Touches != nil {
-		if s, ok = t.Touches(op.Number, request); ok {
+	if t.CallSlots != nil {
+		if s, ok = t.CallSlots(op.Number, request); ok {
 			return s, true
 		}
 	}
@@ -143,12 +145,12 @@ func (t *Type) touches(op *Op, request any) (s Slots, ok bool) {
 	if req, ok := request.(routed); ok {
 		return OneSlot(routing.Slot(req.RoutingKey())), true
 	}
-	return Slots{}, false
+	return SlotRange{}, false
 }
 
-// Touched returns the slots of an encoded call. ok is false if the call is for the shard as a whole, or is not a valid
+// TouchedSlots returns the slots of an encoded call. ok is false if the call is for the shard as a whole, or is not a valid
 // call of this data type.
-func (t *Type) Touched(c Call) (s Slots, ok bool) {
+func (t *Type) TouchedSlots(c Call) (s SlotRange, ok bool) {
 	for i := range t.Ops {
 		if op := &t.Ops[i]; c.Type == t.ID && op.Number == c.Op {
 			if request, err := op.decode(c.Body); err == nil {
@@ -159,10 +161,10 @@ func (t *Type) Touched(c Call) (s Slots, ok bool) {
 	return s, false
 }
 
-// Touched is like Type.Touched, for a call of any type.
-func (r *Registry) Touched(c Call) (s Slots, ok bool) {
+// TouchedSlots is like Type.TouchedSlots, for a call of any type.
+func (r *Registry) TouchedSlots(c Call) (s SlotRange, ok bool) {
 	if t := r.byID[c.Type]; t != nil {
-		return t.Touched(c)
+		return t.TouchedSlots(c)
 	}
 	return s, false
 }
@@ -180,8 +182,8 @@ func (m *Machine) redirect(f *Frame, out *FrameOutcome) {
 		return
 	}
 
-	owned := m.applied.Half.Slots()
-	if s, ok := m.reg.Touched(f.Calls[0]); ok && !owned.Has(s.First) {
+	owned := m.applied.LastSplit.Slots()
+	if s, ok := m.reg.TouchedSlots(f.Calls[0]); ok && !owned.Has(s.First) {
 		out.Code = OK
 		out.Message = ""
 		out.Results = []Result{{Code: Moved, Body: fmt.Appendf(nil, movedFormat, s.First, s.Last)}}

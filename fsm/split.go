@@ -11,9 +11,9 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// OpHalf is a built-in query (type 0) with an empty request. Decode its response with DecodeHalf. When it is sent
+// OpSplitState is a built-in query (type 0) with an empty request. Decode its response with DecodeSplitState. When it is sent
 // together with other queries, it tells the sender which slots their results cover.
-const OpHalf = 65
+const OpSplitState = 65
 
 // Splitter is implemented by stores that can split. The store of a data shard must implement it.
 type Splitter interface {
@@ -32,8 +32,8 @@ func (m *Machine) Restoring() bool { return m.restore.Phase != Idle }
 
 // split applies a Split entry. before is the position of the previous entry. The entry has no effect if it is a
 // duplicate, or if a restore or a rewind is in progress.
-func (m *Machine) split(d Division, before Applied, out *Outcome) error {
-	alreadySplit := !m.applied.Half.Slots().Covers(d.Whole)
+func (m *Machine) split(d SplitSpec, before Applied, out *Outcome) error {
+	alreadySplit := !m.applied.LastSplit.Slots().Covers(d.Whole)
 	if alreadySplit || m.Restoring() || m.applied.Rewinding() {
 		return nil
 	}
@@ -52,9 +52,9 @@ func (m *Machine) split(d Division, before Applied, out *Outcome) error {
 	}
 
 	// Both halves continue from this entry's index and time. The child inherits only the records of one-shot clients.
-	lower.Half = Half{Division: d, Index: lower.Index}
+	lower.LastSplit = SplitState{SplitSpec: d, Index: lower.Index}
 	upper := lower
-	upper.Half.Upper = true
+	upper.LastSplit.Upper = true
 	upper.Clients = 0
 
 	err := store.Split(kv.Split{Child: d.Child, At: d.At, Divide: m.reg.Divide, Lower: lower.rows(), Upper: upper.rows()})
@@ -72,10 +72,10 @@ func (m *Machine) split(d Division, before Applied, out *Outcome) error {
 
 // rows returns the stored rows for the position and the last split.
 func (a *Applied) rows() []kv.Pair {
-	return []kv.Pair{{Key: []byte(keyApplied), Value: appendApplied(nil, a)}, {Key: []byte(keyHalf), Value: a.Half.Append(nil)}}
+	return []kv.Pair{{Key: []byte(keyApplied), Value: appendApplied(nil, a)}, {Key: []byte(keyHalf), Value: a.LastSplit.Append(nil)}}
 }
 
-// Divide implements kv.Divide. For a split at the given slot, it reports whether a row stays in the parent, and whether
+// Divide implements kv.DivideFunc. For a split at the given slot, it reports whether a row stays in the parent, and whether
 // the child gets the row and with which value. An entry of the expiry index follows the row that it refers to.
 func (r *Registry) Divide(at uint16, key, value []byte) (stays bool, inherited []byte, moves bool) {
 	_, typeID, row, isExpiry := splitExpiryKey(key)
@@ -96,7 +96,7 @@ func (r *Registry) Divide(at uint16, key, value []byte) (stays bool, inherited [
 	}
 
 	if isWindow {
-		return true, value, bytes.HasPrefix(client, oneShotPrefix[:]) && !inject.On(inject.NoWindows)
+		return true, value, bytes.HasPrefix(client, oneShotPrefix[:]) && !inject.On(inject.SplitLosesDedup)
 	}
 	if bytes.HasPrefix(key, []byte(prefixClientShare)) {
 		return true, value, false
@@ -122,7 +122,7 @@ func (r *Registry) Divide(at uint16, key, value []byte) (stays bool, inherited [
 	return true, inherited, moves
 }
 
-func (d Division) append(dst []byte) []byte {
+func (d SplitSpec) append(dst []byte) []byte {
 	dst = binary.AppendUvarint(dst, uint64(d.Child))
 	for _, slot := range []uint16{d.Whole.First, d.At, d.Whole.Last} {
 		dst = binary.BigEndian.AppendUint16(dst, slot)
@@ -130,7 +130,7 @@ func (d Division) append(dst []byte) []byte {
 	return dst
 }
 
-func decodeDivision(in *wire.Decoder) (d Division) {
+func decodeDivision(in *wire.Decoder) (d SplitSpec) {
 	d.Child = in.Uint32()
 	for _, slot := range []*uint16{&d.Whole.First, &d.At, &d.Whole.Last} {
 		*slot = uint16(in.Byte())<<8 | uint16(in.Byte())
@@ -143,7 +143,7 @@ func decodeDivision(in *wire.Decoder) (d Division) {
 }
 
 // Append appends the encoding, which is empty for the zero value.
-func (h Half) Append(dst []byte) []byte {
+func (h SplitState) Append(dst []byte) []byte {
 	if h.Index == 0 {
 		return dst
 	}
@@ -155,26 +155,26 @@ func (h Half) Append(dst []byte) []byte {
 	return append(dst, 0)
 }
 
-// DecodeHalf decodes what Append encoded.
-func DecodeHalf(b []byte) (Half, error) {
+// DecodeSplitState decodes what Append encoded.
+func DecodeSplitState(b []byte) (SplitState, error) {
 	if len(b) == 0 {
-		return Half{}, nil
+		return SplitState{}, nil
 	}
 	d := wire.NewDecoder(b)
-	h := Half{Division: decodeDivision(&d), Index: d.Uvarint(), Upper: d.Byte() == 1}
-	return h, d.End("last split")
+	h := SplitState{SplitSpec: decodeDivision(&d), Index: d.Uvarint(), Upper: d.Byte() == 1}
+	return h, d.Finish("last split")
 }
 
-func readHalf(r kv.Reader) (Half, error) {
+func readHalf(r kv.Reader) (SplitState, error) {
 	value, err := r.Get([]byte(keyHalf))
 	if err != nil && !errors.Is(err, kv.ErrNotFound) {
-		return Half{}, fmt.Errorf("read last split: %w", err)
+		return SplitState{}, fmt.Errorf("read last split: %w", err)
 	}
-	return DecodeHalf(value)
+	return DecodeSplitState(value)
 }
 
 func halfOp() Op {
-	return Op{Number: OpHalf, Name: "half", Query: true, Point: true, query: func(v *View, _, dst []byte) ([]byte, error) {
+	return Op{Number: OpSplitState, Name: "half", Query: true, Point: true, query: func(v *View, _, dst []byte) ([]byte, error) {
 		return v.half.Append(dst), nil
 	}}
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-var splitEntry = Entry{Kind: Split, Division: Division{Child: 2, Whole: Slots{0, 255}, At: 'm'}}
+var splitEntry = Entry{Kind: Split, Split: SplitSpec{Child: 2, Whole: SlotRange{0, 255}, At: 'm'}}
 
 // newSplitHarness returns a harness in which a key's slot is its last byte. Keys that begin with * have no slot.
 func newSplitHarness(t *testing.T) *harness {
@@ -20,7 +20,7 @@ func newSplitHarness(t *testing.T) *harness {
 	typ.Slot = func(key, _ []byte) (uint16, bool) { return uint16(key[len(key)-1]), key[0] != '*' }
 	typ.Inherit = func(key, value []byte) ([]byte, bool) { return value, string(key) != "*total" }
 
-	typ.Touches = func(_ uint8, request any) (Slots, bool) {
+	typ.CallSlots = func(_ uint8, request any) (SlotRange, bool) {
 		slot, ok := typ.Slot([]byte(request.(*appendRequest).key), nil)
 		return OneSlot(slot), ok
 	}
@@ -61,7 +61,7 @@ func TestASplitDividesRowsAndExpiries(t *testing.T) {
 
 	child := parent.split()
 	want := parent.m.Applied()
-	want.Half.Upper = true
+	want.LastSplit.Upper = true
 	if got := child.m.Applied(); !reflect.DeepEqual(got, want) {
 		t.Errorf("the child is at %+v, want %+v", got, want)
 	}
@@ -80,7 +80,7 @@ func TestASplitDividesRowsAndExpiries(t *testing.T) {
 
 func TestBothHalvesDeduplicateARetry(t *testing.T) {
 	parent := newSplitHarness(t)
-	f := Frame{Client: OneShot([16]byte{}), Seq: 1, Deadline: epoch, Calls: []Call{call(opAppend, "a", 1), call(opAppend, "z", 1)}}
+	f := Frame{Client: OneShotClientID([16]byte{}), Seq: 1, Deadline: epoch, Calls: []Call{call(opAppend, "a", 1), call(opAppend, "z", 1)}}
 	first := parent.frame(f)
 	for key, r := range map[string]*harness{"a": parent, "z": parent.split()} {
 		if again := r.frame(f); !again.Replayed || !reflect.DeepEqual(again.Results, first.Results) || r.list(key) != "[1]" {
@@ -108,7 +108,7 @@ func TestOnlyOneShotClientsReuseTheNumberOfAMovedCall(t *testing.T) {
 	r := newSplitHarness(t)
 	r.split()
 
-	for client, want := range map[[16]byte]Code{{1}: Moved, OneShot([16]byte{}): OK} {
+	for client, want := range map[[16]byte]Code{{1}: Moved, OneShotClientID([16]byte{}): OK} {
 		f := Frame{Client: client, Seq: 1, Deadline: epoch, Calls: []Call{call(opAppend, "z", 1)}}
 		if slots, _ := MovedSlots(r.frame(f).Results[0].Err()); slots != OneSlot('z') {
 			t.Errorf("got moved slots %v", slots)
@@ -134,7 +134,7 @@ func TestASplitHappensOnceAndNotDuringARestore(t *testing.T) {
 	}
 }
 
-type failingSplit struct{ *fsmtest.Memory }
+type failingSplit struct{ *fsmtest.MemoryStore }
 
 func (failingSplit) Split(kv.Split) error { return errors.New("power cut") }
 
@@ -162,13 +162,13 @@ func TestFlushStepsAndBudgetsDoNotChangeTheState(t *testing.T) {
 		c := call(opAppendRow, fmt.Sprint(i%1000), 1)
 		want.expect(OK, c)
 		r.expect(OK, c)
-		if _, err := r.m.FlushSome(i%1000 == 999); err != nil {
+		if _, err := r.m.FlushStep(i%1000 == 999); err != nil {
 			t.Fatal(err)
 		}
 
 		if i == 2000 {
 			r.m.SetBudget(Budget{Memory: 64 << 10})
-			if use := r.m.CacheUse()[0]; use.Bytes > use.Share || use.Share > 64<<10 {
+			if use := r.m.CacheUsage()[0]; use.Bytes > use.Share || use.Share > 64<<10 {
 				t.Errorf("got %+v with a budget of 64 KiB", use)
 			}
 		}
@@ -181,7 +181,7 @@ func TestFlushStepsAndBudgetsDoNotChangeTheState(t *testing.T) {
 }
 
 func TestTheFormatsOfSplitsDoNotChange(t *testing.T) {
-	half := Half{Division: splitEntry.Division, Index: 300, Upper: true}
+	half := SplitState{SplitSpec: splitEntry.Split, Index: 300, Upper: true}
 	entry := splitEntry.Append(nil)
 	row := half.Append(nil)
 	if got := fmt.Sprintf("%x %x", entry, row); got != "01e4877253050000020000006d00ff 020000006d00ffac0201" {
@@ -191,12 +191,12 @@ func TestTheFormatsOfSplitsDoNotChange(t *testing.T) {
 	if got, err := DecodeEntry(entry); err != nil || !reflect.DeepEqual(got, splitEntry) || !IsSplit(entry) {
 		t.Errorf("got %+v, %v", got, err)
 	}
-	if got, err := DecodeHalf(row); err != nil || got != half {
+	if got, err := DecodeSplitState(row); err != nil || got != half {
 		t.Errorf("got %+v, %v", got, err)
 	}
 
-	for _, d := range []Division{{0, Slots{0, 9}, 5}, {2, Slots{5, 9}, 5}, {2, Slots{0, 4}, 5}} {
-		if _, err := DecodeEntry((&Entry{Kind: Split, Division: d}).Append(nil)); !errors.Is(err, ErrCorrupt) {
+	for _, d := range []SplitSpec{{0, SlotRange{0, 9}, 5}, {2, SlotRange{5, 9}, 5}, {2, SlotRange{0, 4}, 5}} {
+		if _, err := DecodeEntry((&Entry{Kind: Split, Split: d}).Append(nil)); !errors.Is(err, ErrCorrupt) {
 			t.Errorf("%+v: got %v, want ErrCorrupt", d, err)
 		}
 	}

@@ -22,8 +22,8 @@ type Type struct {
 	Ops []Op
 	// Quiet is true if nodes keep no in-memory copy of the type's rows, and so need no notification of its commands.
 	Quiet bool
-	// Shared is set for types that stay in use during a restore.
-	Shared *Shared
+	// RestoreHooks is set for types that stay in use during a restore.
+	RestoreHooks *RestoreHooks
 	// Sweep is called for a row whose expiry is due (see Tx.ExpireAt). It must delete what has expired at tx.Now() or
 	// call Tx.ExpireAt with the later time. Types without expiry leave it nil.
 	Sweep func(tx *Tx, key []byte) error
@@ -31,8 +31,8 @@ type Type struct {
 	// tx.Now() is the new time, and the expiry index has already been converted with Rewind.Deadline. It must not create
 	// keys that a later step would convert again. It is nil if the type stores no timestamps.
 	Rewind func(tx *Tx, key []byte, r Rewind) error
-	// Sweeps reports whether Sweep accepts a key from a backup. It is nil if Sweep accepts every key that is not empty.
-	Sweeps func(key []byte) bool
+	// CanSweep reports whether Sweep accepts a key from a backup. It is nil if Sweep accepts every key that is not empty.
+	CanSweep func(key []byte) bool
 	// Slot returns the slot of a row or, if value is nil, of a key that was passed to Tx.ExpireAt. It must tolerate
 	// arbitrary bytes. ok is false for shard-wide rows, such as totals, and for inherited rows (rows in an old format)
 	// that do not record their slot; see docs/operations/upgrade.md. Types in the catalog leave it nil.
@@ -41,10 +41,10 @@ type Type struct {
 	// a slot is passed to every shard that takes over slots of the source shard. Each row arrives once, one source shard
 	// after another, in key order. The caller copies the expiry index in the same way.
 	Load func(tx *Tx, from Origin, key, value []byte) error
-	// Touches is only needed for requests that have no method RoutingKey, or that use several slots. It returns the
+	// CallSlots is only needed for requests that have no method RoutingKey, or that use several slots. It returns the
 	// smallest range with all slots whose rows a request may use. request is a pointer to the decoded request. If ok is
 	// false, the request belongs to the slot of its routing key; see also Op.WholeShard.
-	Touches func(op uint8, request any) (s Slots, ok bool)
+	CallSlots func(op uint8, request any) (s SlotRange, ok bool)
 	// Inherit returns the value that the child of a split gets for a row without a slot, or false to omit the row. The
 	// parent keeps the row unchanged. If Inherit is nil, the child gets a copy. It must not modify value, and may be
 	// called concurrently.
@@ -58,9 +58,9 @@ type Type struct {
 type Origin struct {
 	// First is the first slot of the source shard.
 	First uint16
-	// Heir is true in the one shard that now owns the slot First. That shard takes the rows that must not be duplicated,
+	// OwnsFirstSlot is true in the one shard that now owns the slot First. That shard takes the rows that must not be duplicated,
 	// such as totals.
-	Heir bool
+	OwnsFirstSlot bool
 }
 
 // Call is an operation with its encoded request. The body is only valid during the call to which it is passed.
@@ -143,7 +143,7 @@ func Command[Q any, P request[Q], R response](number uint8, name string, apply f
 		if err := P(req).Decode(body); err != nil {
 			return dst, err
 		}
-		if err := tx.m.reg.checkSlots(tx.m.applied.Half, tx.typeID, number, req); err != nil {
+		if err := tx.m.reg.checkSlots(tx.m.applied.LastSplit, tx.typeID, number, req); err != nil {
 			return dst, err
 		}
 
@@ -225,7 +225,7 @@ type View struct {
 	rows      *rowCache // the machine's row cache in Machine.Query, otherwise nil
 	now       Time
 	reg       *Registry
-	half      Half
+	half      SplitState
 	typeID    uint8
 	key       []byte
 	rewinding bool

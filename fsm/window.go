@@ -68,10 +68,10 @@ func (c *client) expiry() Time {
 	return at
 }
 
-// OneShot derives from a hash the id of a one-shot client, which is a client that sends a single request. There is one
+// OneShotClientID derives from a hash the id of a one-shot client, which is a client that sends a single request. There is one
 // for each idempotency key, and one for each step that an operation of a frame takes in another shard. One-shot clients
 // far outnumber ordinary clients, so they count against MaxOneShots and cannot exhaust MaxClients.
-func OneShot(hash [16]byte) (id [16]byte) {
+func OneShotClientID(hash [16]byte) (id [16]byte) {
 	copy(id[len(oneShotPrefix):], hash[len(oneShotPrefix):])
 	id[len(id)-1] |= 1 // the zero id means no client
 	return id
@@ -111,7 +111,7 @@ func decodeSlotHeader(b []byte) (_ windowSlot, results []byte, _ error) {
 	s.index = d.Uvarint()
 	s.time = Time(d.Varint())
 
-	if d.Bad() || s.seq == 0 {
+	if d.Failed() || s.seq == 0 {
 		return windowSlot{}, nil, fmt.Errorf("%w: window slot", ErrCorrupt)
 	}
 	return s, d.Rest(), nil
@@ -261,7 +261,7 @@ func (m *Machine) replay(id [16]byte, s *windowSlot) (*FrameOutcome, error) {
 // creates one and counts it according to recordCharge.
 func (m *Machine) record(c *client, f *Frame, recordCharge charge, results []byte) error {
 	// No limit applies to uncounted records, so they get only the default retention period.
-	retain := f.Retain
+	retain := f.Retention
 	if recordCharge.uncounted {
 		retain = 0
 	}

@@ -59,7 +59,7 @@ func TestFramesAreExecutedReplayedOrRejected(t *testing.T) {
 
 func TestFrameNumberReusedForAnotherRequestIsRejected(t *testing.T) {
 	r := newHarness(t)
-	f := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 100, Retain: 1000, Fingerprint: 5, Calls: []Call{call(opAppend, "a", 1)}}
+	f := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 100, Retention: 1000, Fingerprint: 5, Calls: []Call{call(opAppend, "a", 1)}}
 	r.frame(f)
 
 	f.Fingerprint = 6
@@ -216,7 +216,7 @@ func TestNewClientsAreRejectedAtTheLimit(t *testing.T) {
 func TestOneShotClientsHaveTheirOwnLimit(t *testing.T) {
 	r := newHarness(t)
 	once := func(n byte) Frame {
-		return Frame{Client: OneShot([16]byte{0xff, 15: n << 1}), Seq: 1, Deadline: epoch + 100, Calls: []Call{call(opAppend, "a", 1)}}
+		return Frame{Client: OneShotClientID([16]byte{0xff, 15: n << 1}), Seq: 1, Deadline: epoch + 100, Calls: []Call{call(opAppend, "a", 1)}}
 	}
 
 	liveFrame := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 100, Calls: []Call{call(opAppend, "a", 1)}}
@@ -249,12 +249,12 @@ func TestOneShotClientsHaveTheirOwnLimit(t *testing.T) {
 }
 
 func TestOneShotIDsAreUniqueAndNotZero(t *testing.T) {
-	if OneShot([16]byte{}) == ([16]byte{}) {
+	if OneShotClientID([16]byte{}) == ([16]byte{}) {
 		t.Error("OneShot returned the zero id, which means no client")
 	}
 
-	a := OneShot([16]byte{4: 1})
-	b := OneShot([16]byte{4: 2})
+	a := OneShotClientID([16]byte{4: 1})
+	b := OneShotClientID([16]byte{4: 2})
 	if a == b || !isOneShot(&a) || isOneShot(&[16]byte{1}) {
 		t.Errorf("ids %x and %x are equal or not recognized as one-shots", a, b)
 	}

@@ -15,7 +15,7 @@ func hashAfterRejection(t *testing.T, err *Error) uint64 {
 		t.Fatal(regErr)
 	}
 
-	r := &harness{t: t, reg: reg, store: fsmtest.NewMemory(), now: epoch}
+	r := &harness{t: t, reg: reg, store: fsmtest.NewMemoryStore(), now: epoch}
 	r.reopen()
 	r.frame(Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{{Type: 1, Op: 1, Body: []byte("{}")}}})
 	r.flush()
@@ -36,5 +36,5 @@ func TestStateHashCoversErrorCodeButNotMessage(t *testing.T) {
 func TestAChecksumOfTheOldKindIsNotCompared(t *testing.T) {
 	r := newHarness(t)
 	r.m.OnChecksum(func(uint64, *Entry, kv.View) { t.Error("the state was hashed") })
-	r.apply(Entry{Kind: OldChecksum, Agreed: Sum{Index: 7, Hash: 8}})
+	r.apply(Entry{Kind: LegacyChecksum, MajorityHash: StateHash{Index: 7, Hash: 8}})
 }

@@ -35,7 +35,7 @@ const (
 // joinRequest is the body of callJoin.
 type joinRequest struct {
 	Node catalog.Node
-	// Unnamed is Config.Unnamed.
+	// Unnamed is Config.NameIsDefault.
 	Unnamed bool `json:",omitempty"`
 	// Proof shows that the node knows the join secret. It is not needed from a loopback address.
 	Proof []byte `json:",omitempty"`
@@ -130,7 +130,7 @@ func (ad *admission) serveJoin(ctx context.Context, from raftnet.PeerInfo, reque
 }
 
 // authorize verifies the sender's proof that it knows the join secret. A sender on a loopback address may omit the proof, unless
-// Config.DistrustLoopback is set. A wrong proof is always rejected.
+// Config.RequireSecretOnLoopback is set. A wrong proof is always rejected.
 func (ad *admission) authorize(from raftnet.PeerInfo, proof []byte) error {
 	switch {
 	case len(proof) == 0 && isLoopback(from.Addr) && !ad.distrustLoopback:
@@ -178,7 +178,7 @@ func (ad *admission) checkNameAndLimit(ctx context.Context, req *joinRequest) er
 			continue
 		}
 
-		if away := ad.view().Away[other.ID]; away < replaceAfter || ad.responds(ctx, other.ID) {
+		if away := ad.view().DownFor[other.ID]; away < replaceAfter || ad.responds(ctx, other.ID) {
 			return fmt.Errorf("the name %s belongs to node %s at %s, which is alive or was a moment ago: choose another --name, or stop that node",
 				other.Name, other.ID, other.Peer)
 		}

@@ -62,7 +62,7 @@ func (a *autoSplitter) run() {
 
 			load := before[m]
 			now := time.Now()
-			busy := m.Busy()
+			busy := m.BusyTime()
 			load.Observe(&s, now.Sub(load.measuredAt), busy-load.busy, m.TakeSamples())
 			load.measuredAt = now
 			load.busy = busy
@@ -85,7 +85,7 @@ func (a *autoSplitter) splitIfNeeded(t *catalog.Topology, s *catalog.Shard, h *g
 	}
 
 	overloaded := h.Overloaded(t, runtime.GOMAXPROCS(0))
-	candidate := overloaded || h.ShouldWeigh(t, size)
+	candidate := overloaded || h.ShouldMeasureSize(t, size)
 	if !candidate || !a.maySplit(s, size) {
 		return nil
 	}
@@ -127,7 +127,7 @@ func (a *autoSplitter) splitIfNeeded(t *catalog.Topology, s *catalog.Shard, h *g
 
 // maySplit reports whether the cluster is in a state to split a shard of size bytes now.
 func (a *autoSplitter) maySplit(s *catalog.Shard, size uint64) bool {
-	if a.state(s.ID).Moving() {
+	if a.state(s.ID).SplitInProgress() {
 		return false
 	}
 
@@ -146,7 +146,7 @@ func (a *autoSplitter) maySplit(s *catalog.Shard, size uint64) bool {
 		alive, full := a.diskOf(node)
 		return alive && !full
 	}
-	return growth.Allowed(a.recorded(), s, healthy) && a.replicasHaveSpace(s, size)
+	return growth.AutoSplitAllowed(a.recorded(), s, healthy) && a.replicasHaveSpace(s, size)
 }
 
 // replicasHaveSpace reports whether all nodes of a shard respond and can store size more bytes.
@@ -167,7 +167,7 @@ func (a *autoSplitter) replicasHaveSpace(s *catalog.Shard, size uint64) bool {
 }
 
 // weigh adds up the sizes of a shard's rows until they justify a split. To limit its load, it sleeps three times as long as it scans.
-func (a *autoSplitter) weigh(s *catalog.Shard) (w growth.Weight, err error) {
+func (a *autoSplitter) weigh(s *catalog.Shard) (w growth.HalfSizes, err error) {
 	for from := []byte{}; from != nil && err == nil && !w.Oversized(a.recorded()); {
 		begin := time.Now()
 		if from, err = a.weighBatch(s, from, &w); err == nil {
@@ -178,7 +178,7 @@ func (a *autoSplitter) weigh(s *catalog.Shard) (w growth.Weight, err error) {
 }
 
 // weighBatch adds about weighBytes of rows to w, starting at from. It returns the next key, or nil at the end of the shard.
-func (a *autoSplitter) weighBatch(s *catalog.Shard, from []byte, w *growth.Weight) (next []byte, err error) {
+func (a *autoSplitter) weighBatch(s *catalog.Shard, from []byte, w *growth.HalfSizes) (next []byte, err error) {
 	view := a.state(s.ID).View()
 	defer view.Close()
 
@@ -192,7 +192,7 @@ func (a *autoSplitter) weighBatch(s *catalog.Shard, from []byte, w *growth.Weigh
 		size := uint64(len(key) + len(value))
 		read += size
 
-		switch stays, _, moves := a.types.Divide(s.Middle(), key, value); {
+		switch stays, _, moves := a.types.Divide(s.MiddleSlot(), key, value); {
 		case !moves:
 			w.Lower += size
 		case !stays:

@@ -39,7 +39,7 @@ func TestLargeShardIsAutoSplitOnce(t *testing.T) {
 		}
 		time.Sleep(time.Second) // for the rows to move
 		c.must(newAutoSplitter(n.Node).splitIfNeeded(after, &after.Shards[0], &h))
-		if got := n.topology.recorded().Shards[0]; got.Epoch != after.Shards[0].Epoch || h.ShouldWeigh(after, counterKeys*rowBytes) {
+		if got := n.topology.recorded().Shards[0]; got.Epoch != after.Shards[0].Epoch || h.ShouldMeasureSize(after, counterKeys*rowBytes) {
 			t.Errorf("got %+v, %+v, want a half that was weighed and stays whole", got, h)
 		}
 	})
@@ -52,7 +52,7 @@ func TestALeaderSamplesTheSlotsOfCalls(t *testing.T) {
 			g, _ := leader.Group(1)
 			g.TakeSamples()
 			c.increment(leader, 5)
-			return slices.Equal(g.TakeSamples(), []fsm.Slots{fsm.OneSlot(slotOfKey(5))})
+			return slices.Equal(g.TakeSamples(), []fsm.SlotRange{fsm.OneSlot(slotOfKey(5))})
 		})
 	})
 }

@@ -114,7 +114,7 @@ func TestAutoSplitterSplitsLargeShardOnlyIfBothHalvesHaveData(t *testing.T) {
 
 				size, err := a.state(s.ID).Size()
 				mustSucceed(t, err)
-				if tt.wantSplits == 0 && history.ShouldWeigh(topology, size) {
+				if tt.wantSplits == 0 && history.ShouldMeasureSize(topology, size) {
 					t.Error("the next scan of the shard was not postponed")
 				}
 			})

@@ -44,8 +44,10 @@ func (n *Node) Catalog(ctx context.Context, call fsm.Call) ([]byte, error) {
 	return n.catalog.execute(ctx, call)
 }
 
-// SpreadCatalog waits until all live nodes have applied the catalog's log up to index, for at most spreadTimeout.
-func (n *Node) SpreadCatalog(ctx context.Context, index uint64) { n.catalog.spread(ctx, index) }
+// AwaitCatalogPropagation waits until all live nodes have applied the catalog's log up to index, for at most spreadTimeout.
+func (n *Node) AwaitCatalogPropagation(ctx context.Context, index uint64) {
+	n.catalog.spread(ctx, index)
+}
 
 // spreadTimeout limits how long a catalog change waits for nodes that do not respond.
 const spreadTimeout = 2 * time.Second
@@ -127,7 +129,7 @@ func (c *catalogClient) execute(ctx context.Context, call fsm.Call) ([]byte, err
 	return out.Results[0].Body, nil
 }
 
-// spread implements Node.SpreadCatalog.
+// spread implements Node.AwaitCatalogPropagation.
 func (c *catalogClient) spread(ctx context.Context, index uint64) {
 	t := c.topology()
 	if t == nil {

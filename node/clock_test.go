@@ -134,7 +134,7 @@ func TestClockCorrectionSurvivesRestart(t *testing.T) {
 		nodes = append(nodes, start(1), start(2))
 		eventually(t, "three voters everywhere", func() bool { return allVoters(nodes...) })
 		storedCorrection := func() time.Duration {
-			ahead, err := nodes[2].dir.KeptClock()
+			ahead, err := nodes[2].dir.LoadClockOffset()
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -174,7 +174,7 @@ func TestCorruptClockFileIsReplaced(t *testing.T) {
 	}
 
 	eventually(t, "a readable verdict replaces it", func() bool {
-		_, err := n.dir.KeptClock()
+		_, err := n.dir.LoadClockOffset()
 		return err == nil
 	})
 }

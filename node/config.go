@@ -25,8 +25,8 @@ import (
 // Config configures a node.
 type Config struct {
 	Name, Zone string
-	// Unnamed reports that Name is a default value. Such a node never replaces a dead member of the same name when it joins.
-	Unnamed bool
+	// NameIsDefault reports that Name is a default value. Such a node never replaces a dead member of the same name when it joins.
+	NameIsDefault bool
 	// Dir is the data directory.
 	Dir string
 	// FS is the file system; nil means the operating system's.
@@ -40,8 +40,8 @@ type Config struct {
 	PeerAddr string
 	// Dial connects to other nodes; nil means TCP.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
-	// Tamper is for simulations; see raftnet.Config.
-	Tamper func(to string, send func())
+	// InjectFaults is for simulations; see raftnet.Config.
+	InjectFaults func(to string, send func())
 	// PeerOptions are additional options of the gRPC server for other nodes.
 	PeerOptions []grpc.ServerOption
 	// Advertise is the host at which other nodes reach this node's gossip port, if it differs from the one in Gossip.
@@ -52,13 +52,13 @@ type Config struct {
 	// JoinSecret is the secret of the cluster to join or to create; see admit.go. Members do not need it, because they
 	// have stored it.
 	JoinSecret string
-	// DistrustLoopback requires the join secret even from nodes that connect over loopback.
-	DistrustLoopback bool
+	// RequireSecretOnLoopback requires the join secret even from nodes that connect over loopback.
+	RequireSecretOnLoopback bool
 	// Bootstrap creates a new cluster, unless the data directory already belongs to one.
 	Bootstrap bool
-	// Founder lets this node create the cluster if all nodes in Join respond and none belongs to a cluster. Join must
+	// MayBootstrap lets this node create the cluster if all nodes in Join respond and none belongs to a cluster. Join must
 	// list all nodes, including this one, and only one of them may be the founder.
-	Founder bool
+	MayBootstrap bool
 	// HoldUpgrade makes the node publish the cluster's feature level instead of its own, so that the level rises only when
 	// an operator finalizes the upgrade.
 	HoldUpgrade bool
@@ -75,7 +75,7 @@ type Config struct {
 	// CatalogTypes are the data types that the catalog's group has in addition to the catalog.
 	CatalogTypes []fsm.Type
 	// SettingOwners are the kinds of settings that the data types keep in the catalog.
-	SettingOwners catalog.Owners
+	SettingOwners catalog.SettingOwners
 	Timing        shard.Timing
 	// LogBytes is raftlog.Options.LogBytes.
 	LogBytes int
@@ -164,7 +164,7 @@ func (c *Config) certificateExpired() bool {
 func (c *Config) dirOptions() datadir.Options {
 	return datadir.Options{
 		Path: c.Dir, FS: c.FS, Encryption: c.Encryption, BoltLog: c.BoltLog, Logger: c.Logger,
-		MayBeNew: c.Bootstrap || len(c.Join) > 0,
+		AllowNew: c.Bootstrap || len(c.Join) > 0,
 	}
 }
 

@@ -10,8 +10,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// ErrDiskHangs is passed to Config.OnFatal when a write to a Raft log has been stalled for too long.
-var ErrDiskHangs = errors.New("the disk of the Raft log has not finished a write")
+// ErrDiskStalled is passed to Config.OnFatal when a write to a Raft log has been stalled for too long.
+var ErrDiskStalled = errors.New("the disk of the Raft log has not finished a write")
 
 const (
 	// diskStall is how long a synced write to a Raft log may take before this node gives up leadership: its leaders
@@ -39,7 +39,7 @@ func (w diskWatch) run(ctx context.Context) {
 		pending := w.pending()
 		switch {
 		case pending > diskGone && stalled >= diskGone-diskStall:
-			w.fatal(fmt.Errorf("%w for %v", ErrDiskHangs, pending))
+			w.fatal(fmt.Errorf("%w for %v", ErrDiskStalled, pending))
 			return
 		case pending > diskStall && stalled == 0:
 			w.log.Error("the disk has stalled: this node gives up leadership until the disk responds", "pending", pending)

@@ -165,7 +165,7 @@ func TestANodeWithAFullDiskGetsNoReplicas(t *testing.T) {
 			nodes = append(nodes, l.start(name, t.TempDir(), nodes[0].gossip.Addr()))
 		}
 
-		replicas := func(n *Node) int { return placement.Replicas(nodes[0].Topology(), n.ID()) }
+		replicas := func(n *Node) int { return placement.ReplicaCount(nodes[0].Topology(), n.ID()) }
 		eventually(t, "all replicas are on the other nodes", func() bool {
 			shards := len(nodes[0].Topology().Shards)
 			return replicas(nodes[2]) == shards && replicas(nodes[3]) == shards

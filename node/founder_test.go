@@ -17,7 +17,7 @@ func startGossip(t *testing.T, clusterID string) *gossip.Gossip {
 	}
 
 	g, err := gossip.Start(gossip.Config{
-		NodeID: datadir.NewID(), Bind: "127.0.0.1:0", Identity: private, Meta: gossip.Meta{ClusterID: clusterID, Key: raftnet.KeyText(public)},
+		NodeID: datadir.NewID(), Bind: "127.0.0.1:0", Identity: private, Meta: gossip.Meta{ClusterID: clusterID, Key: raftnet.EncodePublicKey(public)},
 		KeyOf: func(string) (string, bool) { return "", false }, OnChange: func() {}, Logger: testLogger(t.Name()),
 	})
 	if err != nil {

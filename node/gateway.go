@@ -40,7 +40,7 @@ type frameBatcher struct {
 // pendingRequest holds the commands of one call to do, which always share a frame. out and err are valid once done is closed.
 type pendingRequest struct {
 	calls   []fsm.Call
-	callers tracing.Callers
+	callers tracing.ParentSpans
 	done    chan struct{}
 	out     fsm.FrameOutcome
 	err     error
@@ -75,7 +75,7 @@ func (g *gateway) do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.F
 		return fsm.FrameOutcome{}, fmt.Errorf("%d operations in one request, but at most %d are allowed", len(calls), fsm.MaxOps)
 	}
 
-	p := &pendingRequest{calls: calls, callers: g.tracer.Callers(ctx), done: make(chan struct{})}
+	p := &pendingRequest{calls: calls, callers: g.tracer.ParentSpans(ctx), done: make(chan struct{})}
 	if err := g.enqueue(group, p); err != nil {
 		return fsm.FrameOutcome{}, err
 	}
@@ -159,7 +159,7 @@ func (l *frameBatcher) pack(client [16]byte, deadline fsm.Time) (*fsm.Frame, []*
 // sendFrame sends one frame, which is retried until its deadline, and hands each request its results.
 func (g *gateway) sendFrame(l *frameBatcher, f *fsm.Frame, requests []*pendingRequest) {
 	defer g.work.Done()
-	var callers tracing.Callers
+	var callers tracing.ParentSpans
 	for _, p := range requests {
 		callers = append(callers, p.callers...)
 	}

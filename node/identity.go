@@ -17,7 +17,7 @@ import (
 
 // Errors with which a node stops because its data directory does not hold the node's latest state.
 var (
-	ErrOlderCopy     = errors.New("the data directory was put back to an earlier state")
+	ErrStaleDataDir  = errors.New("the data directory was put back to an earlier state")
 	ErrSecondCluster = errors.New("this node has founded a second cluster")
 )
 
@@ -59,11 +59,11 @@ func (i *identity) expelled(reason error) {
 	switch {
 	case errors.Is(reason, raftnet.ErrRemoved):
 		reason = ErrRemoved
-	case errors.Is(reason, raftnet.ErrOlderCopy):
+	case errors.Is(reason, raftnet.ErrStaleDataDir):
 		i.retractLineage()
 		reason = fmt.Errorf("%w, or another copy of it has run: another node has seen a state that %s has not passed. "+
 			"Keep all copies, and put back the one that ran last; if there is none, %s",
-			ErrOlderCopy, i.dirPath, datadir.AdviceReplace)
+			ErrStaleDataDir, i.dirPath, datadir.AdviceReplace)
 	case errors.As(reason, &twin):
 		reason = fmt.Errorf("another process with the identity of this node runs at %s, so %s is a copy of its data directory: "+
 			"only one of them may run; to add a node, start it with an empty data directory and --join", twin.Addr, i.dirPath)
@@ -86,7 +86,7 @@ func (i *identity) checkMissed(m gossip.MissingMember) {
 		return
 	}
 
-	// Without DistrustLoopback no proof is needed, because the sender could also join this cluster; see admission.authorize.
+	// Without RequireSecretOnLoopback no proof is needed, because the sender could also join this cluster; see admission.authorize.
 	if i.distrustLoopback && !hmac.Equal(m.Proof, joinProof(i.secret, proofOfMissing, m.ClusterID, m.Name)) {
 		return
 	}

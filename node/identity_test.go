@@ -21,7 +21,7 @@ func TestIdentityStopsExpelledNode(t *testing.T) {
 		wantRetract bool
 	}{
 		"removed":    {raftnet.ErrRemoved, ErrRemoved, false},
-		"older copy": {raftnet.ErrOlderCopy, ErrOlderCopy, true},
+		"older copy": {raftnet.ErrStaleDataDir, ErrStaleDataDir, true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var failure error

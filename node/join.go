@@ -95,7 +95,7 @@ func (j *joiner) rejoin(ctx context.Context) error {
 	}
 
 	// A crash between the two steps of a bootstrap leaves a cluster ID but an empty catalog.
-	mayCreate := j.cfg.Bootstrap || j.cfg.Founder
+	mayCreate := j.cfg.Bootstrap || j.cfg.MayBootstrap
 	recovered := clusterid.Parse(j.identity.clusterID()).Recoveries != 0
 	if j.topology() == nil && mayCreate && !recovered {
 		if err := j.createCluster(ctx); err != nil {
@@ -112,7 +112,7 @@ func (j *joiner) rejoin(ctx context.Context) error {
 func (j *joiner) joinOrFound(ctx context.Context) error {
 	clusterID, err := j.join(ctx)
 	if errors.Is(err, errAllNew) {
-		if err := j.identity.setSecret(cmp.Or(j.identity.joinSecret(), datadir.NewSecret())); err != nil {
+		if err := j.identity.setSecret(cmp.Or(j.identity.joinSecret(), datadir.NewJoinSecret())); err != nil {
 			return err
 		}
 		return j.bootstrap(ctx)
@@ -274,7 +274,7 @@ func (j *joiner) join(ctx context.Context) (clusterID string, err error) {
 			if id, err = j.askToJoin(ctx); err == nil {
 				return id, nil
 			}
-			if j.cfg.Founder && j.allNew() {
+			if j.cfg.MayBootstrap && j.allNew() {
 				return "", errAllNew
 			}
 		}
@@ -308,7 +308,7 @@ func (j *joiner) checkJoin() (otherCluster string, _ error) {
 
 	select {
 	case err := <-joined:
-		var foreign *gossip.ForeignError
+		var foreign *gossip.ClusterMismatchError
 		switch {
 		case !errors.As(err, &foreign), clusterid.Replaces(j.identity.clusterID(), foreign.ClusterID):
 		// The nodes are unreachable, in this cluster, or in the cluster that this one was recovered from.
@@ -365,7 +365,7 @@ func (j *joiner) askMember(ctx context.Context, member string) (clusterID string
 	defer cancel()
 
 	key, _ := j.keyOf(member)
-	req := joinRequest{Node: j.record(), Unnamed: j.cfg.Unnamed}
+	req := joinRequest{Node: j.record(), Unnamed: j.cfg.NameIsDefault}
 	if j.identity.joinSecret() != "" {
 		req.Proof = joinProof(j.identity.joinSecret(), proofOfRequest, j.publicKey, key)
 	}

@@ -120,7 +120,7 @@ func (l *lan) impostor(id string, to *Node) (*raftnet.Net, string) {
 		Resolve: func(string) (string, bool) { return to.cfg.PeerAddr, true }, Dial: l.host().Dial,
 	})
 	t.Cleanup(s.Close)
-	return s, raftnet.KeyText(public)
+	return s, raftnet.EncodePublicKey(public)
 }
 
 func requestJoinAs(t *testing.T, s *raftnet.Net, req joinRequest, to *Node) error {
@@ -197,12 +197,12 @@ func TestTheNumberOfJoiningNodesIsLimited(t *testing.T) {
 }
 
 func TestNonLoopbackJoinRequiresSecret(t *testing.T) {
-	dir, err := datadir.Open(t.Context(), datadir.Options{Path: "data", FS: vfs.NewMem(), MayBeNew: true})
+	dir, err := datadir.Open(t.Context(), datadir.Options{Path: "data", FS: vfs.NewMem(), AllowNew: true})
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	secret := datadir.NewSecret()
+	secret := datadir.NewJoinSecret()
 	member := dir.PublicKey()
 	n := &admission{publicKey: member, secret: func() string { return secret }}
 	local, remote := &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)}, &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1)}
@@ -260,7 +260,7 @@ func TestTheJoinSecretIsCheckedAndStored(t *testing.T) {
 			}
 		}
 
-		joined, logText := l.startJoining("wrong", nodes[0].gossip.Addr(), func(cfg *Config) { cfg.JoinSecret = datadir.NewSecret() })
+		joined, logText := l.startJoining("wrong", nodes[0].gossip.Addr(), func(cfg *Config) { cfg.JoinSecret = datadir.NewJoinSecret() })
 		eventually(t, "a rejection", func() bool { return strings.Contains(logText(), "rejected") })
 		if joined() || strings.Contains(logText(), "another join secret") {
 			t.Errorf("with a wrong secret: %s", logText())
@@ -305,7 +305,7 @@ func TestNewNodeReplacesDeadMemberWithSameName(t *testing.T) {
 func TestNodeWithDefaultNameDoesNotReplaceMember(t *testing.T) {
 	onLAN(t, func(t *testing.T, l *lan) {
 		nodes, _ := l.startCluster(3)
-		joined, logText := l.startJoining("n3", nodes[0].gossip.Addr(), func(cfg *Config) { cfg.Unnamed = true })
+		joined, logText := l.startJoining("n3", nodes[0].gossip.Addr(), func(cfg *Config) { cfg.NameIsDefault = true })
 		if err := nodes[2].Close(); err != nil {
 			t.Fatal(err)
 		}

@@ -40,7 +40,7 @@ func (l *lan) attach(cfg *Config) {
 		l.t.Fatal(err)
 	}
 
-	packets, err := host.Packets(2)
+	packets, err := host.ListenGossip(2)
 	if err != nil {
 		l.t.Fatal(err)
 	}

@@ -12,10 +12,10 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// callLeader prefixes the method names of AskLeader's topics.
+// callLeader prefixes the method names of CallLeader's topics.
 const callLeader = "leader/"
 
-// HandleLeader sets the handler for a topic of AskLeader. The handler is called only while this node leads the group.
+// HandleLeader sets the handler for a topic of CallLeader. The handler is called only while this node leads the group.
 func (n *Node) HandleLeader(topic string, handler func(ctx context.Context, group uint32, request []byte) ([]byte, error)) {
 	n.net.Handle(callLeader+topic, func(ctx context.Context, _ string, request []byte) ([]byte, error) {
 		_, f, err := n.router.decodeForLeader(request)
@@ -32,9 +32,9 @@ func (n *Node) HandleLeader(topic string, handler func(ctx context.Context, grou
 	})
 }
 
-// AskLeader sends a request for a topic to the node that leads a group. It retries while there is no leader or the leader changes,
+// CallLeader sends a request for a topic to the node that leads a group. It retries while there is no leader or the leader changes,
 // until ctx ends, so the request must be idempotent. Set longPoll if the handler may block for a long time.
-func (n *Node) AskLeader(ctx context.Context, group uint32, topic string, request []byte, longPoll bool) ([]byte, error) {
+func (n *Node) CallLeader(ctx context.Context, group uint32, topic string, request []byte, longPoll bool) ([]byte, error) {
 	f := fsm.Frame{Calls: []fsm.Call{{Body: request}}}
 	request = f.Append(binary.AppendUvarint(nil, uint64(group)))
 
@@ -58,7 +58,7 @@ func (n *Node) AskLeader(ctx context.Context, group uint32, topic string, reques
 	}
 }
 
-// askTopic makes one attempt of AskLeader. A local leader is called through the transport too, where the handlers are registered.
+// askTopic makes one attempt of CallLeader. A local leader is called through the transport too, where the handlers are registered.
 func (r *router) askTopic(ctx context.Context, group uint32, method string, request []byte, relay bool) (fsm.FrameOutcome, error) {
 	if g, here := r.local(group); !here || !g.IsLeader() {
 		return r.askLeader(ctx, group, method, request, relay, errNoResponse)

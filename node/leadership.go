@@ -58,7 +58,7 @@ func (b *leaderBalancer) wasAway(nodeID string) bool {
 
 // nextLeader returns the replica to which this node should transfer a group that it leads, if any: a healthy voter that has a clearly
 // faster disk, or that is preferred and whose disk is not clearly slower.
-func (b *leaderBalancer) nextLeader(g *shard.Group, leadership *placement.Leadership, slow slowPeers) (string, bool) {
+func (b *leaderBalancer) nextLeader(g *shard.Group, leadership *placement.LeaderBalancer, slow slowPeers) (string, bool) {
 	replicas := make(map[string]string) // the voters' replica IDs, by node ID
 	for _, m := range g.Members() {
 		if m.Voter {
@@ -69,13 +69,13 @@ func (b *leaderBalancer) nextLeader(g *shard.Group, leadership *placement.Leader
 	voters := slices.Sorted(maps.Keys(replicas))
 	own := b.syncTime()
 	preferred := leadership.Successors(g.ID(), voters, false)
-	for _, to := range leadership.Successors(g.ID(), voters, latency.Slower(own, 0)) {
+	for _, to := range leadership.Successors(g.ID(), voters, latency.IsSlower(own, 0)) {
 		better := func() bool {
 			theirs, err := b.checkFit(b.ctx, g, replicas[to])
 			if err != nil {
 				return false
 			}
-			return latency.Slower(own, theirs) || (slices.Contains(preferred, to) && !latency.Slower(theirs, own))
+			return latency.IsSlower(own, theirs) || (slices.Contains(preferred, to) && !latency.IsSlower(theirs, own))
 		}
 		eligible := replicas[to] != "" && !b.wasAway(to) && !g.TransferAttempted(replicas[to])
 		if !eligible || !slow.check(to, better) {
@@ -179,7 +179,7 @@ func (b *leaderBalancer) peerGone(nodeID string) {
 		}
 
 		b.sortByRank(group, others)
-		b.spawn(func() { m.LeaderGone(leader, others) })
+		b.spawn(func() { m.ReportLeaderExit(leader, others) })
 	}
 }
 
@@ -251,7 +251,7 @@ func (b *leaderBalancer) serveTransfer(ctx context.Context, request []byte) ([]b
 	for _, m := range g.Members() {
 		if nodeOf(m.ReplicaID) == req.NodeID && m.Voter {
 			theirs, err := b.checkFit(ctx, g, m.ReplicaID)
-			if err == nil && latency.Slower(theirs, b.syncTime()) {
+			if err == nil && latency.IsSlower(theirs, b.syncTime()) {
 				err = fmt.Errorf("its disk takes %v for a write: repair it first", theirs.Round(time.Millisecond))
 			}
 			if err != nil {

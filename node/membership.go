@@ -21,7 +21,7 @@ type membership struct {
 	ctx      context.Context // the node's lifetime
 	self     string          // node ID
 	gossip   memberGossip
-	greet    func(ctx context.Context, nodeID string) // raftnet.Net.Greet
+	greet    func(ctx context.Context, nodeID string) // raftnet.Net.Ping
 	topology topologyFunc
 	group    groupFunc
 	secret   func() string
@@ -33,8 +33,8 @@ type membership struct {
 type memberGossip interface {
 	Member(nodeID string) (gossip.Member, bool)
 	Members() []gossip.Member
-	Leader(group uint32) (gossip.Lead, bool)
-	SetKnown(addrs []string)
+	Leader(group uint32) (gossip.LeaderAnnouncement, bool)
+	SetKnownPeers(addrs []string)
 	SendMissingMember(addr string, m gossip.MissingMember)
 }
 
@@ -101,7 +101,7 @@ func (ms *membership) keyOf(id string) (key string, member bool) {
 
 // update gives gossip the members' addresses, and records which members are absent.
 func (ms *membership) update(t *catalog.Topology) {
-	ms.gossip.SetKnown(gossipAddrs(t, ms.self))
+	ms.gossip.SetKnownPeers(gossipAddrs(t, ms.self))
 	ms.absences.update(t, ms.alive)
 }
 
@@ -117,14 +117,14 @@ func gossipAddrs(t *catalog.Topology, self string) []string {
 
 // view returns what package placement needs to know about the nodes.
 func (ms *membership) view() placement.View {
-	v := placement.View{Away: make(map[string]time.Duration), Full: make(map[string]bool), Catalog: make(map[string]bool)}
+	v := placement.View{DownFor: make(map[string]time.Duration), DiskFull: make(map[string]bool), Catalog: make(map[string]bool)}
 	for _, m := range ms.gossip.Members() {
-		v.Full[m.NodeID] = m.Meta.Full
+		v.DiskFull[m.NodeID] = m.Meta.DiskFull
 	}
 
 	ms.absences.mu.Lock()
 	for node, since := range ms.absences.since {
-		v.Away[node] = max(time.Since(since), 1)
+		v.DownFor[node] = max(time.Since(since), 1)
 	}
 	ms.absences.mu.Unlock()
 

@@ -20,7 +20,7 @@ const (
 	gatherTimeout = 2 * time.Second
 )
 
-// HandleGather sets the handler for a topic of Gather, Ask, AskAny and Broadcast.
+// HandleGather sets the handler for a topic of Gather, Ask, CallAny and Broadcast.
 func (n *Node) HandleGather(topic string, handler func(request []byte) ([]byte, error)) {
 	n.net.Handle(callGather+topic, func(_ context.Context, _ string, request []byte) ([]byte, error) { return handler(request) })
 }
@@ -31,8 +31,8 @@ func (n *Node) Gather(ctx context.Context, topic string, request []byte) map[str
 	return n.messenger.callAll(ctx, callGather+topic, request)
 }
 
-// Ask sends a request for a topic to one member.
-func (n *Node) Ask(ctx context.Context, nodeID, topic string, request []byte) ([]byte, error) {
+// CallNode sends a request for a topic to one member.
+func (n *Node) CallNode(ctx context.Context, nodeID, topic string, request []byte) ([]byte, error) {
 	return n.net.Call(ctx, nodeID, callGather+topic, request)
 }
 
@@ -41,8 +41,8 @@ func (n *Node) Broadcast(ctx context.Context, topic string, request []byte) bool
 	return n.messenger.broadcast(ctx, callGather+topic, request)
 }
 
-// AskAny tries the other live members one at a time and returns the first response. It works without a copy of the catalog.
-func (n *Node) AskAny(ctx context.Context, topic string, request []byte) (resp []byte, ok bool) {
+// CallAny tries the other live members one at a time and returns the first response. It works without a copy of the catalog.
+func (n *Node) CallAny(ctx context.Context, topic string, request []byte) (resp []byte, ok bool) {
 	for _, m := range n.gossip.Members() {
 		if !m.Alive || m.NodeID == n.ID() || m.Meta.ClusterID != n.ClusterID() {
 			continue

@@ -42,7 +42,7 @@ type Node struct {
 	dir     *datadir.Dir
 	disk    diskSize // measured once, by Open
 	stores  stores
-	lineage *lineage.Book
+	lineage *lineage.Tracker
 	syncs   latency.Meter // of the Raft logs
 
 	// Network.
@@ -88,7 +88,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	cfg.setDefaults()
 
 	n := &Node{cfg: cfg, log: cfg.Logger, memory: divideMemory(cfg.Memory), clock: newLocalClock(cfg.Clock), reconcileNow: newWakeup()}
-	n.cfg.OnFatal = func(err error) { cfg.OnFatal(datadir.Explain(cfg.Dir, err)) }
+	n.cfg.OnFatal = func(err error) { cfg.OnFatal(datadir.WithAdvice(cfg.Dir, err)) }
 	n.ctx, n.stop = context.WithCancel(context.Background())
 	defer func() {
 		if err != nil {
@@ -97,7 +97,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	}()
 
 	if err := n.openStorage(ctx); err != nil {
-		return nil, datadir.Explain(cfg.Dir, err)
+		return nil, datadir.WithAdvice(cfg.Dir, err)
 	}
 
 	wireTopology(n)
@@ -114,7 +114,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	space := n.space.watch()
 	space.check()
 	if err := newJoiner(n).enter(ctx); err != nil {
-		return nil, datadir.Explain(cfg.Dir, err)
+		return nil, datadir.WithAdvice(cfg.Dir, err)
 	}
 
 	n.loop.Go(newReconciler(n).run)
@@ -127,7 +127,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	n.work.Go(func() { watchDataDir(n.ctx, n.dir.CheckPresent, n.cfg.OnFatal) })
 	n.work.Go(newReclaimer(n).run)
 	n.loop.Go(newAutoSplitter(n).run)
-	n.work.Go(func() { n.dir.FollowRing(n.ctx) })
+	n.work.Go(func() { n.dir.WatchKeyRing(n.ctx) })
 	n.work.Go(func() { space.run(n.ctx) })
 	return n, nil
 }
@@ -141,7 +141,7 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 	n.log = n.log.With("node", n.cfg.Name)
 	wireIdentity(n)
 	n.identity.setClusterID(n.dir.ClusterID())
-	if n.identity.secret, err = n.dir.OpenSecret(n.cfg.JoinSecret, n.cfg.Bootstrap); err != nil {
+	if n.identity.secret, err = n.dir.ResolveJoinSecret(n.cfg.JoinSecret, n.cfg.Bootstrap); err != nil {
 		return err
 	}
 
@@ -161,7 +161,7 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 	n.stores.state, err = storage.Open(storage.Options{
 		FS: n.cfg.FS, Dir: n.dir.State().Path, Logger: n.log, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal,
 		OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.blocks, Keys: n.dir.Keys(), Divide: n.stores.shardTypes.Divide,
-		MemTableBytes: min(n.memory.memtable, uint64(n.disk.logBytes())), KeepFree: n.disk.reserve() / 2,
+		MemTableBytes: min(n.memory.memtable, uint64(n.disk.logBytes())), MinFreeBytes: n.disk.reserve() / 2,
 		LargeValueBytes: n.cfg.LargeValueBytes,
 	})
 	if err != nil {
@@ -169,11 +169,11 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 	}
 
 	// Opening the lineage records this start, which is safe only now that the state database's lock keeps other processes out.
-	record, err := n.dir.KeptLineage()
+	record, err := n.dir.LoadLineage()
 	if err != nil {
 		return err
 	}
-	n.lineage = lineage.Open(record, n.ClusterID, n.dir.KeepLineage)
+	n.lineage = lineage.Open(record, n.ClusterID, n.dir.SaveLineage)
 
 	if n.stores.shardLogs, err = n.openLogs(n.dir.ShardLogs(), slow); err != nil {
 		return err
@@ -183,7 +183,7 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 	return err
 }
 
-func (n *Node) openLogs(where datadir.Part, slow func(time.Duration, string)) (p raftlog.Provider, err error) {
+func (n *Node) openLogs(where datadir.Database, slow func(time.Duration, string)) (p raftlog.Provider, err error) {
 	if where.Bolt {
 		p, err = bolt.Open(bolt.Options{Dir: where.Path, Keys: n.dir.Keys(), OnSync: n.synced, OnFatal: n.cfg.OnFatal})
 	} else {
@@ -206,7 +206,7 @@ func (n *Node) openLogs(where datadir.Part, slow func(time.Duration, string)) (p
 // synced is called after each synced write to a Raft log.
 func (n *Node) synced(took time.Duration) {
 	n.syncs.Observe(took)
-	n.lineage.Written()
+	n.lineage.RecordWrite()
 	if n.cfg.OnSync != nil {
 		n.cfg.OnSync(took)
 	}
@@ -220,7 +220,7 @@ func (n *Node) openNetwork() (err error) {
 		OnExpelled: n.identity.expelled, OnPeerExit: n.balancer.peerGone, Lineage: n.lineage,
 		DiskStalled: func() bool { return n.stores.syncPending() > diskStall },
 		Logger:      n.log, Heartbeat: n.cfg.Timing.Heartbeat, MaxAppendEntries: shard.MaxAppendEntries, SnapshotRate: n.cfg.SnapshotRate,
-		Tamper: n.cfg.Tamper, Clock: n.cfg.Clock, OnFetch: n.replicas.lendState,
+		InjectFaults: n.cfg.InjectFaults, Clock: n.cfg.Clock, OnFetch: n.replicas.lendState,
 	})
 
 	wireRouting(n)
@@ -259,7 +259,7 @@ func (n *Node) openNetwork() (err error) {
 func (n *Node) meta() gossip.Meta {
 	return gossip.Meta{
 		ClusterID: n.ClusterID(), Peer: n.cfg.PeerAddr, Key: n.dir.PublicKey(),
-		Full: n.space.full.Load(), Low: n.space.low.Load(), Tight: n.space.tight.Load(),
+		DiskFull: n.space.full.Load(), DiskLow: n.space.low.Load(), DiskTight: n.space.tight.Load(),
 	}
 }
 
@@ -273,11 +273,11 @@ func (n *Node) absenceLoop() {
 	}
 }
 
-// HandOver transfers the leadership of all groups to other nodes, as far as that is possible before ctx ends.
-func (n *Node) HandOver(ctx context.Context) { n.replicas.handOver(ctx) }
+// TransferAllLeadership transfers the leadership of all groups to other nodes, as far as that is possible before ctx ends.
+func (n *Node) TransferAllLeadership(ctx context.Context) { n.replicas.handOver(ctx) }
 
-// beginHandOver runs HandOver in the background.
-func (n *Node) beginHandOver() { n.work.Go(func() { n.HandOver(n.ctx) }) }
+// beginHandOver runs TransferAllLeadership in the background.
+func (n *Node) beginHandOver() { n.work.Go(func() { n.TransferAllLeadership(n.ctx) }) }
 
 // Close hands over leadership, stops all goroutines and closes the files. Later calls return the result of the first.
 func (n *Node) Close() error {
@@ -340,7 +340,7 @@ func (n *Node) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.Fram
 	return out, n.members.withCause(group, err)
 }
 
-// Propose executes a frame on the node that leads the group. fsm.Safe reports whether an error means that the frame had no effect.
+// Propose executes a frame on the node that leads the group. fsm.IsSafeToRetry reports whether an error means that the frame had no effect.
 func (n *Node) Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
 	out, err := n.router.propose(ctx, group, f)
 	return out, n.members.withCause(group, err)

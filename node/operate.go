@@ -17,7 +17,7 @@ import (
 // lose its quorum.
 func (n *Node) SetNode(ctx context.Context, nodeID string, state catalog.NodeState, force bool, reason string) error {
 	if state == catalog.Removed {
-		if err := n.MayRemove(nodeID, force); err != nil {
+		if err := n.CheckRemove(nodeID, force); err != nil {
 			return err
 		}
 	}
@@ -26,14 +26,14 @@ func (n *Node) SetNode(ctx context.Context, nodeID string, state catalog.NodeSta
 	return err
 }
 
-// MayRemove returns the error with which SetNode would reject the removal of a node, or nil.
-func (n *Node) MayRemove(nodeID string, force bool) error {
+// CheckRemove returns the error with which SetNode would reject the removal of a node, or nil.
+func (n *Node) CheckRemove(nodeID string, force bool) error {
 	t := n.topology.current()
 	if t == nil {
 		return fmt.Errorf("%w: the node does not know its cluster yet", fsm.ErrClosed)
 	}
 
-	if err := placement.MayRemove(t, n.members.view(), nodeID, force); err != nil {
+	if err := placement.CheckRemove(t, n.members.view(), nodeID, force); err != nil {
 		return fsm.Errorf(fsm.Conflict, "%v", err)
 	}
 	return nil
@@ -45,41 +45,41 @@ func (n *Node) Configure(ctx context.Context, settings catalog.SetCluster) error
 	return err
 }
 
-// Forecast returns the placement steps that would follow from change, which is applied to a copy of the topology. If change is nil, it
+// DryRun returns the placement steps that would follow from change, which is applied to a copy of the topology. If change is nil, it
 // returns the steps that are currently outstanding.
-func (n *Node) Forecast(change func(*catalog.Topology)) []placement.Step {
+func (n *Node) DryRun(change func(*catalog.Topology)) []placement.Step {
 	t := n.topology.current()
 	if t == nil {
 		return nil
 	}
-	return placement.Forecast(t, n.members.view(), change)
+	return placement.DryRun(t, n.members.view(), change)
 }
 
-// Outlook describes how the cluster will react to members that are down.
-type Outlook struct {
-	// Away maps the IDs of absent members to how long they have been down.
-	Away map[string]time.Duration
+// RepairStatus describes how the cluster will react to members that are down.
+type RepairStatus struct {
+	// DownFor maps the IDs of absent members to how long they have been down.
+	DownFor map[string]time.Duration
 	// RepairAfter is how long a node may be down before its replicas are replaced; 0 means forever.
 	RepairAfter time.Duration
 	// Partitioned reports that so many nodes are down that none is replaced.
 	Partitioned bool
 	// CatalogVoters is how many voters the catalog's group should have.
 	CatalogVoters int
-	// ZonesSuffice reports whether replicas can be placed so that any one zone may fail.
-	ZonesSuffice bool
+	// ZoneFaultTolerant reports whether replicas can be placed so that any one zone may fail.
+	ZoneFaultTolerant bool
 }
 
-// Outlook returns the outlook from this node's point of view.
-func (n *Node) Outlook() Outlook {
+// RepairStatus returns the outlook from this node's point of view.
+func (n *Node) RepairStatus() RepairStatus {
 	t := n.topology.current()
 	if t == nil {
-		return Outlook{}
+		return RepairStatus{}
 	}
 
 	v := n.members.view()
-	return Outlook{
-		Away: v.Away, RepairAfter: placement.RepairAfter(&t.Cluster), Partitioned: placement.Partitioned(t, v),
-		CatalogVoters: placement.VotersNeeded(t, v), ZonesSuffice: placement.ZonesSuffice(t, v),
+	return RepairStatus{
+		DownFor: v.DownFor, RepairAfter: placement.RepairAfter(&t.Cluster), Partitioned: placement.Partitioned(t, v),
+		CatalogVoters: placement.VotersNeeded(t, v), ZoneFaultTolerant: placement.ZoneFaultTolerant(t, v),
 	}
 }
 

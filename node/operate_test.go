@@ -60,7 +60,7 @@ func TestADrainedNodeIsEmptyAndCanBeRemoved(t *testing.T) {
 
 		eventually(t, "all replicas", func() bool { return fullyReplicated("") })
 		drained := nodes[3]
-		eventually(t, "a share for the new node", func() bool { return placement.Replicas(first.Topology(), drained.ID()) > 0 })
+		eventually(t, "a share for the new node", func() bool { return placement.ReplicaCount(first.Topology(), drained.ID()) > 0 })
 		if err := first.SetNode(t.Context(), drained.ID(), catalog.Removed, true, "test"); err == nil {
 			t.Error("a live node was removed with its replicas")
 		}

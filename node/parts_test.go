@@ -65,7 +65,7 @@ func TestTopologyCacheRoutesToAChildBeforeTheCatalogRecordsIt(t *testing.T) {
 	cache := &topologyCache{changed: func() { changes++ }}
 	cache.recordedTopology.Store(threeNodes())
 
-	half := fsm.Half{Index: 7, Division: fsm.Division{Child: 2, Whole: cache.recorded().Shards[0].Slots(), At: 50}}
+	half := fsm.SplitState{Index: 7, SplitSpec: fsm.SplitSpec{Child: 2, Whole: cache.recorded().Shards[0].Slots(), At: 50}}
 	cache.observeSplit(half)
 	cache.observeSplit(half)
 
@@ -167,7 +167,7 @@ func TestSpaceMonitorRejectsWritesOnlyIfTheQuorumIsFull(t *testing.T) {
 		t.Errorf("one full disk: full %t, %d handovers, noSpace %t; want true, 1, false", sm.full.Load(), handOvers, sm.noSpace(1))
 	}
 
-	peers.members["b"] = gossip.Member{Alive: true, Meta: gossip.Meta{Full: true}}
+	peers.members["b"] = gossip.Member{Alive: true, Meta: gossip.Meta{DiskFull: true}}
 	if !sm.noSpace(1) {
 		t.Error("the shard accepts writes with two of three disks full")
 	}

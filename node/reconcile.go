@@ -62,7 +62,7 @@ type reconciler struct {
 	recorded        topologyFunc
 	notifyWatchers  func(context.Context) error
 	leads           func(group uint32) (nodeID string)
-	nextLeader      func(*shard.Group, *placement.Leadership, slowPeers) (replicaID string, ok bool)
+	nextLeader      func(*shard.Group, *placement.LeaderBalancer, slowPeers) (replicaID string, ok bool)
 	caughtUp        func(ctx context.Context, g *shard.Group, replicaID string) bool
 	commandAndWait  func(context.Context, ...fsm.Call) error
 	fatal           func(error)
@@ -115,7 +115,7 @@ func (r *reconciler) run() {
 // reconcileGroups takes the next step for each group that this node leads, and updates led.
 func (r *reconciler) reconcileGroups(t *catalog.Topology, ledSince map[uint32]time.Time) {
 	defer r.flushPlanned()
-	leadership := placement.NewLeadership(t, r.self, r.leads)
+	leadership := placement.NewLeaderBalancer(t, r.self, r.leads)
 	clear(r.slow)
 
 	for group, m := range r.replicas.all() {
@@ -168,7 +168,7 @@ func (r *reconciler) asGroup(g *shard.Group) placement.Group {
 func (r *reconciler) reconcileCatalog(g *shard.Group, t *catalog.Topology) {
 	v := r.members.view()
 	group := r.asGroup(g)
-	if change, ok := placement.Catalog(t, v, group); ok {
+	if change, ok := placement.NextCatalogChange(t, v, group); ok {
 		r.apply(g, nil, change)
 	}
 
@@ -178,7 +178,7 @@ func (r *reconciler) reconcileCatalog(g *shard.Group, t *catalog.Topology) {
 		}
 
 		switch {
-		case placement.Abandoned(v, node.ID):
+		case placement.JoinTimedOut(v, node.ID):
 			r.plan(catalog.OpSetNode, catalog.SetNode{Node: node.ID, State: catalog.Removed, Reason: "it went away before it had joined"})
 		case group.CaughtUp(catalog.ReplicaID(node.ID, 1)):
 			r.plan(catalog.OpSetNode, catalog.SetNode{Node: node.ID, State: catalog.Active, Reason: "it has the catalog"})
@@ -186,21 +186,21 @@ func (r *reconciler) reconcileCatalog(g *shard.Group, t *catalog.Topology) {
 	}
 
 	for _, step := range placement.Plan(t, v) {
-		if step.Leaves {
+		if step.Remove {
 			r.plan(catalog.OpSetReplica, catalog.SetReplica{
 				Shard: step.Shard, Epoch: step.Epoch, Node: step.Node, Role: catalog.Leaving, Reason: step.Reason,
 			})
 		} else {
 			r.plan(catalog.OpAddReplica, catalog.AddReplica{
-				Shard: step.Shard, Epoch: step.Epoch, Node: step.Node, Instead: step.Instead, Reason: step.Reason,
+				Shard: step.Shard, Epoch: step.Epoch, Node: step.Node, Instead: step.Replaces, Reason: step.Reason,
 			})
 		}
 	}
 }
 
 // reconcileShard takes the next step for a shard that this node leads.
-func (r *reconciler) reconcileShard(g *shard.Group, s *catalog.Shard, leadership *placement.Leadership, mayHandOver bool) {
-	if change, ok := placement.Next(s, r.asGroup(g)); ok {
+func (r *reconciler) reconcileShard(g *shard.Group, s *catalog.Shard, leadership *placement.LeaderBalancer, mayHandOver bool) {
+	if change, ok := placement.NextChange(s, r.asGroup(g)); ok {
 		r.apply(g, s, change)
 		return
 	}
@@ -218,8 +218,8 @@ func (r *reconciler) reconcileShard(g *shard.Group, s *catalog.Shard, leadership
 // reconcileSplit proposes the split entry to a parent that this node leads, unless the parent has already applied it. The progress of
 // a split is stored only in the shard's state, so any later leader can continue.
 func (r *reconciler) reconcileSplit(g *shard.Group, s *catalog.Shard) {
-	d := fsm.Division{Child: s.Split.Child, Whole: s.Slots(), At: s.Split.At}
-	if !g.Applied().Half.Slots().Covers(d.Whole) {
+	d := fsm.SplitSpec{Child: s.Split.Child, Whole: s.Slots(), At: s.Split.At}
+	if !g.Applied().LastSplit.Slots().Covers(d.Whole) {
 		return
 	}
 
@@ -241,7 +241,7 @@ func (r *reconciler) finishSplit(t *catalog.Topology, child uint32) {
 }
 
 // balanceLeadership transfers a group that this node leads to a better leader, if there is one.
-func (r *reconciler) balanceLeadership(g *shard.Group, leadership *placement.Leadership) {
+func (r *reconciler) balanceLeadership(g *shard.Group, leadership *placement.LeaderBalancer) {
 	successor, ok := r.nextLeader(g, leadership, r.slow)
 	if !ok {
 		return
@@ -250,7 +250,7 @@ func (r *reconciler) balanceLeadership(g *shard.Group, leadership *placement.Lea
 	r.change("hand leadership to the preferred node", func(ctx context.Context) error {
 		err := g.TransferLeadership(ctx, successor)
 		if err == nil && g.ID() != catalogGroup {
-			leadership.HandedOver(nodeOf(successor))
+			leadership.RecordTransfer(nodeOf(successor))
 		}
 		return err
 	})
@@ -258,7 +258,7 @@ func (r *reconciler) balanceLeadership(g *shard.Group, leadership *placement.Lea
 
 // apply makes one change to a group. s is nil for the catalog.
 func (r *reconciler) apply(g *shard.Group, s *catalog.Shard, c placement.Change) {
-	if c.Action == placement.Record {
+	if c.Action == placement.UpdateCatalog {
 		r.plan(catalog.OpSetReplica, catalog.SetReplica{Shard: s.ID, Epoch: s.Epoch, Node: c.Node, Role: c.Role})
 		return
 	}
@@ -276,9 +276,9 @@ func applyChange(ctx context.Context, g *shard.Group, c placement.Change) error 
 		return g.Demote(ctx, c.Replica)
 	case placement.Remove:
 		return g.Remove(ctx, c.Replica)
-	case placement.HandOver:
-		if g.HandOver(ctx) {
-			g.EndTerm("this replica must give up leadership, but no voter took it in this term")
+	case placement.TransferLeadership:
+		if g.TransferToBestVoter(ctx) {
+			g.ForceElection("this replica must give up leadership, but no voter took it in this term")
 			return nil
 		}
 

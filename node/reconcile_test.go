@@ -37,7 +37,7 @@ func TestHandingOverWithoutASuccessorIsAnError(t *testing.T) {
 	n := startTestNode(t, "n1", t.TempDir(), "")
 	defer n.Close()
 	g, _ := n.Group(catalogGroup)
-	if err := applyChange(t.Context(), g, placement.Change{Action: placement.HandOver}); !errors.Is(err, errNoSuccessor) {
+	if err := applyChange(t.Context(), g, placement.Change{Action: placement.TransferLeadership}); !errors.Is(err, errNoSuccessor) {
 		t.Errorf("handing over as the only member: error %v, want errNoSuccessor", err)
 	}
 }

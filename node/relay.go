@@ -130,7 +130,7 @@ func (r *router) serveRelay(ctx context.Context, request []byte) ([]byte, error)
 	ctx, cancel := waitWhile(ctx, func() bool { return successor() == "" })
 	defer cancel()
 
-	resp, err := r.call(r.tracer.Send(r.tracer.Receive(ctx)), leader, method, request)
+	resp, err := r.call(r.tracer.Inject(r.tracer.Extract(ctx)), leader, method, request)
 	if err != nil && successor() != "" { // only a response makes the sender retry
 		return encodeResponse(nil, fmt.Errorf("%w: the leader has changed", fsm.ErrOutcomeUnknown)), nil
 	}

@@ -30,7 +30,7 @@ type replicaSet struct {
 	budget       func(shardCount int) fsm.Budget
 	recorded     topologyFunc
 	shardCount   func() int
-	observeSplit func(fsm.Half)
+	observeSplit func(fsm.SplitState)
 	spawn        func(func()) // starts a goroutine that ends before the storage closes
 	wake         func()       // wakes the reconciler
 	fatal        func(error)
@@ -63,7 +63,7 @@ type replicaSpec struct {
 	log        raftlog.Log
 	bootstrap  bool // create the Raft group if it does not exist
 	shardCount int
-	children   shard.Children
+	children   shard.SplitHooks
 }
 
 // group returns the open replica of a group.
@@ -170,7 +170,7 @@ func (r *replicaSet) open(group uint32, gen uint32, bootstrap bool) error {
 	delete(r.withoutData, group)
 	r.mu.Unlock()
 
-	r.observeSplit(g.Applied().Half)
+	r.observeSplit(g.Applied().LastSplit)
 	return nil
 }
 
@@ -318,7 +318,7 @@ func (r *replicaSet) claim(group uint32, id string, log raftlog.Log) (raftlog.Lo
 func (r *replicaSet) handOver(ctx context.Context) {
 	var moving sync.WaitGroup
 	for _, m := range r.all() {
-		moving.Go(func() { m.HandOver(ctx) })
+		moving.Go(func() { m.TransferToBestVoter(ctx) })
 	}
 	moving.Wait()
 }

@@ -18,7 +18,7 @@ import (
 
 // replica is what the router needs from a Raft group on this node.
 type replica interface {
-	// Propose executes the frame. fsm.Safe reports whether an error means that it had no effect.
+	// Propose executes the frame. fsm.IsSafeToRetry reports whether an error means that it had no effect.
 	Propose(ctx context.Context, f *fsm.Frame) (fsm.FrameOutcome, error)
 	// Query executes read-only calls linearizably from the group's current state.
 	Query(ctx context.Context, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error)
@@ -50,7 +50,7 @@ type router struct {
 	detours map[uint32]detour
 }
 
-// After these errors the request had no effect; see fsm.Safe.
+// After these errors the request had no effect; see fsm.IsSafeToRetry.
 var (
 	errNoLeader = fmt.Errorf("%w: no leader is known at the moment", fsm.ErrNotLeader)
 	// errNoResponse is only for requests that are safe to repeat: queries and leadership transfers.
@@ -84,7 +84,7 @@ func (r *router) propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.F
 		}
 
 		switch {
-		case fsm.Safe(err):
+		case fsm.IsSafeToRetry(err):
 		case f.Client == [16]byte{}:
 			return fsm.FrameOutcome{}, err
 		default:
@@ -178,10 +178,10 @@ func (r *router) askLeader(
 		return fsm.FrameOutcome{}, errNoLeader
 	}
 
-	step := r.tracer.Step(ctx, "forward", group)
+	step := r.tracer.StartStep(ctx, "forward", group)
 	defer func() { step.End(err) }()
 
-	resp, err := r.ask(r.tracer.Send(step.Context(ctx)), group, leader, method, request, repeatable)
+	resp, err := r.ask(r.tracer.Inject(step.Context(ctx)), group, leader, method, request, repeatable)
 
 	var body []byte
 	if err == nil {
@@ -314,15 +314,15 @@ func encodeResponse(out *fsm.FrameOutcome, err error) []byte {
 	switch {
 	case err == nil:
 		return fsm.AppendFrameOutcome([]byte{statusOutcome}, out)
-	case fsm.Safe(err) && errors.Is(err, fsm.ErrOverloaded):
+	case fsm.IsSafeToRetry(err) && errors.Is(err, fsm.ErrOverloaded):
 		return append([]byte{statusOverloaded}, err.Error()...)
-	case fsm.Safe(err) && errors.Is(err, fsm.ErrDiskFull):
+	case fsm.IsSafeToRetry(err) && errors.Is(err, fsm.ErrDiskFull):
 		return []byte{statusDiskFull}
-	case fsm.Safe(err) && errors.Is(err, fsm.ErrTooNew):
+	case fsm.IsSafeToRetry(err) && errors.Is(err, fsm.ErrTooNew):
 		return []byte{statusTooNew}
-	case fsm.Safe(err) && errors.As(err, &other):
+	case fsm.IsSafeToRetry(err) && errors.As(err, &other):
 		return append([]byte{statusRedirect}, other.leader...)
-	case fsm.Safe(err):
+	case fsm.IsSafeToRetry(err):
 		return append([]byte{statusRejected}, err.Error()...)
 	default:
 		return append([]byte{statusUnknown}, err.Error()...)
@@ -335,7 +335,7 @@ func (r *router) servePropose(ctx context.Context, request []byte) ([]byte, erro
 	if err != nil {
 		return encodeResponse(nil, err), nil
 	}
-	out, err := g.Propose(r.tracer.Receive(ctx), f)
+	out, err := g.Propose(r.tracer.Extract(ctx), f)
 	return encodeResponse(&out, err), nil
 }
 
@@ -345,7 +345,7 @@ func (r *router) serveQuery(ctx context.Context, request []byte) ([]byte, error)
 	if err != nil {
 		return encodeResponse(nil, err), nil
 	}
-	results, applied, err := g.Query(r.tracer.Receive(ctx), f.Calls)
+	results, applied, err := g.Query(r.tracer.Extract(ctx), f.Calls)
 	return encodeResponse(&fsm.FrameOutcome{Index: applied.Index, Time: applied.Time, Results: results}, err), nil
 }
 

@@ -336,15 +336,15 @@ func TestLaterRejectionDoesNotMaskUnknownOutcome(t *testing.T) {
 				defer cancel()
 
 				_, err := a.propose(ctx, 1, &fsm.Frame{Client: [16]byte{1}, Seq: 1, Calls: []fsm.Call{{Type: 1, Op: 1, Body: []byte("x")}}})
-				if !errors.Is(err, fsm.ErrOutcomeUnknown) || fsm.Safe(err) || errors.Is(err, later) {
-					t.Errorf("after an execution whose response was lost: %v (safe: %v)", err, fsm.Safe(err))
+				if !errors.Is(err, fsm.ErrOutcomeUnknown) || fsm.IsSafeToRetry(err) || errors.Is(err, later) {
+					t.Errorf("after an execution whose response was lost: %v (safe: %v)", err, fsm.IsSafeToRetry(err))
 				}
 			})
 		})
 	}
 
 	both := fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, fsm.ErrNotLeader)
-	if fsm.Safe(both) {
+	if fsm.IsSafeToRetry(both) {
 		t.Error("an error that is both an unknown outcome and a rejection is safe")
 	}
 

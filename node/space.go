@@ -108,7 +108,7 @@ func (sm *spaceMonitor) updateLow(u vfs.DiskUsage) {
 		needed += reserve / 4
 	}
 
-	low := u.AvailBytes < needed && sm.level() >= fsm.SharesLevel
+	low := u.AvailBytes < needed && sm.level() >= fsm.FairShareLevel
 	if sm.low.Swap(low) == low {
 		return
 	}
@@ -152,7 +152,7 @@ func (sm *spaceMonitor) anyShardIsTight() bool {
 			return true, sm.tight.Load()
 		}
 		m, _ := sm.gossip.Member(nodeID)
-		return m.Alive, m.Meta.Tight
+		return m.Alive, m.Meta.DiskTight
 	}
 	return slices.ContainsFunc(t.Shards, func(s catalog.Shard) bool { return lacksSpace(s.Replicas, diskOf) })
 }
@@ -173,7 +173,7 @@ func (sm *spaceMonitor) lowSpace(group uint32) bool {
 			return true, sm.low.Load()
 		}
 		m, _ := sm.gossip.Member(nodeID)
-		return m.Alive, m.Meta.Low
+		return m.Alive, m.Meta.DiskLow
 	})
 }
 
@@ -183,7 +183,7 @@ func (sm *spaceMonitor) diskOf(nodeID string) (alive, full bool) {
 		return true, sm.full.Load()
 	}
 	m, _ := sm.gossip.Member(nodeID)
-	return m.Alive, m.Meta.Full
+	return m.Alive, m.Meta.DiskFull
 }
 
 // needsReclaim reports whether this node's disk, of the given size, is short of space.
@@ -220,9 +220,9 @@ func lacksSpace(replicas []catalog.Replica, diskOf func(nodeID string) (alive, f
 // once, because the events or samples of one request are spread over them.
 func (n *Node) PublicWritesPaused() bool { return n.space.publicPaused.Load() }
 
-// Essential reports whether all calls are accepted while disks are nearly full; see fsm.Op.Essential.
-func (n *Node) Essential(calls []fsm.Call) bool {
-	return n.stores.shardTypes.Essential(&fsm.Frame{Calls: calls})
+// AllEssential reports whether all calls are accepted while disks are nearly full; see fsm.Op.Essential.
+func (n *Node) AllEssential(calls []fsm.Call) bool {
+	return n.stores.shardTypes.AllEssential(&fsm.Frame{Calls: calls})
 }
 
 // spaceWatch polls the free space and reacts before the disk is full. It is separate from diskWatch because the poll can block on a

@@ -13,11 +13,11 @@ import (
 // Split divides a shard in two and returns the ID of the new shard once the catalog has recorded both. If it returns both an ID and
 // an error, the split has begun and will finish later.
 func (n *Node) Split(ctx context.Context, id uint32, reason string) (child uint32, err error) {
-	return n.SplitSlots(ctx, id, fsm.Slots{}, reason)
+	return n.SplitSlots(ctx, id, fsm.SlotRange{}, reason)
 }
 
 // SplitSlots is like Split, but fails with fsm.Conflict if the shard no longer has the given slots. Zero slots skip that check.
-func (n *Node) SplitSlots(ctx context.Context, id uint32, slots fsm.Slots, reason string) (child uint32, err error) {
+func (n *Node) SplitSlots(ctx context.Context, id uint32, slots fsm.SlotRange, reason string) (child uint32, err error) {
 	return n.splitter.split(ctx, id, slots, reason)
 }
 
@@ -30,8 +30,8 @@ type splitter struct {
 }
 
 // split implements Node.SplitSlots.
-func (sp *splitter) split(ctx context.Context, id uint32, slots fsm.Slots, reason string) (child uint32, err error) {
-	results, _, err := sp.query(ctx, catalogGroup, []fsm.Call{catalog.Call(catalog.OpTopology, catalog.Nothing{})})
+func (sp *splitter) split(ctx context.Context, id uint32, slots fsm.SlotRange, reason string) (child uint32, err error) {
+	results, _, err := sp.query(ctx, catalogGroup, []fsm.Call{catalog.Call(catalog.OpTopology, catalog.Empty{})})
 	if err != nil {
 		return 0, err
 	}
@@ -42,7 +42,7 @@ func (sp *splitter) split(ctx context.Context, id uint32, slots fsm.Slots, reaso
 	}
 
 	s, _ := shardOf(&t, id) // the catalog rejects an unknown shard
-	if slots != (fsm.Slots{}) && slots != s.Slots() {
+	if slots != (fsm.SlotRange{}) && slots != s.Slots() {
 		return 0, fsm.Errorf(fsm.Conflict, "shard %d has just been split: see holdfast cluster shards", id)
 	}
 
@@ -98,7 +98,7 @@ const childBeats = 3
 func (r *replicaSet) awaitsParent(s *catalog.Shard, replicaID string) bool {
 	parent, ok := r.group(s.Parent)
 	hasLocalParent := s.Parent != 0 && ok && parent.ReplicaID() == replicaID
-	if !hasLocalParent || !parent.Applied().Half.Slots().Has(s.First) {
+	if !hasLocalParent || !parent.Applied().LastSplit.Slots().Has(s.First) {
 		delete(r.awaitedSince, s.ID)
 		return false
 	}
@@ -132,15 +132,15 @@ func (r *replicaSet) closeIfEmpty(group uint32) (bool, error) {
 	return applied.Index == 0, err
 }
 
-// children implements shard.Children for one replica. A child has the same replica ID as its parent.
+// children implements shard.SplitHooks for one replica. A child has the same replica ID as its parent.
 type children struct {
 	set         *replicaSet
 	parent, gen uint32
 }
 
-func (c children) OnSplit(h fsm.Half) { c.set.observeSplit(h) }
+func (c children) OnSplit(h fsm.SplitState) { c.set.observeSplit(h) }
 
-func (c children) Replicated(h fsm.Half) bool {
+func (c children) Replicated(h fsm.SplitState) bool {
 	g, ok := c.set.group(h.Child)
 	return (ok && g.Applied().Index > h.Index) || hasShard(c.set.recorded(), h.Child)
 }

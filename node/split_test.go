@@ -166,7 +166,7 @@ func TestParentSnapshotWaitsUntilChildIsReplicated(t *testing.T) {
 		time.Sleep(30 * time.Second)
 		g, _ := late.Group(1)
 
-		skipped := g.Applied().Half.Index > 0
+		skipped := g.Applied().LastSplit.Index > 0
 		if unlock(); skipped {
 			t.Error("a replica skipped the split while only one had the child")
 		}

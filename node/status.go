@@ -58,9 +58,9 @@ func (n *Node) LocalStatus() Status {
 
 func (n *Node) statusWithoutGroups() Status {
 	s := Status{
-		NodeID: n.ID(), Version: n.cfg.Version, Level: fsm.Level, Settings: n.cfg.Settings, Silent: n.Silent(),
+		NodeID: n.ID(), Version: n.cfg.Version, Level: fsm.Level, Settings: n.cfg.Settings, Silent: n.UnresponsivePeers(),
 		DiskFull: n.space.full.Load(), DiskLow: n.space.low.Load(), DiskTight: n.space.tight.Load(), DiskSpare: n.space.spare.Load(),
-		DiskHangs: n.stores.syncPending() > diskStall, SyncTime: n.syncs.Usual(),
+		DiskHangs: n.stores.syncPending() > diskStall, SyncTime: n.syncs.Typical(),
 		ClockAhead: -n.clock.correction(), ClockDisputed: n.clockMonitor.disputed.Load(),
 	}
 
@@ -106,5 +106,5 @@ func (n *Node) ClusterStatus(ctx context.Context) map[string]Status {
 	return all
 }
 
-// Silent maps the IDs of unresponsive peers to how long they have not responded to this node.
-func (n *Node) Silent() map[string]time.Duration { return n.net.Unresponsive() }
+// UnresponsivePeers maps the IDs of unresponsive peers to how long they have not responded to this node.
+func (n *Node) UnresponsivePeers() map[string]time.Duration { return n.net.Unresponsive() }

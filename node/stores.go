@@ -94,7 +94,7 @@ func checkLog(group uint32, log raftlog.Log, state *storage.Shard) error {
 	}
 
 	// A child that was just split off has state but no log yet. It starts in the term of the split entry.
-	justSplitOff := applied.Half.Upper && applied.Index == applied.Half.Index
+	justSplitOff := applied.LastSplit.Upper && applied.Index == applied.LastSplit.Index
 	if justSplitOff && term < applied.Term {
 		return log.SetUint64([]byte(keyCurrentTerm), applied.Term)
 	}

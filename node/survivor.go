@@ -88,7 +88,7 @@ func withSurvivor(ctx context.Context, cfg Config, readOnly bool, f func(survivo
 	return f(s)
 }
 
-func (s survivor) openLogs(where datadir.Part, readOnly bool) (logs raftlog.Provider, err error) {
+func (s survivor) openLogs(where datadir.Database, readOnly bool) (logs raftlog.Provider, err error) {
 	if where.Bolt {
 		logs, err = bolt.Open(bolt.Options{Dir: where.Path, Keys: s.dir.Keys(), ReadOnly: readOnly})
 	} else {
@@ -105,7 +105,7 @@ func (s survivor) openLogs(where datadir.Part, readOnly bool) (logs raftlog.Prov
 
 // report describes the directory. During an interrupted recovery, it returns the report that the plan was made from.
 func (s survivor) report(ctx context.Context) (r recovery.Report, _ error) {
-	if s.dir.Recovering() != "" {
+	if s.dir.PendingRecoveryCode() != "" {
 		err := s.dir.ReadReport(&r)
 		return r, err
 	}
@@ -177,7 +177,7 @@ func (s survivor) describe(ctx context.Context, group uint32) (r recovery.Replic
 
 // begin checks that the plan was made from the directory's current state, and marks the directory as being recovered.
 func (s survivor) begin(ctx context.Context, p *recovery.Plan) error {
-	if s.dir.Recovering() == p.Code {
+	if s.dir.PendingRecoveryCode() == p.Code {
 		return nil
 	}
 	if err := s.dir.CheckRecovered(); err != nil {

@@ -76,7 +76,7 @@ func TestARecoveryCanBeRepeatedAfterAPowerCutAtAnySync(t *testing.T) {
 
 			dir, err := datadir.OpenStopped(t.Context(), datadir.Options{Path: "data", FS: image})
 			must(err)
-			if dir.Recovering() != "" {
+			if dir.PendingRecoveryCode() != "" {
 				midRecovery = append(midRecovery, image)
 				if _, err := Open(t.Context(), Config{Dir: "data", FS: image, PeerAddr: "a"}); err == nil || !strings.Contains(err.Error(), plan.Code) {
 					t.Fatalf("cut %d: the start returned %v, want advice to repeat the recovery", i, err)

@@ -32,8 +32,8 @@ type topologyCache struct {
 	refreshing   chan struct{} // semaphore held by refresh
 	featureLevel atomic.Int64
 
-	mu               sync.Mutex     // guards unrecorded, and serializes stores to the two pointers
-	unrecorded       []fsm.Division // splits that are missing from recordedTopology, ordered by child
+	mu               sync.Mutex      // guards unrecorded, and serializes stores to the two pointers
+	unrecorded       []fsm.SplitSpec // splits that are missing from recordedTopology, ordered by child
 	recordedTopology atomic.Pointer[catalog.Topology]
 	currentTopology  atomic.Pointer[catalog.Topology]
 }
@@ -115,7 +115,7 @@ func (c *topologyCache) refresh() bool {
 	defer c.mu.Unlock()
 
 	c.recordedTopology.Store(&t)
-	c.unrecorded = slices.DeleteFunc(c.unrecorded, func(d fsm.Division) bool { return hasShard(&t, d.Child) })
+	c.unrecorded = slices.DeleteFunc(c.unrecorded, func(d fsm.SplitSpec) bool { return hasShard(&t, d.Child) })
 	c.currentTopology.Store(withSplits(&t, c.unrecorded))
 	return true
 }
@@ -130,7 +130,7 @@ func (c *topologyCache) waitForRefresh() {
 
 // observeSplit adds a split that a shard has applied to the current topology. If this node has missed earlier splits of the same
 // slots, the split shows only once the local catalog has those.
-func (c *topologyCache) observeSplit(h fsm.Half) {
+func (c *topologyCache) observeSplit(h fsm.SplitState) {
 	if h.Index == 0 {
 		return
 	}
@@ -139,12 +139,12 @@ func (c *topologyCache) observeSplit(h fsm.Half) {
 	defer c.mu.Unlock()
 
 	t := c.recorded()
-	if t == nil || hasShard(t, h.Child) || slices.Contains(c.unrecorded, h.Division) {
+	if t == nil || hasShard(t, h.Child) || slices.Contains(c.unrecorded, h.SplitSpec) {
 		return
 	}
 
-	c.unrecorded = append(c.unrecorded, h.Division)
-	slices.SortFunc(c.unrecorded, func(a, b fsm.Division) int { return cmp.Compare(a.Child, b.Child) })
+	c.unrecorded = append(c.unrecorded, h.SplitSpec)
+	slices.SortFunc(c.unrecorded, func(a, b fsm.SplitSpec) int { return cmp.Compare(a.Child, b.Child) })
 	c.currentTopology.Store(withSplits(t, c.unrecorded))
 	c.changed()
 }
@@ -187,7 +187,7 @@ func (n *Node) ShardOf(routingKey string) (uint32, bool) {
 
 // CatchUp waits until Topology shows every split that a shard had applied before the call.
 func (n *Node) CatchUp(ctx context.Context, shard uint32) error {
-	results, _, err := n.router.query(ctx, shard, []fsm.Call{{Op: fsm.OpHalf}})
+	results, _, err := n.router.query(ctx, shard, []fsm.Call{{Op: fsm.OpSplitState}})
 	if err != nil {
 		return err
 	}
@@ -196,7 +196,7 @@ func (n *Node) CatchUp(ctx context.Context, shard uint32) error {
 		return err
 	}
 
-	half, err := fsm.DecodeHalf(results[0].Body)
+	half, err := fsm.DecodeSplitState(results[0].Body)
 	if err != nil {
 		return err
 	}
@@ -213,7 +213,7 @@ func (n *Node) CatchUp(ctx context.Context, shard uint32) error {
 }
 
 // withSplits returns t with the splits applied. They must be ordered by child.
-func withSplits(t *catalog.Topology, splits []fsm.Division) *catalog.Topology {
+func withSplits(t *catalog.Topology, splits []fsm.SplitSpec) *catalog.Topology {
 	if len(splits) == 0 {
 		return t
 	}

@@ -56,8 +56,8 @@ func bulk() fsm.Type {
 				return req, nil
 			}),
 		},
-		Slot:    func(_, _ []byte) (uint16, bool) { return 0, true },
-		Touches: func(_ uint8, req any) (fsm.Slots, bool) { return fsm.OneSlot(req.(*request).V.Key), true },
+		Slot:      func(_, _ []byte) (uint16, bool) { return 0, true },
+		CallSlots: func(_ uint8, req any) (fsm.SlotRange, bool) { return fsm.OneSlot(req.(*request).V.Key), true },
 	}
 }
 
@@ -216,7 +216,7 @@ func TestOneSkipEndsAHaltWhileClientsRepeatTheCommand(t *testing.T) {
 		askCtx, cancel := context.WithTimeout(c.ctx, time.Second)
 		defer cancel()
 		leader.HandleLeader("test", func(context.Context, uint32, []byte) ([]byte, error) { return nil, fsm.ErrNotLeader })
-		if _, err := leader.AskLeader(askCtx, 1, "test", nil, false); !errors.Is(err, fsm.ErrHalted) {
+		if _, err := leader.CallLeader(askCtx, 1, "test", nil, false); !errors.Is(err, fsm.ErrHalted) {
 			t.Errorf("a request to the leader: got %v, want it to name the halt", err)
 		}
 

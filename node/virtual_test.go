@@ -57,8 +57,8 @@ func counters() []fsm.Type {
 			}),
 			fsm.QueryOp(opCount, "count", func(v *fsm.View, req *request) (catalog.Body[int], error) { return read(v, req) }),
 		},
-		Slot:    func(key, _ []byte) (uint16, bool) { return slotOfKey(key[0]), true },
-		Touches: func(_ uint8, req any) (fsm.Slots, bool) { return fsm.OneSlot(slotOfKey(req.(*request).V)), true },
+		Slot:      func(key, _ []byte) (uint16, bool) { return slotOfKey(key[0]), true },
+		CallSlots: func(_ uint8, req any) (fsm.SlotRange, bool) { return fsm.OneSlot(slotOfKey(req.(*request).V)), true },
 	}}
 }
 
@@ -136,7 +136,7 @@ func (c *virtualCluster) start(machines ...*machine) {
 		peer, err := m.host.Listen(1)
 		c.must(err)
 
-		packets, err := m.host.Packets(2)
+		packets, err := m.host.ListenGossip(2)
 		c.must(err)
 
 		cfg := Config{
@@ -254,7 +254,7 @@ func (c *virtualCluster) checkShard(m *machine, s *catalog.Shard) error {
 	down := func(r catalog.Replica) bool {
 		return !slices.ContainsFunc(c.running(), func(m *machine) bool { return m.ID() == r.Node })
 	}
-	if s.MaySplit() != nil || len(s.Replicas) != 3 || slices.ContainsFunc(s.Replicas, down) {
+	if s.CheckSplit() != nil || len(s.Replicas) != 3 || slices.ContainsFunc(s.Replicas, down) {
 		return errors.New("it is changing")
 	}
 

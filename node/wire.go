@@ -18,15 +18,15 @@ import (
 
 func wireIdentity(n *Node) {
 	n.identity = identity{
-		name: n.cfg.Name, dirPath: n.cfg.Dir, distrustLoopback: n.cfg.DistrustLoopback,
-		storeSecret: n.dir.KeepSecret, topology: n.topology.current, catalogView: n.catalog.view, fatal: n.cfg.OnFatal,
+		name: n.cfg.Name, dirPath: n.cfg.Dir, distrustLoopback: n.cfg.RequireSecretOnLoopback,
+		storeSecret: n.dir.SaveJoinSecret, topology: n.topology.current, catalogView: n.catalog.view, fatal: n.cfg.OnFatal,
 		retractLineage: func() { n.lineage.Retract() },
 	}
 }
 
 func wireTopology(n *Node) {
 	n.topology = topologyCache{
-		ctx: n.ctx, catalogView: n.replicas.appliedCatalog, storeLevel: n.dir.KeepLevel, syncState: n.stores.state.Sync,
+		ctx: n.ctx, catalogView: n.replicas.appliedCatalog, storeLevel: n.dir.SaveFeatureLevel, syncState: n.stores.state.Sync,
 		changed: n.catalogChanged, fatal: n.cfg.OnFatal, refreshing: make(chan struct{}, 1),
 	}
 	n.topology.featureLevel.Store(fsm.MinLevel)
@@ -42,12 +42,12 @@ func (n *Node) catalogChanged() {
 func wireClockMonitor(n *Node) {
 	n.clockMonitor = clockMonitor{
 		ctx: n.ctx, log: n.log, self: n.ID(), clock: n.clock, topology: n.topology.current, alive: n.members.alive,
-		load: n.dir.KeptClock, store: n.dir.KeepClock, compared: newWakeup(),
+		load: n.dir.LoadClockOffset, store: n.dir.SaveClockOffset, compared: newWakeup(),
 		ping: func(ctx context.Context, nodeID string) error {
 			_, err := n.net.ConfirmTerms(ctx, nodeID, nil)
 			return err
 		},
-		peerTime: func(nodeID string) (time.Time, bool) { return n.net.Clock(nodeID) },
+		peerTime: func(nodeID string) (time.Time, bool) { return n.net.PeerTime(nodeID) },
 	}
 }
 
@@ -69,7 +69,7 @@ func wireRouting(n *Node) {
 func wireCluster(n *Node) {
 	n.messenger = messenger{call: n.net.Call, fetch: n.net.Fetch, topology: n.topology.current, alive: n.members.alive}
 	n.members = membership{
-		ctx: n.ctx, self: n.ID(), gossip: n.gossip, greet: n.net.Greet,
+		ctx: n.ctx, self: n.ID(), gossip: n.gossip, greet: n.net.Ping,
 		topology: n.topology.current, group: n.replicas.group, secret: n.identity.joinSecret,
 	}
 	n.catalog = catalogClient{
@@ -92,7 +92,7 @@ func wireReplicas(n *Node) {
 		topology: n.topology.current, group: n.replicas.group, replicas: n.replicas.all,
 		alive: n.members.alive, leader: n.members.leader, voters: n.members.voters,
 		call: n.net.Call, awayWithin: n.net.WasUnresponsive, nodeStatus: n.messenger.nodeStatus, caughtUp: n.messenger.caughtUp,
-		clockFits: n.clockMonitor.peerClockOK, syncTime: n.syncs.Usual,
+		clockFits: n.clockMonitor.peerClockOK, syncTime: n.syncs.Typical,
 	}
 	n.splitter = splitter{query: n.Query, execute: n.catalog.execute, recorded: n.topology.recorded, awaitTopology: n.topology.await}
 }
@@ -131,7 +131,7 @@ func registerHandlers(n *Node) {
 	handle(callPropose, n.router.servePropose)
 	handle(callQuery, n.router.serveQuery)
 	handle(callRelay, n.router.serveRelay)
-	n.net.HandleOpen(callJoin, newAdmission(n).serveJoin)
+	n.net.HandleNonMember(callJoin, newAdmission(n).serveJoin)
 	handle(callStatus, n.serveStatus)
 	handle(callCatalogAt, n.catalog.serveCatalogAt)
 	handle(callTransfer, n.balancer.serveTransfer)
@@ -151,7 +151,7 @@ func newJoiner(n *Node) *joiner {
 
 func newAdmission(n *Node) *admission {
 	return &admission{
-		log: n.log, publicKey: n.dir.PublicKey(), distrustLoopback: n.cfg.DistrustLoopback, secret: n.identity.joinSecret,
+		log: n.log, publicKey: n.dir.PublicKey(), distrustLoopback: n.cfg.RequireSecretOnLoopback, secret: n.identity.joinSecret,
 		gossipMember: n.gossip.Member, view: n.members.view, nodeStatus: n.messenger.nodeStatus, level: n.topology.level,
 		do: n.gateway.do, catalogView: n.catalog.view, group: n.replicas.group, setNode: n.SetNode,
 		joining: make(chan struct{}, 1),
@@ -200,7 +200,7 @@ const shardCommit = 2 * time.Second
 // startGroup starts the Raft group of a replica whose log is open, and connects it to the rest of the node.
 func (n *Node) startGroup(spec replicaSpec) (*shard.Group, error) {
 	group := spec.group
-	durability := spec.log.Defer()
+	durability := spec.log.DeferSyncs()
 	transport := n.net.Group(group, spec.id, durability)
 	transport.ProposeNoop = func() {
 		if g, ok := n.Group(group); ok {
@@ -209,7 +209,7 @@ func (n *Node) startGroup(spec replicaSpec) (*shard.Group, error) {
 	}
 
 	cfg := shard.Config{
-		Group: group, ReplicaID: spec.id, Bootstrap: spec.bootstrap, Children: spec.children,
+		Group: group, ReplicaID: spec.id, Bootstrap: spec.bootstrap, SplitHooks: spec.children,
 		State: n.stores.state.Shard(group), Sync: n.stores.state.Sync, Log: spec.log, Durability: durability,
 		Timing: n.cfg.Timing, TrailingEntries: n.cfg.TrailingEntries, Level: n.topology.level,
 		Logger: n.log, Tracer: n.cfg.Tracer, CPUTime: n.cfg.CPUTime, OnFatal: n.cfg.OnFatal,
@@ -222,15 +222,15 @@ func (n *Node) startGroup(spec replicaSpec) (*shard.Group, error) {
 		},
 
 		// Clock and disk.
-		Clock: n.cfg.Clock, ClockWrong: n.clock.wrong, ConfirmedTime: n.clockMonitor.confirmedTime, DiskFull: n.space.full.Load,
-		LowSpace: func() bool { return n.space.lowSpace(group) },
+		Clock: n.cfg.Clock, ClockSkewed: n.clock.wrong, ConfirmedTime: n.clockMonitor.confirmedTime, DiskFull: n.space.full.Load,
+		QuorumDiskLow: func() bool { return n.space.lowSpace(group) },
 
 		// Leadership.
 		CanLead:     func(ctx context.Context, replicaID string) bool { return n.balancer.canLead(ctx, group, replicaID) },
 		RankLeaders: func(replicaIDs []string) { n.balancer.preferLeaders(group, replicaIDs) },
-		OnLead: func(leading bool, term uint64) {
+		OnLeadershipChange: func(leading bool, term uint64) {
 			if leading {
-				n.gossip.Announce(group, term)
+				n.gossip.AnnounceLeader(group, term)
 			}
 			n.reconcileNow.signal()
 		},
@@ -242,7 +242,7 @@ func (n *Node) startGroup(spec replicaSpec) (*shard.Group, error) {
 		cfg.OnApplied = func(fsm.Applied) { n.catalogChanged() }
 	} else {
 		cfg.Registry = n.stores.shardTypes.WithBudget(n.budget(spec.shardCount))
-		cfg.NoSpace = func() bool { return n.space.noSpace(group) }
+		cfg.QuorumDiskFull = func() bool { return n.space.noSpace(group) }
 		cfg.Timing.Commit = cmp.Or(cfg.Timing.Commit, shardCommit)
 	}
 

@@ -213,7 +213,7 @@ func (c *connection) leavePublic() {
 
 // publicVictim returns an idle public connection to evict so that c can join the given account, or nil if there is none. The
 // caller must hold l.mu.
-func (l *Connections) publicVictim(c *connection, account string) *connection {
+func (l *LimitedListener) publicVictim(c *connection, account string) *connection {
 	var victim *connection
 	own := l.byAccount[account]
 	most := own
@@ -359,7 +359,7 @@ func (s *Server) hasValidKey(r *http.Request) bool {
 	if token == "" {
 		return false
 	}
-	p, err := s.Identify(r.Context(), credentialOf(token, nil, clientOf(r)), true)
+	p, err := s.Authenticate(r.Context(), credentialOf(token, nil, clientOf(r)), true)
 	return err == nil && len(p.Grants) > 0
 }
 

@@ -28,7 +28,7 @@ import (
 )
 
 func withPreauth(l net.Listener) net.Listener {
-	return Bound(preauth.Listen(l, 4, preauth.Limits{}, func(string) {}), 4)
+	return LimitListener(preauth.Listen(l, 4, preauth.Limits{}, func(string) {}), 4)
 }
 
 func TestUnauthenticatedClientsCannotEvictAuthenticatedConnections(t *testing.T) {
@@ -164,7 +164,7 @@ func TestMetricsCountAnonymousClients(t *testing.T) {
 		}
 	}
 
-	err := s.identifyStream(nil, serve.StreamWith(t.Context(), nil), &grpc.StreamServerInfo{}, func(any, grpc.ServerStream) error {
+	err := s.identifyStream(nil, serve.StreamWithContext(t.Context(), nil), &grpc.StreamServerInfo{}, func(any, grpc.ServerStream) error {
 		want("holdfast_anonymous_streams 1")
 		return nil
 	})
@@ -181,7 +181,7 @@ func TestPerAddressRateLimitAppliesBehindTrustedProxy(t *testing.T) {
 
 	loopback := []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}
 	throughProxy := func(l net.Listener) net.Listener {
-		return Bound(preauth.Listen(fromLoopback{l}, 4, preauth.Limits{Rate: burst / 4}, func(string) {}), 4)
+		return LimitListener(preauth.Listen(fromLoopback{l}, 4, preauth.Limits{Rate: burst / 4}, func(string) {}), 4)
 	}
 	start := func() *Server {
 		return New(Options{

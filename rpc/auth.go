@@ -68,12 +68,12 @@ func credentialOf(token string, state *tls.ConnectionState, from netip.AddrPort)
 	return c
 }
 
-// Identify authenticates a credential and returns its principal. required says whether the listener requires a credential.
+// Authenticate authenticates a credential and returns its principal. required says whether the listener requires a credential.
 // If it does not, an API key is still verified and limited to its grants, and any other client gets full access.
 //
 // The error has the kind serve.Unauthenticated for a missing or invalid credential, and serve.Unavailable if the node is not
 // open yet.
-func (s *Server) Identify(ctx context.Context, c access.Credential, required bool) (*access.Principal, error) {
+func (s *Server) Authenticate(ctx context.Context, c access.Credential, required bool) (*access.Principal, error) {
 	if strings.HasPrefix(c.Token, access.WriteKeyPrefix) {
 		return nil, serve.Errorf(serve.Unauthenticated, "a write key can only send events: use an API key")
 	}
@@ -122,7 +122,7 @@ func (s *Server) identifyCall(ctx context.Context) (context.Context, error) {
 		}
 	}
 
-	p, err := s.Identify(ctx, credentialOf(token, state, from), s.options.Auth.GRPC)
+	p, err := s.Authenticate(ctx, credentialOf(token, state, from), s.options.Auth.GRPC)
 	if err == nil {
 		err = s.trust(ctx, p)
 	}
@@ -144,7 +144,7 @@ func (s *Server) identifyStream(service any, st grpc.ServerStream, info *grpc.St
 		s.options.Metrics.anonymousStreams.Inc()
 		defer s.options.Metrics.anonymousStreams.Dec()
 	}
-	return handle(service, serve.StreamWith(ctx, st))
+	return handle(service, serve.StreamWithContext(ctx, st))
 }
 
 // identifyRequest authenticates an HTTP request, and adds the principal and the client's address to its context. An
@@ -161,7 +161,7 @@ func (s *Server) identifyRequest(r *http.Request) (*http.Request, error) {
 		return r, err
 	}
 
-	p, err := s.Identify(ctx, credentialOf(token, r.TLS, clientOf(r)), s.options.Auth.HTTP)
+	p, err := s.Authenticate(ctx, credentialOf(token, r.TLS, clientOf(r)), s.options.Auth.HTTP)
 	if err != nil {
 		return r, err
 	}
@@ -231,7 +231,7 @@ func (s *Server) requirePrincipal(next http.Handler) http.HandlerFunc {
 
 // isPublic reports whether a request may proceed even though authentication failed with authErr.
 func (s *Server) isPublic(r *http.Request, authErr error) bool {
-	if route, _ := s.routes.find(r); route.Optional {
+	if route, _ := s.routes.find(r); route.TicketOptional {
 		return errors.Is(authErr, serve.ErrNoCredential)
 	}
 	open := s.open.Load()

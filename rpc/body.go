@@ -30,7 +30,7 @@ import (
 // URL's fields to the decoder, which receives nothing but the reader. Only the handler's goroutine uses it.
 type body struct {
 	io.ReadCloser
-	ctx       context.Context // carries the request's budget.Claim
+	ctx       context.Context // carries the request's budget.Reservation
 	estimator jsonSizeEstimator
 	reserved  int64 // bytes reserved so far
 	rejection error // set when a reservation fails; every later Read returns it
@@ -80,7 +80,7 @@ func (b *body) Read(p []byte) (int, error) {
 // reserve grows the request's claim to cover the current size estimate.
 func (b *body) reserve() error {
 	if b.estimator.items > codec.MaxItems {
-		return serve.Invalidf("the body is too large: %v", codec.ErrItems)
+		return serve.Invalidf("the body is too large: %v", codec.ErrTooManyItems)
 	}
 
 	needed := b.estimator.memory()
@@ -91,12 +91,12 @@ func (b *body) reserve() error {
 
 	// Make every further reservation a large one. Otherwise a large body could take, piece by piece, the memory that is
 	// set aside for small requests.
-	if needed > budget.Small {
-		more = max(more, 2*budget.Small)
+	if needed > budget.MaxSmallReservation {
+		more = max(more, 2*budget.MaxSmallReservation)
 	}
 
 	b.reserved += more
-	return budget.From(b.ctx).Reserve(b.ctx, more)
+	return budget.FromContext(b.ctx).Reserve(b.ctx, more)
 }
 
 // clearNulls handles the fields that a PATCH sets to null, an empty list or an empty map. Decoding drops such values, which
@@ -170,7 +170,7 @@ func (j jsonBody) NewDecoder(r io.Reader) runtime.Decoder {
 
 		switch m.(type) {
 		case *limitspb.CheckRequest, *limitspb.ReserveRequest:
-			value = serve.ReadableJSON(value)
+			value = serve.SanitizeJSON(value)
 		}
 
 		if err := j.UnmarshalOptions.Unmarshal(value, m); err != nil {

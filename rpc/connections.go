@@ -35,14 +35,14 @@ const minIdle = 50 * time.Millisecond
 
 var errConnections = fmt.Errorf("%w: the maximum number of connections is busy", fsm.ErrOverloaded)
 
-// Connections is a listener that limits the number of open connections, so that enough file descriptors remain for storage
+// LimitedListener is a listener that limits the number of open connections, so that enough file descriptors remain for storage
 // and for other nodes. At the limit, a new connection evicts the one that has been idle longest. A connection is busy while
 // it has requests in progress, as counted by this package's interceptors and middleware.
 //
 // If the wrapped listener is a preauth.Listener, it limits the unauthenticated connections, and a connection counts here
 // only once it is authenticated. Public accounts share a lower limit, and their connections are evicted before those of
 // clients with an API key.
-type Connections struct {
+type LimitedListener struct {
 	net.Listener
 	// maxBusy is the maximum number of busy connections.
 	maxBusy int
@@ -59,22 +59,22 @@ type Connections struct {
 	byAccount   map[string]int // number of connections per public account
 }
 
-// Bound wraps l in a listener that allows at most maxBusy busy connections. Public clients may use three quarters of them.
-func Bound(l net.Listener, maxBusy int) *Connections {
-	c := BoundPublic(l, maxBusy)
+// LimitListener wraps l in a listener that allows at most maxBusy busy connections. Public clients may use three quarters of them.
+func LimitListener(l net.Listener, maxBusy int) *LimitedListener {
+	c := LimitPublicListener(l, maxBusy)
 	c.maxPublic = max(maxBusy*3/4, 1)
 	return c
 }
 
-// BoundPublic is like Bound, for a listener that serves only public clients. They may use all its connections.
-func BoundPublic(l net.Listener, maxBusy int) *Connections {
-	c := &Connections{Listener: l, maxBusy: maxBusy, maxPublic: maxBusy, closed: make(chan struct{}), byAccount: make(map[string]int)}
+// LimitPublicListener is like Bound, for a listener that serves only public clients. They may use all its connections.
+func LimitPublicListener(l net.Listener, maxBusy int) *LimitedListener {
+	c := &LimitedListener{Listener: l, maxBusy: maxBusy, maxPublic: maxBusy, closed: make(chan struct{}), byAccount: make(map[string]int)}
 	c.closeOnce = sync.OnceValue(c.shutdown)
 	return c
 }
 
 // Accept implements net.Listener.
-func (l *Connections) Accept() (net.Conn, error) {
+func (l *LimitedListener) Accept() (net.Conn, error) {
 	for {
 		raw, err := l.Listener.Accept()
 		if err != nil {
@@ -109,7 +109,7 @@ func (l *Connections) Accept() (net.Conn, error) {
 
 // admit starts tracking c, evicting an idle connection if the listener is full. If it cannot, ok is false. A positive wait
 // then means that the eviction candidate is still protected by minIdle, and the caller should retry after that long.
-func (l *Connections) admit(c *connection) (wait time.Duration, ok bool) {
+func (l *LimitedListener) admit(c *connection) (wait time.Duration, ok bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
@@ -130,10 +130,10 @@ func (l *Connections) admit(c *connection) (wait time.Duration, ok bool) {
 }
 
 // isFull reports whether another connection would exceed the limit. The caller must hold l.mu.
-func (l *Connections) isFull() bool { return l.busy+l.idle.Len() >= l.maxBusy+healthReserve }
+func (l *LimitedListener) isFull() bool { return l.busy+l.idle.Len() >= l.maxBusy+healthReserve }
 
 // isHalfFull reports whether the tracked connections amount to half of maxBusy. Unlike isFull, it takes l.mu itself.
-func (l *Connections) isHalfFull() bool {
+func (l *LimitedListener) isHalfFull() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.busy+l.idle.Len() >= l.maxBusy/2
@@ -141,7 +141,7 @@ func (l *Connections) isHalfFull() bool {
 
 // nextToClose returns the next connection to evict, or nil if all are busy. That is the longest idle one, except that an
 // idle public connection goes before one that has presented a credential. The caller must hold l.mu.
-func (l *Connections) nextToClose() *connection {
+func (l *LimitedListener) nextToClose() *connection {
 	first := l.idle.Front()
 	if first == nil {
 		return nil
@@ -161,9 +161,9 @@ func (l *Connections) nextToClose() *connection {
 
 // Close implements net.Listener. It also closes connections that have never carried a request, because a graceful shutdown
 // would otherwise wait for their first one.
-func (l *Connections) Close() error { return l.closeOnce() }
+func (l *LimitedListener) Close() error { return l.closeOnce() }
 
-func (l *Connections) shutdown() error {
+func (l *LimitedListener) shutdown() error {
 	close(l.closed)
 	err := l.Listener.Close()
 
@@ -181,7 +181,7 @@ func (l *Connections) shutdown() error {
 // connection is a connection accepted by a Connections listener. It is unauthenticated, idle, busy or closed.
 type connection struct {
 	net.Conn
-	listener    *Connections
+	listener    *LimitedListener
 	preauthConn *preauth.Conn // nil unless the connection was unauthenticated when it was accepted
 
 	// Guarded by listener.mu.
@@ -343,9 +343,9 @@ func busyUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle 
 	return handle(ctx, req)
 }
 
-// BusyStream is an interceptor that keeps the connection busy for the duration of a stream. It is for gRPC servers whose
+// BusyStreamInterceptor is an interceptor that keeps the connection busy for the duration of a stream. It is for gRPC servers whose
 // listener comes from Bound.
-func BusyStream(srv any, st grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
+func BusyStreamInterceptor(srv any, st grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
 	c, err := beginCall(st.Context(), info.FullMethod)
 	if err != nil {
 		return err

@@ -49,10 +49,10 @@ func closed(c net.Conn) bool {
 
 // bound starts a listener with the given connection limit. It returns the listener, the means to connect to it, and a
 // channel of the accepted connections.
-func bound(t *testing.T, working int) (*Connections, pipeListener, chan net.Conn) {
+func bound(t *testing.T, working int) (*LimitedListener, pipeListener, chan net.Conn) {
 	p := make(pipeListener)
 	accepted := make(chan net.Conn, 100)
-	l := Bound(p, working)
+	l := LimitListener(p, working)
 	go func() {
 		for {
 			c, err := l.Accept()
@@ -139,7 +139,7 @@ func TestNewConnectionsStayOpenForMinIdle(t *testing.T) {
 func TestCloseClosesConnectionsWithoutRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := make(pipeListener)
-		l := Bound(p, 1)
+		l := LimitListener(p, 1)
 		go func() { _, _ = l.Accept() }()
 		c := p.connect(t)
 		synctest.Wait()
@@ -164,7 +164,7 @@ func TestHealthChecksWorkWhileAllConnectionsAreBusy(t *testing.T) {
 
 	server := &http.Server{Handler: s.HTTP, ConnContext: WithConnection}
 	stopped := make(chan bool)
-	go func() { _ = server.Serve(Bound(raw, 1)); close(stopped) }()
+	go func() { _ = server.Serve(LimitListener(raw, 1)); close(stopped) }()
 
 	get := func(path string) (int, string) {
 		client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
@@ -205,7 +205,7 @@ func TestUnfinishedRequestsDoNotBlockOthers(t *testing.T) {
 		const working = 2
 		p := make(pipeListener)
 		server := &http.Server{Handler: s.HTTP, ConnContext: WithConnection}
-		go func() { _ = server.Serve(Bound(p, working)) }()
+		go func() { _ = server.Serve(LimitListener(p, working)) }()
 		defer server.Close()
 
 		post := func(body string) net.Conn {

@@ -36,14 +36,14 @@ func (s *Server) openConsole(env serve.Env, open *services) (err error) {
 func (s *Server) identifyViewer(r *http.Request) (*http.Request, error) {
 	r, err := s.identifyRequest(r)
 	if err == nil {
-		budget.From(r.Context()).MoveTo(access.AccountOf(r.Context()))
+		budget.FromContext(r.Context()).MoveTo(access.AccountOf(r.Context()))
 	}
 	return r, err
 }
 
 // trustViewer is like identifyViewer, for a viewer that the console has authenticated by cookie.
 func (s *Server) trustViewer(ctx context.Context, p *access.Principal) {
-	budget.From(ctx).MoveTo(p.Account())
+	budget.FromContext(ctx).MoveTo(p.Account())
 	_ = s.trust(ctx, p) // fails only for public principals, which cannot log in
 }
 

@@ -104,10 +104,10 @@ func (s *Server) unary(ctx context.Context, method string, decode func(any) erro
 	}
 	defer leave()
 
-	ctx = serve.WithResponseCopies(budget.With(ctx, claim), protobufCopies)
+	ctx = serve.WithResponseCopies(budget.NewContext(ctx, claim), protobufCopies)
 	resp, err := s.call(ctx, t, method, begin, decode, next)
 	if err != nil {
-		claim.End()
+		claim.Release()
 		return nil, err
 	}
 
@@ -117,7 +117,7 @@ func (s *Server) unary(ctx context.Context, method string, decode func(any) erro
 
 // call decodes an admitted unary call and executes it through the interceptor chain.
 func (s *Server) call(ctx context.Context, t *serve.Table, method string, begin time.Time, decode func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
-	req, repair, err := t.Request(method)
+	req, repair, err := t.NewRequest(method)
 	if err != nil {
 		return nil, serve.StatusOf(err)
 	}

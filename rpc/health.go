@@ -21,8 +21,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Starting sets the reason why the node is not open yet. Clients see it in errors.
-func (s *Server) Starting(reason string) { s.starting.Store(&reason) }
+// SetStartupStatus sets the reason why the node is not open yet. Clients see it in errors.
+func (s *Server) SetStartupStatus(reason string) { s.starting.Store(&reason) }
 
 // notReady returns the error for requests before the node is open.
 func (s *Server) notReady() error {
@@ -93,9 +93,9 @@ func (s *Server) registerHealth() {
 		d.Methods[i].Handler = func(srv any, ctx context.Context, decode func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
 			// The claim starts empty, so a small check succeeds even if the budget is exhausted. No client can make the node
 			// look unhealthy by using up memory.
-			claim := s.budget.Begin(access.Account{Name: healthAccount})
-			defer claim.End()
-			return handle(srv, ctx, func(m any) error { return receive(budget.With(ctx, claim), decode, codec.Target{Message: m}) }, next)
+			claim := s.budget.NewReservation(access.Account{Name: healthAccount})
+			defer claim.Release()
+			return handle(srv, ctx, func(m any) error { return receive(budget.NewContext(ctx, claim), decode, codec.Target{Message: m}) }, next)
 		}
 	}
 

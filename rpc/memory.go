@@ -41,14 +41,14 @@ func newBudget(memory int) *budget.Budget {
 
 // admitRequest admits a request if both its principal's quota and its account's share of memory allow it. On success, the
 // caller must call leave and end the claim.
-func (s *Server) admitRequest(ctx context.Context) (_ *budget.Claim, leave func(), _ error) {
+func (s *Server) admitRequest(ctx context.Context) (_ *budget.Reservation, leave func(), _ error) {
 	p := cmp.Or(access.From(ctx), new(access.Principal))
-	claim := s.budget.Begin(access.AccountOf(ctx))
+	claim := s.budget.NewReservation(access.AccountOf(ctx))
 	leave = func() { p.Quota.Leave(1) }
 
-	if err := cmp.Or(p.Quota.Enter(1), claim.Try(requestMemory+headerMemory(ctx))); err != nil {
+	if err := cmp.Or(p.Quota.Enter(1), claim.TryReserve(requestMemory+headerMemory(ctx))); err != nil {
 		leave()
-		claim.End()
+		claim.Release()
 		return nil, nil, serve.StatusOf(err)
 	}
 	return claim, leave, nil
@@ -100,7 +100,7 @@ func (s *Server) budgeted(copies int64, next http.Handler) http.Handler {
 			return
 		}
 		defer leave()
-		defer claim.End()
+		defer claim.Release()
 
 		w, r, detach := claim.Attach(w, r)
 		defer detach()
@@ -117,11 +117,11 @@ const slowRecvThreshold = 50 * time.Millisecond
 // countIncomplete charges for a request that is still arriving, until release is called. gRPC does not reveal the size, so
 // the maximum is assumed unless the connection has received little.
 func countIncomplete(ctx context.Context) (release func(), _ error) {
-	claim := budget.From(ctx)
+	claim := budget.FromContext(ctx)
 	if tracker := recvTrackerOf(ctx); tracker != nil && tracker.pendingBytes.Load() < recvStep { // probably a small request with a delayed packet
 		return tracker.track(claim), nil
 	}
-	return func() { claim.Add(-maxRequest) }, claim.Try(maxRequest)
+	return func() { claim.ForceReserve(-maxRequest) }, claim.TryReserve(maxRequest)
 }
 
 // receive reads and decodes the single request of a call, reserving memory for it first.
@@ -131,7 +131,7 @@ func receive(ctx context.Context, decode func(any) error, target codec.Target) e
 	}
 
 	// If the request is slow to arrive, charge for it in the meantime, and abort the call if the budget is exhausted.
-	claim := budget.From(ctx)
+	claim := budget.FromContext(ctx)
 	chargeErr := make(chan error, 1)
 	var release func()
 	slow := time.AfterFunc(slowRecvThreshold, func() {
@@ -160,7 +160,7 @@ func receive(ctx context.Context, decode func(any) error, target codec.Target) e
 		if err := arrived(); err != nil {
 			return err
 		}
-		claim.Add(encoded) // the encoded bytes are already in memory while Reserve waits
+		claim.ForceReserve(encoded) // the encoded bytes are already in memory while Reserve waits
 		return claim.Reserve(ctx, decoded-encoded)
 	}
 
@@ -171,20 +171,20 @@ func receive(ctx context.Context, decode func(any) error, target codec.Target) e
 // receiveCompressed is like receive, for a compressed request. gRPC decompresses it before its size can be checked, so the
 // worst case is reserved up front.
 func receiveCompressed(ctx context.Context, decode func(any) error, target codec.Target) error {
-	claim := budget.From(ctx)
+	claim := budget.FromContext(ctx)
 	reserved := int64(2 * maxRequest) // the compressed and the decompressed copy
 	if err := claim.Reserve(ctx, reserved); err != nil {
 		return serve.StatusOf(err)
 	}
 
 	target.Admit = func(encoded, decoded int64) error {
-		claim.Add(encoded - reserved)
+		claim.ForceReserve(encoded - reserved)
 		reserved = 0
 		return claim.Reserve(ctx, decoded-encoded)
 	}
 
 	err := decodeRequest(decode, target)
-	claim.Add(-reserved)
+	claim.ForceReserve(-reserved)
 	return err
 }
 
@@ -208,7 +208,7 @@ func budgetMetrics(b *budget.Budget) []prometheus.Collector {
 		gauge("holdfast_request_memory_bytes", "Estimated memory of the requests in progress.",
 			func(u budget.Usage) int64 { return u.Used }),
 		gauge("holdfast_request_memory_largest_share_bytes", "Estimated memory of the requests of the principal that uses most.",
-			func(u budget.Usage) int64 { return u.Largest }),
+			func(u budget.Usage) int64 { return u.LargestAccount }),
 		gauge("holdfast_public_request_memory_limit_bytes", "The part of the memory for requests that all public clients share.",
 			func(u budget.Usage) int64 { return u.PublicSize }),
 		gauge("holdfast_public_request_memory_bytes", "Estimated memory of the requests of public clients.",

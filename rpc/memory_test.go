@@ -87,11 +87,11 @@ func withEcho(t *testing.T, test func(*testing.T, *budget.Budget, *grpc.ClientCo
 	synctest.Test(t, func(t *testing.T) {
 		b := newBudget(0)
 		echo := func(_ any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
-			claim := b.Begin(access.Account{Name: "key:shop"})
+			claim := b.NewReservation(access.Account{Name: "key:shop"})
 			req := new(wrapperspb.BytesValue)
-			claim.Add(1)
-			if err := receive(budget.With(ctx, claim), decode, codec.Target{Message: req}); err != nil {
-				claim.End()
+			claim.ForceReserve(1)
+			if err := receive(budget.NewContext(ctx, claim), decode, codec.Target{Message: req}); err != nil {
+				claim.Release()
 				return nil, err
 			}
 			return endAfterSending(ctx, claim, req), nil
@@ -153,7 +153,7 @@ func TestASlowRequestIsChargedAsLargeAndRejectedIfTheBudgetIsFull(t *testing.T) 
 			t.Errorf("%d bytes are in use, want %d", got, maxRequest+1)
 		}
 
-		b.Begin(access.Account{Name: "key:shop"}).Add(b.Usage().Size)
+		b.NewReservation(access.Account{Name: "key:shop"}).ForceReserve(b.Usage().Size)
 		if err := beginEcho(t, conn).RecvMsg(new(wrapperspb.BytesValue)); status.Code(err) != codes.ResourceExhausted {
 			t.Errorf("got %v, want RESOURCE_EXHAUSTED", err)
 		}
@@ -162,7 +162,7 @@ func TestASlowRequestIsChargedAsLargeAndRejectedIfTheBudgetIsFull(t *testing.T) 
 
 func TestSmallResponsesReleaseMemoryImmediately(t *testing.T) {
 	withEcho(t, func(t *testing.T, b *budget.Budget, conn *grpc.ClientConn) {
-		b.Begin(access.Account{Name: "key:other"}).Add(1)
+		b.NewReservation(access.Account{Name: "key:other"}).ForceReserve(1)
 		for _, size := range []int{0, 1, 1021, 1022, 5000} {
 			req := wrapperspb.Bytes(make([]byte, size))
 			resp := new(wrapperspb.BytesValue)
@@ -183,8 +183,8 @@ func TestDroppedResponseReleasesItsMemory(t *testing.T) {
 		b := newBudget(0)
 		call := func() context.Context {
 			ctx := withSentinel(t.Context())
-			claim := b.Begin(access.Account{Name: "key:shop"})
-			claim.Add(1)
+			claim := b.NewReservation(access.Account{Name: "key:shop"})
+			claim.ForceReserve(1)
 			endWhenGone(ctx, claim)
 			return ctx
 		}

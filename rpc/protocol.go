@@ -31,7 +31,7 @@ func (s *Server) withProtocol(next http.Handler) http.Handler {
 	rule := &serve.Rule{Area: s.options.Types[i].Area, Role: access.Read, Scope: serve.Filtered}
 	denied := func(ctx context.Context, err error, names ...string) {
 		if open := s.open.Load(); open != nil {
-			open.table.Denied(ctx, &serve.Call{Info: serve.Info{Rule: *rule, Name: p.Name, PlainNames: p.PlainNames}, Names: names}, err)
+			open.table.ReportDenial(ctx, &serve.Call{Info: serve.Info{Rule: *rule, Name: p.Name, PlainNames: p.PlainNames}, Names: names}, err)
 		}
 	}
 
@@ -108,8 +108,8 @@ func (s *Server) serveProtocol(p *serve.Protocol, w http.ResponseWriter, r *http
 		return
 	}
 
-	claim := s.budget.Begin(access.AccountOf(r.Context()))
-	defer claim.End()
+	claim := s.budget.NewReservation(access.AccountOf(r.Context()))
+	defer claim.Release()
 	w, r, detach := claim.Attach(w, r)
 	defer detach()
 
@@ -118,9 +118,9 @@ func (s *Server) serveProtocol(p *serve.Protocol, w http.ResponseWriter, r *http
 
 // serveEventStream runs the handler of a long-lived event stream, charged to the budget like a gRPC stream.
 func (s *Server) serveEventStream(handler http.Handler, w http.ResponseWriter, r *http.Request) {
-	claim := s.budget.Begin(access.AccountOf(r.Context()))
-	defer claim.End()
-	if err := claim.TryLasting(streamMemory + headerMemory(withHeaders(r.Context(), r.Header))); err != nil {
+	claim := s.budget.NewReservation(access.AccountOf(r.Context()))
+	defer claim.Release()
+	if err := claim.TryReserveLongLived(streamMemory + headerMemory(withHeaders(r.Context(), r.Header))); err != nil {
 		writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 		return
 	}
@@ -128,7 +128,7 @@ func (s *Server) serveEventStream(handler http.Handler, w http.ResponseWriter, r
 	// The stream counts as waiting for its client throughout, so a public one can be evicted at any time.
 	w, r, detach := claim.Attach(w, r)
 	defer detach()
-	resume := claim.Idle()
+	resume := claim.MarkIdle()
 	defer resume()
 
 	// Close the stream when the node shuts down or the credential is no longer valid.
@@ -136,7 +136,7 @@ func (s *Server) serveEventStream(handler http.Handler, w http.ResponseWriter, r
 	defer cancel()
 	stopOnShutdown := context.AfterFunc(s.httpStreams, cancel)
 	defer stopOnShutdown()
-	ctx, stop := serve.WhileValid(ctx)
+	ctx, stop := serve.CancelOnRevocation(ctx)
 	defer stop()
 
 	handler.ServeHTTP(w, r.WithContext(ctx))

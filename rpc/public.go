@@ -82,7 +82,7 @@ func ticketOf(r *http.Request) string {
 
 // isAnonymousPage reports whether a web page is calling, without a credential, a route on which a ticket is optional.
 func isAnonymousPage(route publicRoute, r *http.Request) bool {
-	return route.Optional && r.Header.Get("Origin") != "" && r.Header.Get("Authorization")+r.Header.Get("X-Api-Key") == ""
+	return route.TicketOptional && r.Header.Get("Origin") != "" && r.Header.Get("Authorization")+r.Header.Get("X-Api-Key") == ""
 }
 
 // withRoutes serves the public routes, and passes all other requests to next. isAPI is true on the main HTTP listener.
@@ -126,7 +126,7 @@ func (s *Server) chargeToKey(r *http.Request) *http.Request {
 		return r
 	}
 
-	p, err := s.Identify(r.Context(), credential, true)
+	p, err := s.Authenticate(r.Context(), credential, true)
 	if err != nil {
 		return r
 	}
@@ -156,7 +156,7 @@ func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Re
 		return errStarting
 	}
 
-	if route.Ticket && (!route.Optional || ticketOf(r) != "") {
+	if route.Ticket && (!route.TicketOptional || ticketOf(r) != "") {
 		p, err := open.table.Redeem(r.Context(), route.area, ticketOf(r))
 		if err != nil {
 			return err
@@ -174,7 +174,7 @@ func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Re
 
 		if !s.isTransfer(r) {
 			kept := []string{"Accept", "Content-Type", "Last-Event-Id"}
-			if route.OwnIdempotency { // on other routes, the key would create an idempotency record that is kept for a day
+			if route.HandlesIdempotency { // on other routes, the key would create an idempotency record that is kept for a day
 				kept = append(kept, "Idempotency-Key")
 			}
 			r.Header = onlyHeaders(r.Header, kept...)

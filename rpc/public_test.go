@@ -142,7 +142,7 @@ func TestUnfinishedBodiesWithWrongSignaturesDoNotBlockAValidRequest(t *testing.T
 			_, err := s.identifySigned(port, true, w, resp)
 			return err
 		})}
-		go func() { _ = server.Serve(Bound(p, 1000)) }()
+		go func() { _ = server.Serve(LimitListener(p, 1000)) }()
 		defer server.Close()
 		send := func(declared, sent int) net.Conn {
 			c := p.connect(t)

@@ -61,7 +61,7 @@ type recvTracker struct {
 
 	mu      sync.Mutex // guards the fields below
 	streams int        // calls of track that have not ended
-	claim   *budget.Claim
+	claim   *budget.Reservation
 	held    int64 // bytes charged to claim, a multiple of recvStep
 }
 
@@ -75,7 +75,7 @@ func recvTrackerOf(ctx context.Context) *recvTracker {
 
 // track charges the connection's incomplete messages to the budget until end is called. The account is that of the claim
 // passed by the first of the overlapping calls. The receiver may be nil.
-func (t *recvTracker) track(owner *budget.Claim) (end func()) {
+func (t *recvTracker) track(owner *budget.Reservation) (end func()) {
 	if t == nil {
 		return func() {}
 	}
@@ -94,7 +94,7 @@ func (t *recvTracker) track(owner *budget.Claim) (end func()) {
 		defer t.mu.Unlock()
 		t.streams--
 		if t.streams == 0 {
-			t.claim.End()
+			t.claim.Release()
 		}
 	}
 }
@@ -119,12 +119,12 @@ func (t *recvTracker) reserve() bool {
 	// which do their own accounting.
 	needed := min(t.scanner.bytes, int64(t.streams)*maxRequest) / recvStep * recvStep
 	for ; t.held < needed; t.held += recvStep {
-		if t.claim.Try(recvStep) != nil {
+		if t.claim.TryReserve(recvStep) != nil {
 			return false
 		}
 	}
 
-	t.claim.Add(needed - t.held)
+	t.claim.ForceReserve(needed - t.held)
 	t.held = needed
 	return true
 }

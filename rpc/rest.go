@@ -63,8 +63,8 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 	gateways := []serve.Gateway{serve.REST(pb.RegisterClusterHandlerClient, pb.NewClusterClient)}
 	for _, t := range s.options.Types {
 		gateways = append(gateways, t.REST...)
-		if t.Respond != nil {
-			options = append(options, runtime.WithForwardResponseOption(t.Respond))
+		if t.ModifyResponse != nil {
+			options = append(options, runtime.WithForwardResponseOption(t.ModifyResponse))
 		}
 	}
 

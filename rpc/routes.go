@@ -194,7 +194,7 @@ func (t routeTable) validateRequest(next runtime.HandlerFunc) runtime.HandlerFun
 			b.patch = r.Method == http.MethodPatch
 		}
 
-		if err := cmp.Or(serve.CheckKey(r.Header.Get(serve.HeaderIdempotency)), checkScope(r), checkNoBody(r), checkNoEmptyCondition(r)); err != nil {
+		if err := cmp.Or(serve.CheckIdempotencyKey(r.Header.Get(serve.HeaderIdempotency)), checkScope(r), checkNoBody(r), checkNoEmptyCondition(r)); err != nil {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 			return
 		}

@@ -68,8 +68,8 @@ type Server struct {
 	Public http.Handler
 	// Routes handles only the data types' public routes; see serve.Route.
 	Routes http.Handler
-	// EndHTTPStreams closes event streams and long polls, which would otherwise delay an HTTP server's shutdown.
-	EndHTTPStreams func()
+	// CloseHTTPStreams closes event streams and long polls, which would otherwise delay an HTTP server's shutdown.
+	CloseHTTPStreams func()
 
 	// Set by New, and not reassigned afterwards.
 	options   Options
@@ -86,7 +86,7 @@ type Server struct {
 	starting    atomic.Pointer[string]   // why the node is not open yet
 	open        atomic.Pointer[services] // nil until Open succeeds
 	opened      chan struct{}            // closed once open is set
-	httpStreams context.Context          // canceled by EndHTTPStreams
+	httpStreams context.Context          // canceled by CloseHTTPStreams
 	closing     chan struct{}            // closed by Close to stop all streams
 }
 
@@ -112,7 +112,7 @@ const maxConnectionIdle = 5 * time.Minute
 // New returns a server for a node that is not open yet. Close must be called to stop it.
 func New(o Options) *Server {
 	s := &Server{options: o, budget: newBudget(o.Memory), segments: make(segments), opened: make(chan struct{}), closing: make(chan struct{})}
-	s.httpStreams, s.EndHTTPStreams = context.WithCancel(context.Background())
+	s.httpStreams, s.CloseHTTPStreams = context.WithCancel(context.Background())
 	s.local = access.Unrestricted(access.LocalName)
 	s.anonymous = &access.Principal{Name: access.AnonymousName, Grants: o.Auth.Anonymous, Public: true}
 
@@ -120,7 +120,7 @@ func New(o Options) *Server {
 		s.forwardedFor = forwarded.XForwardedFor(o.Web.TrustedProxies...)
 	}
 
-	s.Starting("it is opening its data directory")
+	s.SetStartupStatus("it is opening its data directory")
 	options := []grpc.ServerOption{
 		grpc.MaxRecvMsgSize(maxRequest), grpc.ForceServerCodecV2(codec.GRPC{}),
 		// gRPC buffers up to a window of data for each stream, even if nothing reads from the stream.
@@ -130,7 +130,7 @@ func New(o Options) *Server {
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 30 * time.Second, Timeout: 10 * time.Second, MaxConnectionIdle: maxConnectionIdle}),
 		grpc.ConnectionTimeout(HandshakeTimeout),
 		grpc.ChainUnaryInterceptor(o.Metrics.unary, busyUnary, timeoutUnary),
-		grpc.ChainStreamInterceptor(s.identifyStream, BusyStream, s.budgetedStream),
+		grpc.ChainStreamInterceptor(s.identifyStream, BusyStreamInterceptor, s.budgetedStream),
 		grpc.WaitForHandlers(true), // so that the state is not closed while handlers still read it
 	}
 
@@ -173,11 +173,11 @@ func (s *Server) serviceNames() []protoreflect.FullName {
 // Open opens the services of all data types on node n, and starts serving their requests. It must be called only once.
 func (s *Server) Open(n cluster.Node) error {
 	o := s.options
-	o.Web.Visitors = cmp.Or(o.Web.Visitors, new(visitor.Reader))
+	o.Web.Visitors = cmp.Or(o.Web.Visitors, new(visitor.Classifier))
 
 	env := serve.Env{
 		Node: n, Log: o.Log, Tracer: o.Tracer, Cipher: fieldcrypt.New(o.Keys), Closing: s.closing, Draining: s.httpStreams.Done(),
-		Reserved: s.segments.reserved, Types: o.Types, Options: o.TypeOptions, Memory: o.Memory, Web: o.Web, Dial: o.Dial,
+		IsReservedPath: s.segments.reserved, Types: o.Types, Options: o.TypeOptions, Memory: o.Memory, Web: o.Web, Dial: o.Dial,
 	}
 
 	table, err := serve.Open(env, o.Types...)
@@ -242,14 +242,14 @@ func (s *Server) Close(ctx context.Context) {
 	open := s.open.Load()
 	if open != nil {
 		for _, service := range open.table.Services() {
-			if service.Leave != nil {
-				service.Leave(ctx)
+			if service.BeforeShutdown != nil {
+				service.BeforeShutdown(ctx)
 			}
 		}
 	}
 
 	// Close the streams first, because a graceful stop would wait for them indefinitely.
-	s.EndHTTPStreams()
+	s.CloseHTTPStreams()
 	close(s.closing)
 
 	stopped := make(chan struct{})

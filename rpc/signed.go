@@ -16,16 +16,16 @@ import (
 // port's protocol.
 type signedPortKey struct{}
 
-// Signed returns the handler for a port whose clients sign their requests with an access key. required says whether the port
+// SignedHandler returns the handler for a port whose clients sign their requests with an access key. required says whether the port
 // requires a credential.
-func (s *Server) Signed(port *serve.SignedPort, required bool) http.Handler {
+func (s *Server) SignedHandler(port *serve.SignedPort, required bool) http.Handler {
 	respond := timeoutHTTP(s.budgeted(jsonCopies, withProblemErrors(func(w http.ResponseWriter, r *http.Request) error {
 		local, err := s.Local()
 		if err != nil {
 			return err
 		}
 		s.options.Metrics.requests.total.WithLabelValues(string(port.Area)).Inc()
-		return port.Respond(local, w, r)
+		return port.Handle(local, w, r)
 	})))
 
 	identified := withProblemErrors(func(w http.ResponseWriter, r *http.Request) error {
@@ -50,8 +50,8 @@ func (s *Server) Signed(port *serve.SignedPort, required bool) http.Handler {
 // the client is authenticated. That happens lazily, and only if the access key exists.
 func (s *Server) identifySigned(port *serve.SignedPort, required bool, w http.ResponseWriter, r *http.Request) (*http.Request, error) {
 	r = r.WithContext(withPeer(r))
-	claim := s.budget.Begin(unverifiedAccount(r))
-	defer claim.End()
+	claim := s.budget.NewReservation(unverifiedAccount(r))
+	defer claim.Release()
 
 	signature, err := port.Signature(r, sync.OnceValues(func() ([]byte, error) {
 		if c := connectionOf(r.Context()); c != nil && c.preauthConn != nil {
@@ -74,7 +74,7 @@ func (s *Server) identifySigned(port *serve.SignedPort, required bool, w http.Re
 		signature = nil
 	}
 
-	p, err := s.Identify(r.Context(), access.Credential{Signature: signature, Addr: clientOf(r).Addr()}, required || signature != nil)
+	p, err := s.Authenticate(r.Context(), access.Credential{Signature: signature, Addr: clientOf(r).Addr()}, required || signature != nil)
 	if err != nil {
 		return r, err
 	}

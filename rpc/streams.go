@@ -46,14 +46,14 @@ func (s *Server) budgetedStream(service any, st grpc.ServerStream, info *grpc.St
 		sendUncompressed(ctx) // before the handler can send the headers
 	}
 
-	claim := s.budget.Begin(access.AccountOf(ctx))
+	claim := s.budget.NewReservation(access.AccountOf(ctx))
 	needed := streamMemory + headerMemory(ctx)
 	if info.IsClientStream {
 		needed += streamWindow
 	}
 
-	if err := claim.TryLasting(needed); err != nil {
-		claim.End()
+	if err := claim.TryReserveLongLived(needed); err != nil {
+		claim.Release()
 		return serve.StatusOf(err)
 	}
 
@@ -70,7 +70,7 @@ func (s *Server) budgetedStream(service any, st grpc.ServerStream, info *grpc.St
 // countedStream charges a stream's messages to the budget, in both directions.
 type countedStream struct {
 	grpc.ServerStream
-	claim *budget.Claim
+	claim *budget.Reservation
 	info  *grpc.StreamServerInfo
 	held  int64 // bytes charged for the last received message; used only by RecvMsg
 
@@ -83,7 +83,7 @@ type countedStream struct {
 // claim ends only once they are sent or the call is gone.
 func (s *countedStream) end() {
 	if s.Context().Err() != nil {
-		s.claim.End()
+		s.claim.Release()
 		return
 	}
 
@@ -104,13 +104,13 @@ func (s *countedStream) isFrames() bool { return s.info.FullMethod == pb.Data_Fr
 func (s *countedStream) RecvMsg(m any) error {
 	target := codec.Target{Message: m}
 	if !s.info.IsClientStream {
-		return receive(budget.With(s.Context(), s.claim), s.ServerStream.RecvMsg, target)
+		return receive(budget.NewContext(s.Context(), s.claim), s.ServerStream.RecvMsg, target)
 	}
 
-	s.claim.Add(-s.held)
+	s.claim.ForceReserve(-s.held)
 	s.held = 0
 	if s.isFrames() { // skip the size estimate for valid frames, which would mean parsing them twice
-		target.Unseen = 2 * fsm.MaxFrameBytes
+		target.AdmitThreshold = 2 * fsm.MaxFrameBytes
 	}
 
 	target.Admit = s.admit
@@ -119,7 +119,7 @@ func (s *countedStream) RecvMsg(m any) error {
 
 // admit charges for an incoming message before it is decoded.
 func (s *countedStream) admit(_, decoded int64) error {
-	err := s.claim.Try(decoded)
+	err := s.claim.TryReserve(decoded)
 	if err == nil {
 		s.held = decoded
 	}
@@ -173,16 +173,16 @@ func (s *countedStream) count(size int64) (uncount func(), _ error) {
 	claim := s.claim.Sibling()
 	if s.isFrames() {
 		// The response was already charged until now, so it need not wait. Later frames are rejected if memory runs out.
-		claim.Add(size)
+		claim.ForceReserve(size)
 	} else if err := reserveWithRetry(s.Context(), claim, 2*size); err != nil {
-		return claim.End, serve.StatusOf(err)
+		return claim.Release, serve.StatusOf(err)
 	}
 	return endWhenGone(s.Context(), claim), nil
 }
 
 // reserveWithRetry is like Claim.Reserve, but keeps trying for messageWait. A single flag change can produce a large message
 // for thousands of streams, which cannot all be encoded at once. Waiting is cheap, because the streams share the message.
-func reserveWithRetry(ctx context.Context, claim *budget.Claim, n int64) error {
+func reserveWithRetry(ctx context.Context, claim *budget.Reservation, n int64) error {
 	start := time.Now()
 	for {
 		err := claim.Reserve(ctx, n)

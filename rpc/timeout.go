@@ -19,12 +19,12 @@ import (
 const callTimeout = serve.RequestTimeout + 2*time.Second
 
 // timeoutUnary is an interceptor that applies callTimeout. An operation can extend the deadline for a long poll; see
-// serve.WithExtender.
+// serve.WithDeadlineExtender.
 func timeoutUnary(parent context.Context, req any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 	ctx, cancel := context.WithTimeout(parent, callTimeout)
 	defer cancel()
 
-	return handle(serve.WithExtender(ctx, func(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc) {
+	return handle(serve.WithDeadlineExtender(ctx, func(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc) {
 		var addr net.Addr
 		if p, ok := peer.FromContext(parent); ok {
 			addr = p.Addr
@@ -39,7 +39,7 @@ func timeoutHTTP(h http.Handler) http.Handler {
 		ctx, cancel := context.WithTimeout(r.Context(), callTimeout)
 		defer cancel()
 
-		ctx = serve.WithExtender(ctx, func(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc) {
+		ctx = serve.WithDeadlineExtender(ctx, func(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc) {
 			control := http.NewResponseController(w)
 			end := time.Now().Add(wait + time.Minute)
 			_ = control.SetReadDeadline(end) // fails only if deadlines are unsupported
@@ -63,7 +63,7 @@ func longPoll(ctx, parent context.Context, addr net.Addr, wait time.Duration) (c
 	remote, _ := addr.(remoteAddr)
 	remote.connection.endRequest()
 
-	resume := budget.From(ctx).Idle()
+	resume := budget.FromContext(ctx).MarkIdle()
 	return ctx, sync.OnceFunc(func() {
 		stop()
 		cancel()

@@ -63,7 +63,7 @@ func (s *Server) transfer(next http.Handler) http.Handler {
 			return
 		}
 		defer leave()
-		defer claim.End()
+		defer claim.Release()
 
 		w, r, detach := claim.Attach(w, r)
 		defer detach()
@@ -72,7 +72,7 @@ func (s *Server) transfer(next http.Handler) http.Handler {
 
 		// Interrupt the transfer if its credential becomes invalid or the node shuts down, but not when the request's own
 		// context is canceled: the handler must still get the bytes that arrived before a connection broke.
-		ctx, end := serve.WhileValid(context.WithoutCancel(r.Context()))
+		ctx, end := serve.CancelOnRevocation(context.WithoutCancel(r.Context()))
 		defer end()
 		stop := t.interruptAfter(ctx, s.httpStreams)
 		defer stop()

@@ -39,7 +39,7 @@ func withSentinel(ctx context.Context) context.Context {
 
 // unsentClaim is the claim of a call or message that gRPC may still be holding.
 type unsentClaim struct {
-	claim *budget.Claim
+	claim *budget.Reservation
 	conn  *connection // may be nil
 	since time.Time
 
@@ -53,7 +53,7 @@ type unsentClaim struct {
 }
 
 // endWhenGone ends a claim once gRPC has released the call that ctx belongs to, or earlier if end is called.
-func endWhenGone(ctx context.Context, claim *budget.Claim) (end func()) {
+func endWhenGone(ctx context.Context, claim *budget.Reservation) (end func()) {
 	u := &unsentClaim{claim: claim, conn: connectionOf(ctx), since: time.Now()}
 	u.sentinel, _ = ctx.Value(sentinelKey{}).(*callSentinel)
 
@@ -68,7 +68,7 @@ func (u *unsentClaim) end() {
 	defer u.mu.Unlock()
 	u.ended = true
 	u.timer.Stop()
-	u.claim.End()
+	u.claim.Release()
 }
 
 // check runs on the timer. It ends the claim if gRPC has released the call or sendTimeout has passed, and otherwise
@@ -92,14 +92,14 @@ func (u *unsentClaim) check() {
 		_ = u.conn.Close()
 	}
 
-	u.claim.End()
+	u.claim.Release()
 }
 
 // endAfterSending arranges for a claim to end once resp has been sent, and returns the value to hand to gRPC.
-func endAfterSending(ctx context.Context, claim *budget.Claim, resp any) any {
+func endAfterSending(ctx context.Context, claim *budget.Reservation, resp any) any {
 	m, ok := resp.(proto.Message)
 	if !ok {
-		claim.End()
+		claim.Release()
 		return resp
 	}
 

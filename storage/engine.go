@@ -33,7 +33,7 @@ type Options struct {
 	Keys *crypt.Keys
 	// Divide is used to resume the splits that were in progress when the database was last closed. Open fails if there
 	// is such a split and Divide is nil.
-	Divide kv.Divide
+	Divide kv.DivideFunc
 	// ReadOnly opens the database without changing anything on disk, to inspect the data of a stopped node.
 	ReadOnly bool
 	// CacheBytes and MemTableBytes default to 160 MiB and 32 MiB.
@@ -42,8 +42,8 @@ type Options struct {
 	// LargeValueBytes is the minimum size of a value that is stored in a blob file, separately from its key. The
 	// default is 4 KiB.
 	LargeValueBytes int
-	// KeepFree is the disk space, in bytes, that must remain free after writing the temporary files of a snapshot.
-	KeepFree uint64
+	// MinFreeBytes is the disk space, in bytes, that must remain free after writing the temporary files of a snapshot.
+	MinFreeBytes uint64
 	// OpenFiles is roughly how many tables are kept open; 0 means Pebble's default.
 	OpenFiles int
 	Logger    *slog.Logger

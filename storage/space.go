@@ -27,14 +27,14 @@ func (e *Engine) Reclaim(ctx context.Context) error {
 	e.lastReclaim.Store(new(time.Now()))
 	e.paced.Suspend()
 	defer e.paced.Resume()
-	return reclaim.Deleted(ctx, e.db)
+	return reclaim.CompactTombstones(ctx, e.db)
 }
 
-// hasSpaceFor reports whether size more bytes can be written while leaving Options.KeepFree available. It returns true
+// hasSpaceFor reports whether size more bytes can be written while leaving Options.MinFreeBytes available. It returns true
 // if the free space cannot be determined.
 func (e *Engine) hasSpaceFor(size uint64) bool {
 	u, err := e.files.GetDiskUsage(e.opts.Dir)
-	return err != nil || u.AvailBytes >= size+e.opts.KeepFree
+	return err != nil || u.AvailBytes >= size+e.opts.MinFreeBytes
 }
 
 // memoryTableBytes is roughly the size of a table that is built in memory.

@@ -15,7 +15,7 @@ import (
 )
 
 // Splits are lazy, so that a large shard does not block while its rows are copied. Split only records that a move has
-// begun. The rows of both halves initially stay under the parent's prefix, and readers apply kv.Divide to them on the
+// begun. The rows of both halves initially stay under the parent's prefix, and readers apply kv.DivideFunc to them on the
 // fly (see splitread.go).
 //
 // A key is settled once Divide has been applied to it on disk: from then on each half reads and writes the key under its
@@ -54,7 +54,7 @@ type move struct {
 	parent, child *Shard
 	at            uint16
 	discard       bool
-	divide        kv.Divide
+	divide        kv.DivideFunc
 
 	sem    chan struct{} // binary semaphore that serializes writes to both halves and guards the fields below
 	cursor []byte        // all keys below the cursor are settled
@@ -136,9 +136,9 @@ func (s *Shard) move() *move {
 	return m
 }
 
-// Moving reports whether the rows of the shard's last split are still being moved. Size is inaccurate during that time.
+// SplitInProgress reports whether the rows of the shard's last split are still being moved. Size is inaccurate during that time.
 // Split, Export, Destroy and Install.Apply first finish the move, which takes time proportional to the shard's size.
-func (s *Shard) Moving() bool { return s.move() != nil }
+func (s *Shard) SplitInProgress() bool { return s.move() != nil }
 
 // Split divides the shard atomically and durably. Both halves are usable when it returns; the rows are moved in the
 // background. All of the shard's batches must have been committed. Unless split.Discard is set, the child must be empty

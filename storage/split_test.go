@@ -188,7 +188,7 @@ func checkHalves(t *testing.T, seed uint64) {
 
 	f.write(0, 12_000)
 	f.split(0)
-	if !f.engine.Shard(0).Moving() {
+	if !f.engine.Shard(0).SplitInProgress() {
 		t.Fatal("Split has moved all rows, want that to happen later")
 	}
 
@@ -199,7 +199,7 @@ func checkHalves(t *testing.T, seed uint64) {
 	time.Sleep(time.Minute)
 	for group, want := range f.want {
 		s := f.engine.Shard(uint32(group))
-		if s.Moving() {
+		if s.SplitInProgress() {
 			t.Errorf("group %d is still moving", group)
 		}
 		v := s.View()

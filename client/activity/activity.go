@@ -109,12 +109,12 @@ func (a *Activity) Put(ctx context.Context, settings *Project) (*Project, error)
 
 // Usage returns how many bytes the project stores, and its quota. A full project rejects imports with client.ErrExhausted.
 func (a *Activity) Usage(ctx context.Context) (*Usage, error) {
-	return conn.Call(ctx, a.c, conn.QuickRead, a.api.GetUsage, a.request())
+	return conn.Call(ctx, a.c, conn.CheapRead, a.api.GetUsage, a.request())
 }
 
 // Get returns the settings of the project, with its write key.
 func (a *Activity) Get(ctx context.Context) (*Project, error) {
-	return conn.Call(ctx, a.c, conn.QuickRead, a.api.GetProject, a.request())
+	return conn.Call(ctx, a.c, conn.CheapRead, a.api.GetProject, a.request())
 }
 
 // Delete deletes the project with all its events.
@@ -158,19 +158,19 @@ func (a *Activity) Anonymize(ctx context.Context, id string) error {
 }
 
 func (a *Activity) erase(ctx context.Context, id, mode string) error {
-	_, err := conn.Call(ctx, a.c, conn.Keyed, a.api.ErasePerson, &pb.EraseActivityPersonRequest{Project: a.project, Id: id, Mode: mode})
+	_, err := conn.Call(ctx, a.c, conn.Deduplicated, a.api.ErasePerson, &pb.EraseActivityPersonRequest{Project: a.project, Id: id, Mode: mode})
 	return err
 }
 
 // Pending returns the number of erasures that have not been applied to the Parquet files yet.
 func (a *Activity) Pending(ctx context.Context) (int, error) {
-	resp, err := conn.Call(ctx, a.c, conn.QuickRead, a.api.GetDeletions, a.request())
+	resp, err := conn.Call(ctx, a.c, conn.CheapRead, a.api.GetDeletions, a.request())
 	return int(resp.GetPending()), err
 }
 
 // Rejected returns the last 1,000 rejected events, newest first.
 func (a *Activity) Rejected(ctx context.Context) ([]*Rejection, error) {
-	resp, err := conn.Call(ctx, a.c, conn.QuickRead, a.api.ListRejected, a.request())
+	resp, err := conn.Call(ctx, a.c, conn.CheapRead, a.api.ListRejected, a.request())
 	return resp.GetEvents(), err
 }
 
@@ -178,7 +178,7 @@ func (a *Activity) Rejected(ctx context.Context) ([]*Rejection, error) {
 // them in the file. Import is idempotent for events that have a timestamp. Other events get the time of the call.
 func (a *Activity) Import(ctx context.Context, format string, lines []string, linesBefore int) (*Imported, error) {
 	req := &pb.ActivityImportRequest{Project: a.project, Format: format, Lines: lines, LinesBefore: uint64(linesBefore), Time: timestamp(time.Now())}
-	return conn.Call(ctx, a.c, conn.ExpensiveLasting, a.api.Import, req)
+	return conn.Call(ctx, a.c, conn.ExpensiveReplaySafe, a.api.Import, req)
 }
 
 // Batch holds the next events of a stream, and the cursor from which to resume after them.
@@ -207,7 +207,7 @@ func (a *Activity) Stream(ctx context.Context, cursor string) iter.Seq2[*Batch, 
 // range. A zero time leaves that end of the range open.
 func (a *Activity) Export(ctx context.Context, from, to time.Time) ([]*File, error) {
 	req := &pb.ActivityExportRequest{Project: a.project, From: timestamp(from), To: timestamp(to)}
-	resp, err := conn.LongCall(ctx, a.c, maxQueryTime, conn.ExpensiveLasting, a.api.Export, req)
+	resp, err := conn.LongCall(ctx, a.c, maxQueryTime, conn.ExpensiveReplaySafe, a.api.Export, req)
 	return resp.GetFiles(), err
 }
 

@@ -80,7 +80,7 @@ func (c *Counters) Set(ctx context.Context, key string, value int64, options ...
 	return c.change(ctx, pb.OpSet, req)
 }
 
-func (c *Counters) change(ctx context.Context, number uint32, req conn.Routed) (Change, error) {
+func (c *Counters) change(ctx context.Context, number uint32, req conn.RoutedRequest) (Change, error) {
 	resp, err := conn.Do[pb.Change](ctx, c.c, op(number), req)
 	if err != nil {
 		return Change{}, err

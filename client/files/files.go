@@ -66,13 +66,13 @@ func (f *Files) PutSpace(ctx context.Context, space *Space) (*Space, error) {
 
 // Space returns the settings of a space.
 func (f *Files) Space(ctx context.Context, name string) (*Space, error) {
-	return conn.Call(ctx, f.c, conn.QuickRead, f.api.GetSpace, &pb.FileSpaceRequest{Space: name})
+	return conn.Call(ctx, f.c, conn.CheapRead, f.api.GetSpace, &pb.FileSpaceRequest{Space: name})
 }
 
 // Spaces yields the spaces that the client may read, ordered by name. Iteration stops after an error.
 func (f *Files) Spaces(ctx context.Context) iter.Seq2[*Space, error] {
 	return conn.Pages("", func(token string) ([]*Space, string, error) {
-		resp, err := conn.Call(ctx, f.c, conn.QuickRead, f.api.ListSpaces, &pb.ListFileSpacesRequest{PageToken: token})
+		resp, err := conn.Call(ctx, f.c, conn.CheapRead, f.api.ListSpaces, &pb.ListFileSpacesRequest{PageToken: token})
 		return resp.GetSpaces(), resp.GetNextPageToken(), err
 	})
 }
@@ -85,19 +85,19 @@ func (f *Files) DeleteSpace(ctx context.Context, name string) error {
 
 // Usage returns a space's storage usage and its daily upload totals for the last 30 days.
 func (f *Files) Usage(ctx context.Context, space string) (*Usage, error) {
-	return conn.Call(ctx, f.c, conn.QuickRead, f.api.GetUsage, &pb.FileSpaceRequest{Space: space})
+	return conn.Call(ctx, f.c, conn.CheapRead, f.api.GetUsage, &pb.FileSpaceRequest{Space: space})
 }
 
 // Ticket returns a token that lets a user upload to a space and manage their own files there. A lifetime of 0 means an hour.
 // maxBytes limits the size of each file; with 0, only the limit of the space applies.
 func (f *Files) Ticket(ctx context.Context, space, user string, lifetime time.Duration, maxBytes int64) (*Ticket, error) {
 	req := &pb.FileTicketRequest{Space: space, UserId: user, ExpiresIn: lifetime.Seconds(), MaxBytes: maxBytes}
-	return conn.Call(ctx, f.c, conn.QuickRead, f.api.CreateTicket, req)
+	return conn.Call(ctx, f.c, conn.CheapRead, f.api.CreateTicket, req)
 }
 
 // Get returns a file's metadata. Use Open to read its content.
 func (f *Files) Get(ctx context.Context, id string) (*File, error) {
-	return conn.Call(ctx, f.c, conn.QuickRead, f.api.GetFile, &pb.FileRequest{FileId: id})
+	return conn.Call(ctx, f.c, conn.CheapRead, f.api.GetFile, &pb.FileRequest{FileId: id})
 }
 
 // List yields the files that match a query, newest first. It reads one page at a time, so the result is not a consistent snapshot.
@@ -113,12 +113,12 @@ func (f *Files) List(ctx context.Context, req *Query) iter.Seq2[*File, error] {
 
 // Update replaces the fields that are set in u, and clears those named in u.Clear.
 func (f *Files) Update(ctx context.Context, u *Update) (*File, error) {
-	return conn.Call(ctx, f.c, conn.Keyed, f.api.UpdateFile, u)
+	return conn.Call(ctx, f.c, conn.Deduplicated, f.api.UpdateFile, u)
 }
 
 // Delete deletes a file with its shares and derived files. Before its RetainUntil, the error is an ErrConflict.
 func (f *Files) Delete(ctx context.Context, id string) error {
-	_, err := conn.Call(ctx, f.c, conn.Keyed, f.api.DeleteFile, &pb.FileRequest{FileId: id})
+	_, err := conn.Call(ctx, f.c, conn.Deduplicated, f.api.DeleteFile, &pb.FileRequest{FileId: id})
 	return err
 }
 
@@ -126,16 +126,16 @@ func (f *Files) Delete(ctx context.Context, id string) error {
 // means unlimited.
 func (f *Files) Share(ctx context.Context, id string, lifetime time.Duration, downloads uint32) (*Share, error) {
 	req := &pb.CreateFileShareRequest{FileId: id, ExpiresIn: lifetime.Seconds(), MaxDownloads: downloads}
-	return conn.Call(ctx, f.c, conn.Keyed, f.api.CreateShare, req)
+	return conn.Call(ctx, f.c, conn.Deduplicated, f.api.CreateShare, req)
 }
 
 // Unshare revokes a share. No download begins after it has returned.
 func (f *Files) Unshare(ctx context.Context, id, share string) error {
-	_, err := conn.Call(ctx, f.c, conn.Lasting, f.api.DeleteShare, &pb.FileShareRequest{FileId: id, ShareId: share})
+	_, err := conn.Call(ctx, f.c, conn.ReplaySafe, f.api.DeleteShare, &pb.FileShareRequest{FileId: id, ShareId: share})
 	return err
 }
 
 // Report stores the result of a processing step and returns the updated file. Once a step has a result, later reports are ignored.
 func (f *Files) Report(ctx context.Context, r *Report) (*File, error) {
-	return conn.Call(ctx, f.c, conn.Lasting, f.api.ReportStep, r)
+	return conn.Call(ctx, f.c, conn.ReplaySafe, f.api.ReportStep, r)
 }

@@ -137,7 +137,7 @@ func (u *upload) create(ctx context.Context, path string, header http.Header) er
 	}
 
 	u.id, u.path = resp.Header.Get(pb.HeaderFileID), location.Path // the path works on every node
-	u.transfer.Progress()
+	u.transfer.RecordProgress()
 	return nil
 }
 
@@ -177,7 +177,7 @@ func (u *upload) exchange(ctx context.Context, method string, header http.Header
 		return fmt.Errorf("the node returned the offset %q after %d", resp.Header.Get("Upload-Offset"), u.offset)
 	}
 	if offset > u.offset {
-		u.transfer.Progress()
+		u.transfer.RecordProgress()
 	}
 
 	u.offset = offset

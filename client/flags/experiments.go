@@ -30,7 +30,7 @@ func (f *Flags) Convert(ctx context.Context, key, unit, metric string) (counted 
 }
 
 // record sends an exposure or a conversion, and reports whether the cluster counted it.
-func (f *Flags) record(ctx context.Context, op conn.Op, req conn.Routed) (bool, error) {
+func (f *Flags) record(ctx context.Context, op conn.Op, req conn.RoutedRequest) (bool, error) {
 	if f.c == nil {
 		return false, nil
 	}

@@ -60,7 +60,7 @@ func readDocument(path, name string) (*eval.Set, error) {
 		return nil, err
 	}
 
-	if owner := eval.OwnerOf(text); owner != "" && owner != name {
+	if owner := eval.DocumentSetName(text); owner != "" && owner != name {
 		return nil, fmt.Errorf("%s has the flags of %s, not of %s: give each set a file of its own", path, owner, name)
 	}
 
@@ -88,7 +88,7 @@ func (f *Flags) maintainCacheFile(ctx context.Context, path string) {
 		changed := f.changeSignal()
 
 		if r := f.latest(); r.Revision > 0 && r.set != saved {
-			err := writeCache(path, r.set.DocumentOf(f.setName()))
+			err := writeCache(path, r.set.NamedDocument(f.setName()))
 			if err == nil {
 				saved = r.set
 			} else if !failing {

@@ -10,7 +10,7 @@ import (
 func TestReadDocumentRejectsCacheFileOfOtherSet(t *testing.T) {
 	items, err := eval.ParseDocument([]byte(`{"flags":{"f":{"state":"ENABLED","variants":{"on":true},"defaultVariant":"on"}}}`))
 	path := filepath.Join(t.TempDir(), "cache")
-	if err != nil || writeCache(path, (*eval.Set)(nil).With(1, items, nil).DocumentOf("shop/default")) != nil {
+	if err != nil || writeCache(path, (*eval.Set)(nil).With(1, items, nil).NamedDocument("shop/default")) != nil {
 		t.Fatal("cannot write the file", err)
 	}
 

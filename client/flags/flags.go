@@ -129,7 +129,7 @@ func (f *Flags) start() {
 		f.mu.Unlock()
 
 		wait := cmp.Or(o.startWait, defaultStartWait)
-		if f.c.Offline() != nil {
+		if f.c.CheckOnline() != nil {
 			wait = 0 // Dial has already waited for the cluster and timed out
 		}
 

@@ -180,7 +180,7 @@ func affectedFlags(set *eval.Set, changed []eval.Name) (keys []string) {
 		}
 
 		seen[name] = true
-		changed = append(changed, set.Users(name)...)
+		changed = append(changed, set.Dependents(name)...)
 
 		switch name.Kind {
 		case eval.Flag:

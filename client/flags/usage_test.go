@@ -16,25 +16,25 @@ func TestUsageReportIsRetriedOnlyIfRejected(t *testing.T) {
 				for name := range c.Nodes {
 					switch outcome {
 					case "unknown":
-						c.On(name, fake.Always(fake.NoResponse))
+						c.SetReaction(name, fake.Always(fake.NoResponse))
 					case "rejected":
-						c.On(name, fake.Reject(corepb.FrameError_REASON_NOT_LEADER, ""))
+						c.SetReaction(name, fake.Reject(corepb.FrameError_REASON_NOT_LEADER, ""))
 					}
 				}
 
 				f.Bool(t.Context(), "f", false, nil)
 				time.Sleep(59 * time.Second)
-				equal(t, len(c.Log()), 0)
+				equal(t, len(c.ReceivedFrames()), 0)
 				time.Sleep(time.Minute)
-				equal(t, len(c.Log()) > 0, true)
+				equal(t, len(c.ReceivedFrames()) > 0, true)
 
-				before := c.Effects()
+				before := c.ExecutedCount()
 				for name := range c.Nodes {
-					c.On(name, c.Execute)
+					c.SetReaction(name, c.Execute)
 				}
 
 				time.Sleep(5 * time.Minute)
-				equal(t, c.Effects()-before, want)
+				equal(t, c.ExecutedCount()-before, want)
 			})
 		})
 	}

@@ -48,7 +48,7 @@ func (f *Flags) watch(ctx context.Context, o Option) {
 				return
 			}
 
-			authErr = cmp.Or(conn.Denial(err), authErr)
+			authErr = cmp.Or(conn.AsAuthError(err), authErr)
 			anyHealthy = anyHealthy || healthy
 			if healthy && time.Since(start) > maxRetryDelay {
 				delay = minRetryDelay
@@ -145,7 +145,7 @@ func (f *Flags) useStandby() {
 // markStale sets Status.Err to say why the rules may be stale. If err is an invalid request or an authorization error, it also unblocks
 // the evaluations that wait for the first rules.
 func (f *Flags) markStale(o Option, err error) {
-	if errors.Is(err, conn.ErrInvalid) || conn.Denied(err) { // waiting does not help
+	if errors.Is(err, conn.ErrInvalid) || conn.IsAuthError(err) { // waiting does not help
 		f.loadFallbackRules(o, err)
 	}
 

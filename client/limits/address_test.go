@@ -22,7 +22,7 @@ func TestAddressesAreNormalizedBeforeRouting(t *testing.T) {
 		_, _ = l.Check(t.Context(), limits.Request{IP: ip}) // only the requests matter here
 	}
 
-	frames := f.Log()
+	frames := f.ReceivedFrames()
 	if len(frames) < 4 {
 		t.Fatalf("got %d frames, want at least 4", len(frames))
 	}
@@ -40,7 +40,7 @@ func TestAddressesAreNormalizedBeforeRouting(t *testing.T) {
 	if _, err := l.Check(t.Context(), limits.Request{IP: strings.Repeat("1", 16<<20)}); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("invalid address: got %v, want ErrInvalid", err)
 	}
-	if n := len(f.Log()); n != len(frames) {
+	if n := len(f.ReceivedFrames()); n != len(frames) {
 		t.Errorf("%d frames were sent for an invalid address", n-len(frames))
 	}
 }

@@ -22,7 +22,7 @@ func TestAsyncDecidesFromLeaseWithoutRoundTrip(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		f.On("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: lease}}}}}))
+		f.SetReaction("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: lease}}}}}))
 		l := fakeclient.Dial(f, 0).Limits()
 
 		req := limits.Request{Client: "alice"}
@@ -30,7 +30,7 @@ func TestAsyncDecidesFromLeaseWithoutRoundTrip(t *testing.T) {
 			t.Fatalf("got %+v, %v; want 15 remaining", d, err)
 		}
 
-		f.On("n1", fake.Always(fake.NoResponse))
+		f.SetReaction("n1", fake.Always(fake.NoResponse))
 		begin := time.Now()
 
 		d, err := l.Async(t.Context(), req)

@@ -111,9 +111,9 @@ const (
 // value are routed to the same shard.
 func (req *Request) normalize() error {
 	req.Client = subject.Client(req.Client)
-	req.APIKey = subject.Fit(req.APIKey)
-	req.Region = subject.Fit(req.Region)
-	req.Resource = subject.Fit(req.Resource)
+	req.APIKey = subject.Normalize(req.APIKey)
+	req.Region = subject.Normalize(req.Region)
+	req.Resource = subject.Normalize(req.Resource)
 
 	if req.IP == "" {
 		return nil
@@ -204,7 +204,7 @@ func (l *Limits) Async(ctx context.Context, req Request) (Decision, error) {
 		// During an outage, use the fallback from the last lease response, if there was one.
 		hasFallback := false
 		if ctx.Err() == nil && fallbackApplies(err) {
-			d, hasFallback = l.leases.Unreachable(key, max(req.Weight, 1))
+			d, hasFallback = l.leases.TakeFallback(key, max(req.Weight, 1))
 		}
 		if !hasFallback {
 			return decision, err
@@ -213,7 +213,7 @@ func (l *Limits) Async(ctx context.Context, req Request) (Decision, error) {
 		return Decision{}, leaseError(ctx, err)
 	}
 
-	return Decision{Allowed: d.Allowed, Remaining: d.Left, RetryAfter: d.Retry, Fallback: d.Fallback}, nil
+	return Decision{Allowed: d.Allowed, Remaining: d.Remaining, RetryAfter: d.RetryAfter, Fallback: d.Fallback}, nil
 }
 
 // leaseError converts an error from waiting for a lease to an SDK error. No tokens were taken for the request.
@@ -434,7 +434,7 @@ func (l *Limits) requestLease(ctx context.Context, k leaseKey, req lease.Request
 	}
 
 	g := lease.Grant{
-		ID: resp.LeaseId, Granted: resp.Granted, Valid: time.Duration(resp.ValidMs) * time.Millisecond, Leasable: resp.Leasable,
+		ID: resp.LeaseId, Granted: resp.Granted, TTL: time.Duration(resp.ValidMs) * time.Millisecond, Leasable: resp.Leasable,
 		Fallback: lease.Fallback{Mode: fallbackModes[resp.OnUnavailable]},
 	}
 
@@ -443,7 +443,7 @@ func (l *Limits) requestLease(ctx context.Context, k leaseKey, req lease.Request
 			continue
 		}
 		if s.Denied {
-			g.Retry = max(g.Retry, durationOf(s.RetryAfter))
+			g.RetryAfter = max(g.RetryAfter, durationOf(s.RetryAfter))
 		}
 
 		// The local fallback enforces a single rate, so keep the lowest.

@@ -30,5 +30,5 @@ func (l *Links) StatsCSV(ctx context.Context, req *StatsRequest) ([]byte, error)
 
 // DeleteStats deletes the statistics of a link. It also resets Link.Clicks, unless the link has a click limit.
 func (l *Links) DeleteStats(ctx context.Context, req *DeleteStatsRequest) (*DeleteStatsResponse, error) {
-	return conn.Call(ctx, l.c, conn.Keyed, pb.NewStatisticsClient(l.c).DeleteStats, req)
+	return conn.Call(ctx, l.c, conn.Deduplicated, pb.NewStatisticsClient(l.c).DeleteStats, req)
 }

@@ -73,7 +73,7 @@ func (m *Metrics) Push(ctx context.Context, text string) (int, error) {
 // PushAt is like Push, but gives lines without a timestamp the time at.
 func (m *Metrics) PushAt(ctx context.Context, text string, at time.Time) (int, error) {
 	req := &pb.PushMetricsRequest{Database: m.database, Text: text, Time: timestamppb.New(at)}
-	resp, err := conn.Call(ctx, m.c, conn.ExpensiveLasting, m.api.Push, req)
+	resp, err := conn.Call(ctx, m.c, conn.ExpensiveReplaySafe, m.api.Push, req)
 	return int(resp.GetSamples()), err
 }
 
@@ -167,13 +167,13 @@ func (m *Metrics) List(ctx context.Context, prefix string) iter.Seq2[*Summary, e
 
 // Delete deletes all samples that a metric has had so far.
 func (m *Metrics) Delete(ctx context.Context, metric string) error {
-	_, err := conn.Call(ctx, m.c, conn.Keyed, m.api.DeleteMetric, &pb.MetricRequest{Database: m.database, Metric: metric})
+	_, err := conn.Call(ctx, m.c, conn.Deduplicated, m.api.DeleteMetric, &pb.MetricRequest{Database: m.database, Metric: metric})
 	return err
 }
 
 // Compact compacts and downsamples a metric and applies its retention immediately. Shard leaders also do this in the background.
 func (m *Metrics) Compact(ctx context.Context, metric string) (*Sizes, error) {
-	return conn.LongCall(ctx, m.c, maxQueryTime, conn.ExpensiveLasting, m.api.Fold, &pb.MetricRequest{Database: m.database, Metric: metric})
+	return conn.LongCall(ctx, m.c, maxQueryTime, conn.ExpensiveReplaySafe, m.api.Fold, &pb.MetricRequest{Database: m.database, Metric: metric})
 }
 
 // SetQuota limits the bytes that the database stores; 0 means no limit. It creates the database if that does not exist. A full
@@ -185,7 +185,7 @@ func (m *Metrics) SetQuota(ctx context.Context, bytes int64) error {
 
 // Usage returns how many bytes the database stores, and its quota. It returns client.ErrNotFound if there is no such database.
 func (m *Metrics) Usage(ctx context.Context) (*Usage, error) {
-	return conn.Call(ctx, m.c, conn.QuickRead, m.api.GetUsage, m.databaseRequest())
+	return conn.Call(ctx, m.c, conn.CheapRead, m.api.GetUsage, m.databaseRequest())
 }
 
 func (m *Metrics) databaseRequest() *pb.MetricDatabaseRequest {
@@ -205,7 +205,7 @@ func (m *Metrics) PutClass(ctx context.Context, class *Class) (*Class, error) {
 
 // Classes returns all classes, by name.
 func (m *Metrics) Classes(ctx context.Context) ([]*Class, error) {
-	resp, err := conn.Call(ctx, m.c, conn.QuickRead, m.api.ListClasses, m.databaseRequest())
+	resp, err := conn.Call(ctx, m.c, conn.CheapRead, m.api.ListClasses, m.databaseRequest())
 	return resp.GetClasses(), err
 }
 
@@ -222,7 +222,7 @@ func (m *Metrics) PutRules(ctx context.Context, name, yaml string) (*RuleFile, e
 
 // GetRules returns a rule file.
 func (m *Metrics) GetRules(ctx context.Context, name string) (*RuleFile, error) {
-	return conn.Call(ctx, m.c, conn.QuickRead, m.api.GetRules, m.settingRequest(name))
+	return conn.Call(ctx, m.c, conn.CheapRead, m.api.GetRules, m.settingRequest(name))
 }
 
 // Rules returns the rules of all files, with their alerts.

@@ -112,9 +112,9 @@ func timestampOf(t time.Time) *timestamppb.Timestamp {
 // callWithKey makes a call that creates a job, with the caller's idempotency key or with a random one.
 func callWithKey[Q, R any](ctx context.Context, c *conn.Conn, key string, method func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (R, error) {
 	if key == "" {
-		return conn.Call(ctx, c, conn.Keyed, method, req)
+		return conn.Call(ctx, c, conn.Deduplicated, method, req)
 	}
-	return conn.Call(conn.WithHeader(ctx, "idempotency-key", key), c, conn.Lasting, method, req)
+	return conn.Call(conn.WithHeader(ctx, "idempotency-key", key), c, conn.ReplaySafe, method, req)
 }
 
 // Send starts a job for up to 100,000 users. Invalid ids are skipped and listed in Job.Rejected.
@@ -185,12 +185,12 @@ func (n *Notifications) Preview(ctx context.Context, template, user string, vari
 
 // Status returns the progress of a job. After 30 days, the error is an ErrNotFound.
 func (n *Notifications) Status(ctx context.Context, job string) (*Status, error) {
-	return conn.Call(ctx, n.c, conn.QuickRead, n.api.Status, &pb.NotificationJobRequest{JobId: job})
+	return conn.Call(ctx, n.c, conn.CheapRead, n.api.Status, &pb.NotificationJobRequest{JobId: job})
 }
 
 // Cancel cancels a job. Once it has returned, none of the job's deliveries starts.
 func (n *Notifications) Cancel(ctx context.Context, job string) (*Status, error) {
-	return conn.Call(ctx, n.c, conn.Lasting, n.api.CancelNotifications, &pb.NotificationJobRequest{JobId: job})
+	return conn.Call(ctx, n.c, conn.ReplaySafe, n.api.CancelNotifications, &pb.NotificationJobRequest{JobId: job})
 }
 
 // OpenJobs yields recurring jobs, and multi-user jobs that have not yet created all their notifications. Iteration stops after
@@ -205,14 +205,14 @@ func (n *Notifications) OpenJobs(ctx context.Context) iter.Seq2[*Status, error] 
 // Record records a delivery event, such as a read or a bounce. After an "acknowledged" event, the notification is not sent on
 // any further channel.
 func (n *Notifications) Record(ctx context.Context, e *Event) error {
-	return dropResponse(conn.Call(ctx, n.c, conn.Lasting, n.api.RecordEvent, e))
+	return dropResponse(conn.Call(ctx, n.c, conn.ReplaySafe, n.api.RecordEvent, e))
 }
 
 func dropResponse[R any](_ R, err error) error { return err }
 
 // PutTemplate stores a template and returns it with defaults filled in. If it cannot be rendered, the error is an ErrInvalid.
 func (n *Notifications) PutTemplate(ctx context.Context, t *Template) (*Template, error) {
-	return conn.Call(ctx, n.c, conn.Keyed, n.api.PutTemplate, t)
+	return conn.Call(ctx, n.c, conn.Deduplicated, n.api.PutTemplate, t)
 }
 
 // Template returns a template.
@@ -222,7 +222,7 @@ func (n *Notifications) Template(ctx context.Context, id string) (*Template, err
 
 // DeleteTemplate deletes a template, so that new jobs cannot use it. Existing jobs are not affected.
 func (n *Notifications) DeleteTemplate(ctx context.Context, id string) error {
-	return dropResponse(conn.Call(ctx, n.c, conn.Keyed, n.api.DeleteTemplate, &pb.TemplateRequest{TemplateId: id}))
+	return dropResponse(conn.Call(ctx, n.c, conn.Deduplicated, n.api.DeleteTemplate, &pb.TemplateRequest{TemplateId: id}))
 }
 
 // Templates yields the templates in a category, ordered by id. An empty category selects all. Iteration stops after an error.

@@ -104,7 +104,7 @@ func (r *run) lease(req LeaseRequest, slots *queueSlots) (int, error) {
 
 // isNonRetryable reports whether retrying the call would fail with the same error.
 func isNonRetryable(err error) bool {
-	return errors.Is(err, conn.ErrInvalid) || errors.Is(err, conn.ErrClosed) || conn.Denied(err)
+	return errors.Is(err, conn.ErrInvalid) || errors.Is(err, conn.ErrClosed) || conn.IsAuthError(err)
 }
 
 // backoff returns a jittered delay that doubles with n, up to limit.

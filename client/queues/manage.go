@@ -24,13 +24,13 @@ func (q *Queues) api() pb.QueuesClient { return pb.NewQueuesClient(q.c) }
 
 // Queue returns the settings and statistics of a queue. A queue that was never used is empty.
 func (q *Queues) Queue(ctx context.Context, name string) (*Queue, error) {
-	return conn.Call(ctx, q.c, conn.QuickRead, q.api().GetQueue, &pb.QueueRequest{Queue: name})
+	return conn.Call(ctx, q.c, conn.CheapRead, q.api().GetQueue, &pb.QueueRequest{Queue: name})
 }
 
 // List yields the queues whose names begin with prefix, ordered by name. It stops after the first error.
 func (q *Queues) List(ctx context.Context, prefix string) iter.Seq2[*Queue, error] {
 	return conn.Pages("", func(token string) ([]*Queue, string, error) {
-		resp, err := conn.Call(ctx, q.c, conn.QuickRead, q.api().ListQueues, &pb.ListQueuesRequest{Prefix: prefix, PageToken: token})
+		resp, err := conn.Call(ctx, q.c, conn.CheapRead, q.api().ListQueues, &pb.ListQueuesRequest{Prefix: prefix, PageToken: token})
 		return resp.GetQueues(), resp.GetNextPageToken(), err
 	})
 }
@@ -64,7 +64,7 @@ func (q *Queues) Configure(ctx context.Context, queue string, s Settings) (*Queu
 	}
 
 	seconds := time.Duration.Seconds
-	return conn.Call(ctx, q.c, conn.Keyed, q.api().Configure, &pb.ConfigureRequest{
+	return conn.Call(ctx, q.c, conn.Deduplicated, q.api().Configure, &pb.ConfigureRequest{
 		Queue: queue, MaxAttempts: optional(s.MaxAttempts, clampUint32), Backoff: s.Backoff.proto(), Timeout: optional(s.Timeout, seconds),
 		MaxRunning: optional(s.MaxRunning, clampUint32), MaxRunningByType: byType, RatePolicy: s.RatePolicy,
 		Retention: optional(s.Retention, seconds), DeadRetention: optional(s.DeadRetention, seconds),
@@ -80,13 +80,13 @@ func (q *Queues) DeleteQueue(ctx context.Context, name string) error {
 
 // Pause stops leasing tasks of one type, or all tasks if taskType is empty. Tasks can still be enqueued and completed.
 func (q *Queues) Pause(ctx context.Context, queue, taskType string) error {
-	_, err := conn.Call(ctx, q.c, conn.Keyed, q.api().Pause, &pb.PauseRequest{Queue: queue, Type: taskType})
+	_, err := conn.Call(ctx, q.c, conn.Deduplicated, q.api().Pause, &pb.PauseRequest{Queue: queue, Type: taskType})
 	return err
 }
 
 // Resume undoes Pause.
 func (q *Queues) Resume(ctx context.Context, queue, taskType string) error {
-	_, err := conn.Call(ctx, q.c, conn.Keyed, q.api().Resume, &pb.PauseRequest{Queue: queue, Type: taskType})
+	_, err := conn.Call(ctx, q.c, conn.Deduplicated, q.api().Resume, &pb.PauseRequest{Queue: queue, Type: taskType})
 	return err
 }
 
@@ -183,7 +183,7 @@ func (q *Queues) Count(ctx context.Context, f Filter) (int, error) {
 }
 
 func (q *Queues) listTasks(ctx context.Context, f Filter, token string, size uint32) (*pb.ListTasksResponse, error) {
-	return conn.Call(ctx, q.c, conn.QuickRead, q.api().ListTasks, &pb.ListTasksRequest{
+	return conn.Call(ctx, q.c, conn.CheapRead, q.api().ListTasks, &pb.ListTasksRequest{
 		Queue: f.Queue, State: string(f.State), Type: f.Type, Group: f.Group, ErrorContains: f.ErrorContains,
 		CreatedAfter: timestamp(f.CreatedAfter), CreatedBefore: timestamp(f.CreatedBefore), PageToken: token, PageSize: size,
 	})
@@ -238,7 +238,7 @@ func (q *Queues) Discard(ctx context.Context, f Filter) (*Job, error) {
 
 // Job returns the progress of a job. A finished job is kept for a day.
 func (q *Queues) Job(ctx context.Context, queue, id string) (*Job, error) {
-	return conn.Call(ctx, q.c, conn.QuickRead, q.api().GetJob, &pb.GetJobRequest{Queue: queue, JobId: id})
+	return conn.Call(ctx, q.c, conn.CheapRead, q.api().GetJob, &pb.GetJobRequest{Queue: queue, JobId: id})
 }
 
 // StopJob ends a job early.

@@ -23,7 +23,7 @@ func (q *Queues) Submit(ctx context.Context, id string, tasks []NewTask) (*Workf
 
 // Workflow returns a workflow with the states of its tasks.
 func (q *Queues) Workflow(ctx context.Context, id string) (*Workflow, error) {
-	return conn.Call(ctx, q.c, conn.QuickRead, q.workflows().GetWorkflow, &pb.WorkflowRequest{WorkflowId: id})
+	return conn.Call(ctx, q.c, conn.CheapRead, q.workflows().GetWorkflow, &pb.WorkflowRequest{WorkflowId: id})
 }
 
 // WorkflowSummary is a workflow in a list.
@@ -33,7 +33,7 @@ type WorkflowSummary = pb.WorkflowSummary
 // cancelled, or empty for all. It stops after the first error.
 func (q *Queues) Workflows(ctx context.Context, prefix, state string) iter.Seq2[*WorkflowSummary, error] {
 	return conn.Pages("", func(token string) ([]*WorkflowSummary, string, error) {
-		resp, err := conn.Call(ctx, q.c, conn.QuickRead, q.workflows().ListWorkflows, &pb.ListWorkflowsRequest{Prefix: prefix, State: state, PageToken: token})
+		resp, err := conn.Call(ctx, q.c, conn.CheapRead, q.workflows().ListWorkflows, &pb.ListWorkflowsRequest{Prefix: prefix, State: state, PageToken: token})
 		return resp.GetWorkflows(), resp.GetNextPageToken(), err
 	})
 }
@@ -52,7 +52,7 @@ func (q *Queues) Dependency(ctx context.Context, t *Task, nameOrID string) (*Dep
 		if !d.ResultOmitted {
 			return d, nil
 		}
-		return conn.Call(ctx, q.c, conn.QuickRead, q.workflows().GetDependency, &pb.DependencyRequest{TaskId: t.ID, DependencyId: d.TaskId})
+		return conn.Call(ctx, q.c, conn.CheapRead, q.workflows().GetDependency, &pb.DependencyRequest{TaskId: t.ID, DependencyId: d.TaskId})
 	}
 	return nil, fmt.Errorf("%w: task %s does not depend on %q", conn.ErrNotFound, t.ID, nameOrID)
 }

@@ -102,7 +102,7 @@ func TestTooLargeValuesAreRejectedByTheSDK(t *testing.T) {
 		}
 	}
 
-	if len(f.Log()) != 0 {
+	if len(f.ReceivedFrames()) != 0 {
 		t.Errorf("frames were sent:\n%.1000s", f.Describe())
 	}
 }

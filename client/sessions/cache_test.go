@@ -163,12 +163,12 @@ func TestMaxStaleHoldsUnderFaults(t *testing.T) {
 		},
 		"another node leads, and the old one hangs": func(r *fakeSessions, f *fake.Cluster) {
 			r.set(func() { r.streamsHang = true })
-			f.Lead(1, "n2")
-			f.Lead(2, "n2")
+			f.SetLeader(1, "n2")
+			f.SetLeader(2, "n2")
 		},
 		"another node leads": func(r *fakeSessions, f *fake.Cluster) {
-			f.Lead(1, "n2")
-			f.Lead(2, "n2")
+			f.SetLeader(1, "n2")
+			f.SetLeader(2, "n2")
 			r.cutStreams()
 		},
 	}
@@ -452,7 +452,7 @@ func TestMalformedTokensAreRejectedLocally(t *testing.T) {
 		}
 	}
 
-	if len(f.Log()) != 0 {
+	if len(f.ReceivedFrames()) != 0 {
 		t.Errorf("the cluster was asked:\n%s", f.Describe())
 	}
 }

@@ -132,7 +132,7 @@ func (f *feed) run(ctx context.Context) {
 	defer f.running.Store(false)
 	f.pingInterval, f.lastUsed = maxPingInterval, f.cache.now()
 
-	f.cache.c.Follow(ctx, f.shard, func(ctx context.Context, leader grpc.ClientConnInterface) bool {
+	f.cache.c.Subscribe(ctx, f.shard, func(ctx context.Context, leader grpc.ClientConnInterface) bool {
 		err := f.listen(ctx, leader)
 		f.mu.Lock()
 		f.stream = nil

@@ -42,7 +42,7 @@ func respondWith(t *testing.T, m proto.Message) func(*corepb.FrameRequest) fake.
 // decodeOnlyOp decodes the only operation that reached the cluster into m, and returns its frame.
 func decodeOnlyOp(t *testing.T, f *fake.Cluster, m proto.Message) *corepb.FrameRequest {
 	t.Helper()
-	log := f.Log()
+	log := f.ReceivedFrames()
 	if len(log) != 1 || len(log[0].Ops) != 1 || log[0].Ops[0].Type != 3 {
 		t.Fatalf("want one operation on sessions:\n%s", f.Describe())
 	}
@@ -89,16 +89,16 @@ func TestAllOperationsOfUserGoToOneShard(t *testing.T) {
 		var shard uint32
 		for name, call := range calls {
 			f, c, token, id := setup(t, user)
-			f.On("n1", respondWith(t, &pb.RevokedSessions{})) // empty, so it is a valid response for any operation
+			f.SetReaction("n1", respondWith(t, &pb.RevokedSessions{})) // empty, so it is a valid response for any operation
 			if name == "get" {
-				f.On("n1", respondWith(t, &pb.HeldSession{SessionId: make([]byte, 24)}))
+				f.SetReaction("n1", respondWith(t, &pb.HeldSession{SessionId: make([]byte, 24)}))
 			}
 
 			if err := call(c.Sessions(), token, id); err != nil {
 				t.Fatalf("%s: %v", name, err)
 			}
 
-			req := f.Log()[0]
+			req := f.ReceivedFrames()[0]
 			if shard == 0 {
 				shard = req.Shard
 			}
@@ -121,7 +121,7 @@ func TestCreateSendsAllFieldsOfLogin(t *testing.T) {
 	f := fake.New(t, "n1")
 	expires := time.Date(2030, 1, 2, 3, 4, 5, 0, time.UTC)
 	refresh := "refresh"
-	f.On("n1", respondWith(t, &pb.SessionTokens{
+	f.SetReaction("n1", respondWith(t, &pb.SessionTokens{
 		SessionId: "id", Token: "access", RefreshToken: &refresh, ExpiresAt: timestamppb.New(expires), Evicted: 2,
 	}))
 
@@ -157,7 +157,7 @@ func TestCreateSendsAllFieldsOfLogin(t *testing.T) {
 func TestSetAttributesReturnsConflictOnVersionMismatch(t *testing.T) {
 	f := fake.New(t, "n1")
 	_, id := newFakeSessions(f).login("alice", nil)
-	f.On("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{
+	f.SetReaction("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{
 		{Code: uint32(codes.Aborted), Message: "the attributes are at version 8, not 7"},
 	}}}}))
 
@@ -200,7 +200,7 @@ func TestInvalidTokensAndIDsAreRejectedByTheSDK(t *testing.T) {
 		}
 	}
 
-	if len(f.Log()) != 0 {
+	if len(f.ReceivedFrames()) != 0 {
 		t.Errorf("the cluster was asked:\n%s", f.Describe())
 	}
 }
@@ -210,7 +210,7 @@ func TestClusterDecidesWhetherTokenIsForeign(t *testing.T) {
 	token, _ := newFakeSessions(f).login("alice", nil)
 	c := fakeclient.Dial(f, 0)
 	for _, want := range []*pb.HeldValidation{{Reason: "foreign"}, {Valid: true}} { // before and after a restore
-		f.On("n1", respondWith(t, want))
+		f.SetReaction("n1", respondWith(t, want))
 		if v := validate(t, c, foreignToken(t, token)); v.Valid != want.Valid || string(v.Reason) != want.Reason {
 			t.Errorf("got %+v, want %v", v, want)
 		}
@@ -220,7 +220,7 @@ func TestClusterDecidesWhetherTokenIsForeign(t *testing.T) {
 func TestRejectedTokenIsErrToken(t *testing.T) {
 	f := fake.New(t, "n1")
 	token, _ := newFakeSessions(f).login("alice", nil)
-	f.On("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{
+	f.SetReaction("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{
 		{Code: uint32(codes.Unauthenticated), Message: "token not accepted: rotated"},
 	}}}}))
 

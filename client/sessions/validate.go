@@ -84,7 +84,7 @@ func origin(options []ValidateOption) (ip string, device *structpb.Struct, err e
 // Validation.Valid. A validation counts as a use of the session and restarts its idle timeout. Without MaxStale, the
 // result is linearizable.
 func (s *Sessions) Validate(ctx context.Context, token string, options ...ValidateOption) (Validation, error) {
-	if err := s.c.Offline(); err != nil { // the cache has no shard to follow yet
+	if err := s.c.CheckOnline(); err != nil { // the cache has no shard to follow yet
 		return Validation{}, err
 	}
 

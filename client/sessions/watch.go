@@ -80,7 +80,7 @@ func (s *Sessions) Watch(ctx context.Context) iter.Seq[Event] {
 		var start func(span)
 		start = func(part span) {
 			w := &watcher{span: part, c: s.c, out: out, start: start}
-			watchers.Go(func() { s.c.Follow(ctx, part.shard, w.listen) })
+			watchers.Go(func() { s.c.Subscribe(ctx, part.shard, w.listen) })
 		}
 
 		for _, part := range allSpans(s.c) {
@@ -144,7 +144,7 @@ func (w *watcher) listen(ctx context.Context, leader grpc.ClientConnInterface) (
 
 	if followed, err := w.follow(ctx, leader); followed {
 		w.emit(ctx, Event{Kind: EventLost, Err: err})
-	} else if denial := conn.Denial(err); denial != nil {
+	} else if denial := conn.AsAuthError(err); denial != nil {
 		w.emit(ctx, Event{Kind: EventLost, Err: denial})
 	}
 	return true

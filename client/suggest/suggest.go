@@ -100,7 +100,7 @@ func (x *Index) Query(ctx context.Context, query *Query) (*Result, error) {
 	req := &Query{}
 	proto.Merge(req, query)
 	req.Index = x.name
-	return conn.Call(ctx, x.c, conn.QuickRead, x.api.Complete, req)
+	return conn.Call(ctx, x.c, conn.CheapRead, x.api.Complete, req)
 }
 
 // Import adds or replaces any number of phrases, using as many requests as needed. Existing phrases keep their search counts.
@@ -116,7 +116,7 @@ func (x *Index) Import(ctx context.Context, phrases ...*Phrase) (*Imported, erro
 			req.Phrases, size = append(req.Phrases, next), size+proto.Size(next)
 		}
 
-		resp, err := conn.Call(ctx, x.c, conn.Keyed, x.api.PutPhrases, req)
+		resp, err := conn.Call(ctx, x.c, conn.Deduplicated, x.api.PutPhrases, req)
 		if err != nil {
 			return all, err
 		}
@@ -135,7 +135,7 @@ func (x *Index) Import(ctx context.Context, phrases ...*Phrase) (*Imported, erro
 func (x *Index) DeletePhrases(ctx context.Context, texts ...string) error {
 	const textsPerCall = 2000
 	for chunk := range slices.Chunk(texts, textsPerCall) {
-		if _, err := conn.Call(ctx, x.c, conn.Keyed, x.api.DeletePhrases, &pb.DeleteSuggestPhrasesRequest{Index: x.name, Texts: chunk}); err != nil {
+		if _, err := conn.Call(ctx, x.c, conn.Deduplicated, x.api.DeletePhrases, &pb.DeleteSuggestPhrasesRequest{Index: x.name, Texts: chunk}); err != nil {
 			return err
 		}
 	}
@@ -144,7 +144,7 @@ func (x *Index) DeletePhrases(ctx context.Context, texts ...string) error {
 
 // Report records up to 10,000 events. Its retries are idempotent.
 func (x *Index) Report(ctx context.Context, events ...*Event) error {
-	_, err := conn.Call(ctx, x.c, conn.Keyed, x.api.Report, &pb.SuggestEvents{Index: x.name, Events: events})
+	_, err := conn.Call(ctx, x.c, conn.Deduplicated, x.api.Report, &pb.SuggestEvents{Index: x.name, Events: events})
 	return err
 }
 
@@ -163,7 +163,7 @@ func (x *Index) PutRule(ctx context.Context, rule *Rule) error {
 	req := &Rule{}
 	proto.Merge(req, rule)
 	req.Index = x.name
-	_, err := conn.Call(ctx, x.c, conn.Keyed, x.api.PutRule, req)
+	_, err := conn.Call(ctx, x.c, conn.Deduplicated, x.api.PutRule, req)
 	return err
 }
 
@@ -175,7 +175,7 @@ func (x *Index) Rules(ctx context.Context) ([]*Rule, error) {
 
 // DeleteRule deletes a rule.
 func (x *Index) DeleteRule(ctx context.Context, name string) error {
-	_, err := conn.Call(ctx, x.c, conn.Keyed, x.api.DeleteRule, &pb.SuggestRuleRequest{Index: x.name, Name: name})
+	_, err := conn.Call(ctx, x.c, conn.Deduplicated, x.api.DeleteRule, &pb.SuggestRuleRequest{Index: x.name, Name: name})
 	return err
 }
 

@@ -95,7 +95,7 @@ type activityBench struct {
 	stored atomic.Int64             // number of events stored so far
 }
 
-// send posts one batch of events to Holdfast. It is a load.Work.
+// send posts one batch of events to Holdfast. It is a load.OpFunc.
 func (b *activityBench) send(ctx context.Context, caller, _ int) error {
 	b.bodies[caller] = appendBatch(b.bodies[caller][:0])
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+b.h.http[caller%len(b.h.http)]+"/v1/batch", bytes.NewReader(b.bodies[caller]))
@@ -165,8 +165,8 @@ func (b *activityBench) compareIngest(ctx context.Context) (float64, error) {
 
 	var results [2][]load.Result
 	for round := range b.rounds {
-		for i, send := range []load.Work{b.send, pg.insert} {
-			r := load.Load{Callers: eventCallers, Keys: 1, Warmup: b.warmup, Duration: b.duration}.Run(ctx, send)
+		for i, send := range []load.OpFunc{b.send, pg.insert} {
+			r := load.Workload{Concurrency: eventCallers, Keys: 1, Warmup: b.warmup, Duration: b.duration}.Run(ctx, send)
 			fmt.Printf("round %d  %-10s  batches  %s\n", round+1, []string{"holdfast", "postgresql"}[i], describe(r))
 			if results[i] = append(results[i], r); r.SampleError != nil {
 				return 0, r.SampleError
@@ -187,12 +187,12 @@ func (b *activityBench) measureAtHalfLoad(ctx context.Context, peak float64) err
 	for range b.rounds {
 		var sending errgroup.Group
 		sending.Go(func() error {
-			r := load.Load{Callers: len(b.bodies), Keys: 1, Warmup: b.warmup, Duration: b.duration, PerSecond: peak / 2}.Run(ctx, b.send)
+			r := load.Workload{Concurrency: len(b.bodies), Keys: 1, Warmup: b.warmup, Duration: b.duration, PerSecond: peak / 2}.Run(ctx, b.send)
 			batches = append(batches, r)
 			return r.SampleError
 		})
 
-		r := load.Load{Callers: 64, Keys: fewKeys, Warmup: b.warmup, Duration: b.duration, PerSecond: 1000}.Run(ctx, b.h.check)
+		r := load.Workload{Concurrency: 64, Keys: fewKeys, Warmup: b.warmup, Duration: b.duration, PerSecond: 1000}.Run(ctx, b.h.check)
 		if err := errors.Join(sending.Wait(), r.SampleError); err != nil {
 			return err
 		}
@@ -226,7 +226,7 @@ const (
 // compareQueries fills the project with -events events, exports it to Parquet, and compares query latency with DuckDB.
 func (b *activityBench) compareQueries(ctx context.Context) error {
 	for b.stored.Load() < int64(b.events) {
-		if r := (load.Load{Callers: eventCallers, Keys: 1, Duration: time.Second}).Run(ctx, b.send); r.SampleError != nil || ctx.Err() != nil {
+		if r := (load.Workload{Concurrency: eventCallers, Keys: 1, Duration: time.Second}).Run(ctx, b.send); r.SampleError != nil || ctx.Err() != nil {
 			return errors.Join(r.SampleError, ctx.Err())
 		}
 	}

@@ -82,7 +82,7 @@ func (s *settings) checksDuringBulk(ctx context.Context, h *holdfastPeer, rate f
 		return err
 	})
 
-	r = load.Load{Callers: 64, Keys: fewKeys, Warmup: s.warmup, Duration: s.duration, PerSecond: 1000}.Run(ctx, h.check)
+	r = load.Workload{Concurrency: 64, Keys: fewKeys, Warmup: s.warmup, Duration: s.duration, PerSecond: 1000}.Run(ctx, h.check)
 	if err := g.Wait(); err != nil {
 		return r, err
 	}

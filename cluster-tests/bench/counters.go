@@ -25,7 +25,7 @@ func (s *settings) measureCounters(ctx context.Context) error {
 	counters := h.client.Counters()
 	subjects := []struct {
 		name   string
-		work   load.Work
+		work   load.OpFunc
 		rounds []load.Result
 	}{
 		{name: "Holdfast: add to a counter", work: func(ctx context.Context, _, key int) error {
@@ -43,7 +43,7 @@ func (s *settings) measureCounters(ctx context.Context) error {
 		}
 	}
 
-	many := load.Load{Callers: manyCallers, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration}
+	many := load.Workload{Concurrency: manyCallers, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration}
 	for round := range s.rounds {
 		for i := range subjects {
 			result := many.Run(ctx, subjects[i].work)

@@ -162,7 +162,7 @@ func (b *filesBench) largeRate(ctx context.Context, send transfer) (float64, err
 
 // smallRate uploads small files continuously, and returns the throughput in files per second.
 func (b *filesBench) smallRate(ctx context.Context, send transfer) (float64, error) {
-	l := load.Load{Callers: uploadCallers, Keys: largeFile / smallFile, Warmup: b.warmup, Duration: b.duration}
+	l := load.Workload{Concurrency: uploadCallers, Keys: largeFile / smallFile, Warmup: b.warmup, Duration: b.duration}
 	r := l.Run(ctx, func(ctx context.Context, caller, key int) error {
 		return send(ctx, caller, b.data[key*smallFile:][:smallFile])
 	})
@@ -196,7 +196,7 @@ func (b *filesBench) checksDuringUploads(ctx context.Context, h *holdfastPeer, u
 		return err
 	})
 
-	r := load.Load{Callers: 64, Keys: fewKeys, Warmup: b.warmup, Duration: b.duration, PerSecond: 1000}.Run(ctx, h.check)
+	r := load.Workload{Concurrency: 64, Keys: fewKeys, Warmup: b.warmup, Duration: b.duration, PerSecond: 1000}.Run(ctx, h.check)
 	stop()
 	if err := g.Wait(); !errors.Is(err, context.Canceled) {
 		return err

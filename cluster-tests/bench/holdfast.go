@@ -30,7 +30,7 @@ type holdfastPeer struct {
 	http        []string // HTTP addresses of all nodes
 	redirect    string   // address at which the first node serves link redirects
 	sqs         []string // SQS addresses of all nodes
-	names       []string // client and user names, indexed by the key of a load.Work
+	names       []string // client and user names, indexed by the key of a load.OpFunc
 	tokens, ids []string // tokens and IDs of the sessions created by sessionStore.fill
 }
 
@@ -192,7 +192,7 @@ func (p *holdfastPeer) createPolicy(ctx context.Context) error {
 	return err
 }
 
-// check makes one exact rate-limit check. It is a load.Work.
+// check makes one exact rate-limit check. It is a load.OpFunc.
 func (p *holdfastPeer) check(ctx context.Context, _, key int) error {
 	d, err := p.limits.Check(ctx, limits.Request{Client: p.names[key]})
 	if err == nil && (!d.Allowed || d.Policy == "") {
@@ -201,7 +201,7 @@ func (p *holdfastPeer) check(ctx context.Context, _, key int) error {
 	return err
 }
 
-// leasedCheck makes one rate-limit check from tokens that the SDK has leased. It is a load.Work.
+// leasedCheck makes one rate-limit check from tokens that the SDK has leased. It is a load.OpFunc.
 func (p *holdfastPeer) leasedCheck(ctx context.Context, _, key int) error {
 	d, err := p.limits.Async(ctx, limits.Request{Client: p.names[key]})
 	if err == nil && (!d.Allowed || d.Fallback) {

@@ -29,7 +29,7 @@ func longURL(i int) string { return "https://example.com/articles/" + strconv.It
 type trial struct {
 	label, system string
 	keys          int
-	work          load.Work
+	work          load.OpFunc
 }
 
 // measureLinks compares creating links with etcd's put, and redirects with a handler that does nothing else.
@@ -168,7 +168,7 @@ func (s *settings) compare(ctx context.Context, table *strings.Builder, peer, ow
 	var failed [2]uint64
 	for round := range s.rounds {
 		for i, t := range trials {
-			l := load.Load{Callers: manyCallers, Keys: t.keys, Warmup: s.warmup, Duration: s.duration}
+			l := load.Workload{Concurrency: manyCallers, Keys: t.keys, Warmup: s.warmup, Duration: s.duration}
 			r := l.Run(ctx, t.work)
 			if ctx.Err() != nil {
 				return ctx.Err()

@@ -162,8 +162,8 @@ const manyKeys = 1_000_000
 // system is a system to measure.
 type system struct {
 	name   string
-	check  load.Work // an exact, durable rate-limit decision
-	single load.Work // the fastest durable write of the system, for measurements with one caller
+	check  load.OpFunc // an exact, durable rate-limit decision
+	single load.OpFunc // the fastest durable write of the system, for measurements with one caller
 	// sessions fills in the operations of a sessionStore for this system.
 	sessions          func(*sessionStore)
 	close             func()
@@ -225,10 +225,10 @@ func (s *settings) measureLimits(ctx context.Context) error {
 		}
 	}
 
-	many := load.Load{Callers: 256, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration}
-	one := load.Load{Callers: 1, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration}
+	many := load.Workload{Concurrency: 256, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration}
+	one := load.Workload{Concurrency: 1, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration}
 
-	few := load.Load{Callers: 256, Keys: 10_000, Warmup: s.warmup, Duration: s.duration}
+	few := load.Workload{Concurrency: 256, Keys: 10_000, Warmup: s.warmup, Duration: s.duration}
 	t := &report{settings: s, systems: systems}
 	for round := range s.rounds {
 		if h != nil {

@@ -81,7 +81,7 @@ func (b *metricsBench) compareIngest(ctx context.Context, stores ...*sampleStore
 	results := make([][]load.Result, len(stores))
 	for round := range b.rounds {
 		for i, store := range stores {
-			r := load.Load{Callers: sampleCallers, Keys: 1, Warmup: b.warmup, Duration: b.duration}.Run(ctx, store.write)
+			r := load.Workload{Concurrency: sampleCallers, Keys: 1, Warmup: b.warmup, Duration: b.duration}.Run(ctx, store.write)
 			fmt.Printf("round %d  %-10s  requests  %s\n", round+1, store.name, describe(r))
 			if results[i] = append(results[i], r); r.SampleError != nil {
 				return 0, r.SampleError
@@ -103,12 +103,12 @@ func (b *metricsBench) measureAtHalfLoad(ctx context.Context, peak float64) erro
 	for range b.rounds {
 		var sending errgroup.Group
 		sending.Go(func() error {
-			r := load.Load{Callers: len(b.holdfastStore.groups), Keys: 1, Warmup: b.warmup, Duration: b.duration, PerSecond: peak / 2}.Run(ctx, b.holdfastStore.write)
+			r := load.Workload{Concurrency: len(b.holdfastStore.groups), Keys: 1, Warmup: b.warmup, Duration: b.duration, PerSecond: peak / 2}.Run(ctx, b.holdfastStore.write)
 			writes = append(writes, r)
 			return r.SampleError
 		})
 
-		r := load.Load{Callers: 64, Keys: fewKeys, Warmup: b.warmup, Duration: b.duration, PerSecond: 1000}.Run(ctx, b.h.check)
+		r := load.Workload{Concurrency: 64, Keys: fewKeys, Warmup: b.warmup, Duration: b.duration, PerSecond: 1000}.Run(ctx, b.h.check)
 		if err := errors.Join(sending.Wait(), r.SampleError); err != nil {
 			return err
 		}
@@ -174,7 +174,7 @@ func (b *metricsBench) compareQuery(ctx context.Context, prometheus *sampleStore
 
 	for round := range b.rounds {
 		for i, s := range stores {
-			r := load.Load{Callers: 1, Keys: 1, Warmup: b.warmup, Duration: b.duration}.Run(ctx, func(ctx context.Context, _, _ int) error {
+			r := load.Workload{Concurrency: 1, Keys: 1, Warmup: b.warmup, Duration: b.duration}.Run(ctx, func(ctx context.Context, _, _ int) error {
 				_, err := s.call(ctx, http.MethodGet, s.addrs[round%len(s.addrs)]+path, nil)
 				return err
 			})

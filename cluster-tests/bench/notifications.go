@@ -44,7 +44,7 @@ func (n *notifier) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 // work returns a workload that sends a notification with the given priority and waits until the sink has received it.
-func (n *notifier) work(priority uint32) load.Work {
+func (n *notifier) work(priority uint32) load.OpFunc {
 	return func(ctx context.Context, _, key int) error {
 		text := strconv.FormatInt(n.serial.Add(1), 10)
 		arrived := make(chan struct{})
@@ -170,12 +170,12 @@ func (s *settings) measureDuringBulkSend(ctx context.Context, h *holdfastPeer, n
 	var checks, critical load.Result
 	var g errgroup.Group
 	g.Go(func() error {
-		checks = load.Load{Callers: 64, Keys: fewKeys, Warmup: s.warmup, Duration: length, PerSecond: 1000}.Run(ctx, h.check)
+		checks = load.Workload{Concurrency: 64, Keys: fewKeys, Warmup: s.warmup, Duration: length, PerSecond: 1000}.Run(ctx, h.check)
 		return checks.SampleError
 	})
 
 	g.Go(func() error {
-		critical = load.Load{Callers: 64, Keys: manyKeys, Warmup: s.warmup, Duration: length, PerSecond: 20}.Run(ctx, n.work(5))
+		critical = load.Workload{Concurrency: 64, Keys: manyKeys, Warmup: s.warmup, Duration: length, PerSecond: 20}.Run(ctx, n.work(5))
 		return critical.SampleError
 	})
 

@@ -98,7 +98,7 @@ func newSampleStore(name string, addrs []string, toAll bool) *sampleStore {
 	return s
 }
 
-// write implements load.Work.
+// write implements load.OpFunc.
 func (s *sampleStore) write(ctx context.Context, _, _ int) error {
 	n := int(s.sent.Add(1))
 	return s.send(ctx, s.groups[n%len(s.groups)], n)

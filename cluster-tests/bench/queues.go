@@ -181,7 +181,7 @@ func (s *settings) compareQueues(ctx context.Context, h *holdfastPeer, table *st
 		return err
 	}
 
-	compare := func(ctx context.Context, what string, work func(taskQueue) load.Work) error {
+	compare := func(ctx context.Context, what string, work func(taskQueue) load.OpFunc) error {
 		return s.compare(ctx, table, trial{what, "nats", 1, work(peer)}, trial{what, "holdfast", 1, work(own)})
 	}
 
@@ -190,7 +190,7 @@ func (s *settings) compareQueues(ctx context.Context, h *holdfastPeer, table *st
 		return err
 	}
 
-	return compare(ctx, "enqueue", func(q taskQueue) load.Work {
+	return compare(ctx, "enqueue", func(q taskQueue) load.OpFunc {
 		return func(ctx context.Context, _, _ int) error { return q.enqueue(ctx, payloadWith(0)) }
 	})
 }
@@ -201,7 +201,7 @@ type lifecycles struct {
 	waiting sync.Map // number in the payload -> chan error
 }
 
-func (l *lifecycles) work(q taskQueue) load.Work {
+func (l *lifecycles) work(q taskQueue) load.OpFunc {
 	return func(ctx context.Context, _, _ int) error {
 		n := l.serial.Add(1)
 		done := make(chan error, 1)
@@ -268,7 +268,7 @@ func (s *settings) measureDispatch(ctx context.Context, h *holdfastPeer) (string
 	delays, err := dispatchDelays(ctx, q, func(ctx context.Context) (int, time.Time, error) {
 		// The tasks are due after the last enqueue, so only timers can wake the worker.
 		due := func() time.Time { return time.Now().Add(s.duration + time.Second).Truncate(time.Millisecond) }
-		l := load.Load{Callers: 32, Duration: s.duration, PerSecond: duePerSecond}
+		l := load.Workload{Concurrency: 32, Duration: s.duration, PerSecond: duePerSecond}
 		r := l.Run(ctx, func(ctx context.Context, _, _ int) error { return q.fill(ctx, 1, due()) })
 		return int(r.Ops), due(), r.SampleError
 	})

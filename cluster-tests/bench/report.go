@@ -31,17 +31,17 @@ type report struct {
 func (rep *report) measureHoldfastOnly(ctx context.Context, h *holdfastPeer) error {
 	s := rep.settings
 	for round := range s.rounds {
-		many := load.Load{Callers: 256, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration / 2}
+		many := load.Workload{Concurrency: 256, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration / 2}
 		peak := many.Run(ctx, h.check)
 		fmt.Printf("alone %d  holdfast  check, 256 clients  %s\n", round+1, describe(peak))
 
 		// With many callers, a slow check does not delay later ones, so the rate stays constant.
-		half := load.Load{Callers: 512, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration, PerSecond: peak.PerSecond / 2}
+		half := load.Workload{Concurrency: 512, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration, PerSecond: peak.PerSecond / 2}
 		rep.halfLoad = append(rep.halfLoad, half.Run(ctx, h.check))
 		fmt.Printf("alone %d  holdfast  half of that        %s\n", round+1, describe(rep.halfLoad[round]))
 	}
 
-	leased := load.Load{Callers: 2 * runtime.NumCPU(), Keys: 16, Warmup: s.warmup, Duration: s.duration, Sample: 64}
+	leased := load.Workload{Concurrency: 2 * runtime.NumCPU(), Keys: 16, Warmup: s.warmup, Duration: s.duration, SampleEvery: 64}
 	rep.leased = leased.Run(ctx, h.leasedCheck)
 	fmt.Printf("holdfast  leased check        %s\n", describe(rep.leased))
 

@@ -17,8 +17,8 @@ import (
 type sessionStore struct {
 	name     string
 	fill     func(ctx context.Context, sessions int) error // creates sessions for validate
-	validate load.Work
-	create   load.Work
+	validate load.OpFunc
+	create   load.OpFunc
 	close    func()
 
 	validateResults, createResults []load.Result // results of validate and create, by round
@@ -49,7 +49,7 @@ func (s *settings) measureSessions(ctx context.Context) error {
 		}
 	}
 
-	many := load.Load{Callers: 256, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration}
+	many := load.Workload{Concurrency: 256, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration}
 	for round := range s.rounds {
 		for _, st := range stores {
 			st.validateResults = append(st.validateResults, many.Run(ctx, st.validate))
@@ -66,7 +66,7 @@ func (s *settings) measureSessions(ctx context.Context) error {
 	var bytes, writes float64
 
 	if h != nil {
-		own := load.Load{Callers: 2 * runtime.NumCPU(), Keys: busySessions, Warmup: s.warmup, Duration: s.duration, Sample: 64}
+		own := load.Workload{Concurrency: 2 * runtime.NumCPU(), Keys: busySessions, Warmup: s.warmup, Duration: s.duration, SampleEvery: 64}
 		cached = own.Run(ctx, h.validateCached)
 		fmt.Printf("holdfast  validate from cache   %s\n", describe(cached))
 		if writes, err = h.writesPerValidation(ctx, many); err != nil {
@@ -202,7 +202,7 @@ const busySessions = 10_000
 
 // writesPerValidation returns the number of writes per validation under steady load. Holdfast writes a session to update its
 // last-seen time.
-func (p *holdfastPeer) writesPerValidation(ctx context.Context, l load.Load) (float64, error) {
+func (p *holdfastPeer) writesPerValidation(ctx context.Context, l load.Workload) (float64, error) {
 	// The last-seen time is only updated once it is a minute old, so the warmup must skip the first minute, which has no writes.
 	l.Warmup = 65 * time.Second
 	l.Duration = time.Minute

@@ -104,7 +104,9 @@ func (s *settings) splitTenTimes(ctx context.Context, dir string) (r benchResult
 		begin := time.Now()
 		for i, shard := range order {
 			probed := make(chan load.Result, 1)
-			go func() { probed <- load.Load{Callers: probers, Keys: fewKeys, Duration: s.duration}.Run(ctx, h.check) }()
+			go func() {
+				probed <- load.Workload{Concurrency: probers, Keys: fewKeys, Duration: s.duration}.Run(ctx, h.check)
+			}()
 			var err error
 			if i > 0 {
 				err = h.command(ctx, new(any), "cluster", "split", shard)

@@ -67,7 +67,7 @@ func (s *settings) compareLifecycles(ctx context.Context, h *holdfastPeer, table
 	for round := range s.rounds {
 		for i, runCycle := range []cycle{h.queue("own").cycle, overSQS} {
 			var calls, tasks atomic.Int64
-			l := load.Load{Callers: sqsCallers, Warmup: s.warmup, Duration: s.duration}
+			l := load.Workload{Concurrency: sqsCallers, Warmup: s.warmup, Duration: s.duration}
 			r := l.Run(ctx, func(ctx context.Context, caller, _ int) error {
 				n, err := runCycle(ctx, caller)
 				calls.Add(1)

@@ -35,7 +35,7 @@ func bytesPerSession(ctx context.Context, dir string) (float64, error) {
 	return bytesStored(ctx, filepath.Join(dir, "sessions"), sessions.Type(), sessions.OpCreate, manyKeys, func(i int) []byte {
 		sum := sha256.Sum256(binary.BigEndian.AppendUint64(nil, uint64(i)))
 		req := sessions.CreateRequest{
-			User: sessions.NewUserKey(binary.BigEndian.Uint16(sum[:]), strconv.Itoa(i)), Kind: sessions.Web, Idle: hour / 2, Life: 12 * hour,
+			User: sessions.NewUserKey(binary.BigEndian.Uint16(sum[:]), strconv.Itoa(i)), Kind: sessions.Web, IdleTimeout: hour / 2, AccessTTL: 12 * hour,
 			Access: sum, Device: binary.BigEndian.Uint64(sum[8:]),
 			Profile: append(sum[:], strings.Repeat("p", 40)...), // as large as a name, a device and an address; half of it cannot be compressed
 		}

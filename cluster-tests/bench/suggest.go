@@ -112,7 +112,7 @@ func (b *suggestBench) compareLookups(ctx context.Context) error {
 }
 
 // queryWorkload returns a workload that requests suggestions from the given servers.
-func (b *suggestBench) queryWorkload(addrs ...string) load.Work {
+func (b *suggestBench) queryWorkload(addrs ...string) load.OpFunc {
 	return func(ctx context.Context, caller, key int) error {
 		_, err := b.query(ctx, addrs[caller%len(addrs)], b.queries[key].Wrong)
 		return err
@@ -176,13 +176,13 @@ func (b *suggestBench) compareServers(ctx context.Context) error {
 	}
 	defer pg.close()
 
-	works := []load.Work{b.queryWorkload(h.http...), b.queryWorkload(addrs[0]), func(ctx context.Context, _, key int) error {
+	works := []load.OpFunc{b.queryWorkload(h.http...), b.queryWorkload(addrs[0]), func(ctx context.Context, _, key int) error {
 		_, err := pg.pool.Exec(ctx, `SELECT text FROM phrases WHERE text LIKE $1::text || '%' OR text % $1 ORDER BY weight DESC LIMIT 10`, b.queries[key].Wrong)
 		return err
 	}}
 
 	results := make([][]load.Result, len(works)+1)
-	full := load.Load{Callers: suggestCallers, Keys: len(b.queries), Warmup: b.warmup, Duration: b.duration}
+	full := load.Workload{Concurrency: suggestCallers, Keys: len(b.queries), Warmup: b.warmup, Duration: b.duration}
 	for range b.rounds {
 		for i, work := range append(works, works[0]) {
 			l := full

@@ -53,9 +53,9 @@ func (s *settings) measureTLS(ctx context.Context) error {
 	for round := range s.rounds {
 		for i := range systems {
 			sys := systems[(round+i)%len(systems)]
-			l := load.Load{Callers: manyCallers, Keys: fewKeys, Warmup: s.warmup, Duration: s.duration}
+			l := load.Workload{Concurrency: manyCallers, Keys: fewKeys, Warmup: s.warmup, Duration: s.duration}
 			many := l.Run(ctx, sys.check)
-			l.Callers = 1
+			l.Concurrency = 1
 			one := l.Run(ctx, sys.check)
 			fmt.Printf("round %d  %-15s  %d clients  %s\n%26sone client   %s\n", round+1, sys.name, manyCallers, describe(many), "", describe(one))
 

@@ -22,7 +22,7 @@ const (
 func prepareBench(cl *client.Client) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
-	_, err := limits.MakePolicy(ctx, cl, &limitspb.CreatePolicyRequest{Name: benchResource, Algorithm: "fixed_window", RateLimit: 10_000_000, TimeWindow: 360 * 24 * 3600})
+	_, err := limits.CreateAndAssignPolicy(ctx, cl, &limitspb.CreatePolicyRequest{Name: benchResource, Algorithm: "fixed_window", RateLimit: 10_000_000, TimeWindow: 360 * 24 * 3600})
 	return err
 }
 

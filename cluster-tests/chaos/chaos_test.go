@@ -79,7 +79,7 @@ const historyLength = 45 * time.Second
 
 // plan returns the plan for a kind of history.
 func (s *settings) plan(kind string, nodes int) *Plan {
-	p := &Plan{Name: kind, Kinds: []string{kind}, Nodes: nodes, Length: s.length, Even: true}
+	p := &Plan{Name: kind, Kinds: []string{kind}, Nodes: nodes, Length: s.length, BalanceTypes: true}
 	switch kind {
 	case mixed:
 		p.Kinds = nil
@@ -93,17 +93,17 @@ func (s *settings) plan(kind string, nodes int) *Plan {
 		p.RaftLog = "boltdb"
 	case "fall-behind": // kill the leaders afterwards, so that replicas restored from a snapshot lead
 		p.Kinds = []string{"fall-behind", "kill-leader", "kill-leader"}
-		p.Each = true
+		p.EachFaultOnce = true
 		p.ShortLogs = true
 	case "join": // the leaders are killed afterwards, so that new nodes lead
 		p.Kinds = append(slices.Repeat([]string{"join"}, nodes-1), "kill-leader", "kill-leader")
-		p.Each = true
+		p.EachFaultOnce = true
 	case splitting: // only one node loses its data, so the others keep the complete logs of the new shards
 		p.Kinds = []string{"split", "split-kill-leader", "split-absent", "split-partition", "split-kill-all", "split-kill-leader", "split-wipe", "split"}
-		p.Each = true
+		p.EachFaultOnce = true
 	case splittingBehind:
 		p.Kinds = []string{"split-fall-behind", "split-kill-leader", "kill-leader"}
-		p.Each = true
+		p.EachFaultOnce = true
 		p.ShortLogs = true
 	case lan:
 		p.Kinds = []string{"kill-leader", "transfer"}
@@ -135,8 +135,8 @@ func TestClusterServesAllDataTypesAcrossLeaderKill(t *testing.T) {
 	s := readSettings(t)
 	runUntilConclusive(t, "kill", func(t *testing.T, tail int) *Result {
 		return Run(t, Plan{
-			Name: "kill", Kinds: []string{"kill-leader"}, Each: true, Types: all.Types(),
-			Nodes: 3, Seed: s.seed, Dir: artefacts(t, s.dir, "kill"), Tail: tail,
+			Name: "kill", Kinds: []string{"kill-leader"}, EachFaultOnce: true, Types: all.Types(),
+			Nodes: 3, Seed: s.seed, Dir: artefacts(t, s.dir, "kill"), TailSteps: tail,
 		})
 	})
 }
@@ -149,8 +149,8 @@ func TestChaos(t *testing.T) {
 	if s.minutes == 0 {
 		runUntilConclusive(t, "short", func(t *testing.T, tail int) *Result {
 			return Run(t, Plan{
-				Name: "short", Kinds: []string{"kill-leader", "partition-leader", "kill-all"}, Each: true, Bench: true,
-				Nodes: cmp.Or(s.nodes, 3), Seed: s.seed, Heartbeat: lanHeartbeat, Dir: artefacts(t, s.dir, "short"), Tail: tail,
+				Name: "short", Kinds: []string{"kill-leader", "partition-leader", "kill-all"}, EachFaultOnce: true, Bench: true,
+				Nodes: cmp.Or(s.nodes, 3), Seed: s.seed, Heartbeat: lanHeartbeat, Dir: artefacts(t, s.dir, "short"), TailSteps: tail,
 			})
 		})
 		return
@@ -173,7 +173,7 @@ func TestChaos(t *testing.T) {
 
 	deadline := time.Now().Add(time.Duration(s.minutes * float64(time.Minute)))
 	tallies := make(map[string]*tally)
-	shares := make(models.Shares)
+	shares := make(models.OpCounts)
 	run := func(i int, types []models.Type) {
 		// Alternate between three and five nodes. In the next round, each kind runs with the other cluster size.
 		p := s.plan(kinds[i%len(kinds)], cmp.Or(s.nodes, []int{3, 5}[(i+i/len(kinds)*(len(kinds)+1))%2]))
@@ -220,11 +220,11 @@ func TestChaos(t *testing.T) {
 // catchUp runs extra histories for the data types that received less than 5% of the operations, and fails the test if they still
 // fall short. That can happen by chance, because some faults leave much less time for work than others. The extra histories must
 // add their operations to shares.
-func catchUp(t *testing.T, shares models.Shares, runHistory func(types []models.Type)) {
+func catchUp(t *testing.T, shares models.OpCounts, runHistory func(types []models.Type)) {
 	t.Helper()
 	const maxExtraHistories = 20
 	for n := 0; !t.Failed(); n++ {
-		names := shares.Lacking(all.Types())
+		names := shares.Underrepresented(all.Types())
 		switch {
 		case len(names) == 0:
 			return

@@ -61,8 +61,8 @@ type Release struct {
 // Options describe the cluster to start.
 type Options struct {
 	Nodes int
-	// Begin is the number of nodes that start initially (default: all). The others join later.
-	Begin int
+	// InitialNodes is the number of nodes that start initially (default: all). The others join later.
+	InitialNodes int
 	// Dir is where the nodes write. If it is empty, a temporary directory is used and deleted if the test passes.
 	Dir string
 	// Disks gives each node a file system of its own, which can be filled and frozen.
@@ -160,7 +160,7 @@ func Start(t testing.TB, opts Options) (*Cluster, error) {
 		all = append(all, &Node{Name: "n" + strconv.Itoa(i+1)})
 	}
 
-	begin := cmp.Or(opts.Begin, opts.Nodes)
+	begin := cmp.Or(opts.InitialNodes, opts.Nodes)
 	c := &Cluster{t: t, opts: opts, binary: path, Nodes: all[:begin:begin], notJoined: all[begin:]}
 	if c.net, err = newNetwork(opts, func(i int) int { return all[i].pid() }, t.Logf); err != nil {
 		return nil, err

@@ -116,7 +116,7 @@ func (r *run) dump(n *Node, shard uint32) (*replicaLog, error) {
 		}
 	}
 
-	l.entries = check.Stamped(l.entries, r.w.history.Start())
+	l.entries = check.SetCommitTimes(l.entries, r.w.history.Start())
 	return l, nil
 }
 
@@ -153,7 +153,7 @@ func (r *run) checkHistory(res *Result, ops []history.Op, logs []*replicaLog, se
 		log, violations := check.Merge(shard, replicas)
 		violate(violations)
 		sums := comparisons(log)
-		res.Sums += sums
+		res.Checksums += sums
 
 		if sums == 0 && settled != nil {
 			r.violate("shard %d: its replicas never compared their states", shard)
@@ -167,43 +167,43 @@ func (r *run) checkHistory(res *Result, ops []history.Op, logs []*replicaLog, se
 		replayed := check.Replay(r.types, merged, ops)
 		violate(replayed.Violations)
 		res.Replayed = replayed.Checked
-		res.Unclear = replayed.Unclear
+		res.Unverifiable = replayed.Unverifiable
 		res.Splits = replayed.Splits
 		res.Moved = replayed.Moved
-		res.Lent = replayed.Lent
+		res.LeaseDecisions = replayed.LeaseDecisions
 		res.ByType = replayed.ByType
 
-		if res.Replayed == 0 || res.Lent == 0 {
-			r.recordShortfall("too little was compared with the logs: %d responses and %d decisions from leases", res.Replayed, res.Lent)
+		if res.Replayed == 0 || res.LeaseDecisions == 0 {
+			r.recordShortfall("too little was compared with the logs: %d responses and %d decisions from leases", res.Replayed, res.LeaseDecisions)
 		}
 
 		for _, name := range r.w.loads.Unchecked(res.ByType) {
 			r.recordShortfall("no response for %s was compared with the model", name)
 		}
 
-		unclear := r.w.loads.Unclear(ops, replayed.UnclearOps)
+		unclear := r.w.loads.CountUnexpectedUnverifiable(ops, replayed.UnverifiableOps)
 		if float64(unclear) > maxUnclearFraction*float64(res.Replayed) {
-			r.violate("the models could not evaluate %d queries, while %d responses were checked; they should have evaluated %d of them", res.Unclear, res.Replayed, unclear)
+			r.violate("the models could not evaluate %d queries, while %d responses were checked; they should have evaluated %d of them", res.Unverifiable, res.Replayed, unclear)
 		}
 	}
 
 	r.judged.Add(r.w.loads.Judge(ops, r.shardTimes))
 	for _, sequences := range r.w.loads.Sequences() {
-		sampled := check.Porcupine(ops, check.Sampling{Sequences: sequences, Dir: r.c.opts.Dir})
+		sampled := check.Porcupine(ops, check.Sampling{LinearizabilitySpec: sequences, Dir: r.c.opts.Dir})
 		violate(sampled.Violations)
-		if err := sampled.Enough(); err != nil {
+		if err := sampled.CheckCoverage(); err != nil {
 			r.recordShortfall("by porcupine: %v", err)
 		}
 		res.Sampled += sampled.Operations
-		res.Unsampled += sampled.Left
+		res.Unsampled += sampled.UncheckedOps
 	}
 
 	violate(r.judged.Violations)
-	for _, what := range r.judged.Idle() {
+	for _, what := range r.judged.Vacuous() {
 		r.recordShortfall("nothing was checked: there were no %s", what)
 	}
 
-	res.Looked = r.judged.Looked
+	res.Examined = r.judged.Examined
 }
 
 // maxUnclearFraction is the largest tolerated fraction of checked results that the models should be able to predict but cannot.

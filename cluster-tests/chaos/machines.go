@@ -59,7 +59,7 @@ func (r *run) heatShard() (func() error, error) {
 		part := overloaders[i%len(overloaders)]
 		calling.Go(func() {
 			for ctx.Err() == nil {
-				part.Press(ctx, r.w.clients[0], hot) // any of these calls may be rejected
+				part.HitHotKey(ctx, r.w.clients[0], hot) // any of these calls may be rejected
 			}
 		})
 	}

@@ -139,7 +139,7 @@ func TestTimelineRendersAllSections(t *testing.T) {
 // Only entries that carry the result of a checksum comparison count. The first entry has no result yet.
 func TestComparisonsCountsOnlyEntriesWithAgreedChecksum(t *testing.T) {
 	sum := func(agreed uint64) check.Entry {
-		e := fsm.Entry{Kind: fsm.Checksum, Agreed: fsm.Sum{Index: agreed}}
+		e := fsm.Entry{Kind: fsm.Checksum, MajorityHash: fsm.StateHash{Index: agreed}}
 		return check.Entry{Data: e.Append(nil)}
 	}
 	if n := comparisons([]check.Entry{sum(0), {}, sum(1), sum(3), {Type: raft.LogNoop, Data: sum(3).Data}}); n != 2 {

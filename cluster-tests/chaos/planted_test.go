@@ -61,7 +61,7 @@ func TestInjectedBugsAreDetected(t *testing.T) {
 				// A cluster stops when its test ends, which frees its network names for the next cluster.
 				t.Run(fmt.Sprint("run ", run+1), func(t *testing.T) {
 					res := Run(t, Plan{
-						Name: planted, Kinds: b.kinds, Each: true, Nodes: 3, Seed: s.seed + uint64(i+run*len(injectedBugs)), Heartbeat: lanHeartbeat, Bug: b.bug,
+						Name: planted, Kinds: b.kinds, EachFaultOnce: true, Nodes: 3, Seed: s.seed + uint64(i+run*len(injectedBugs)), Heartbeat: lanHeartbeat, Bug: b.bug,
 						Dir: artefacts(t, s.dir, fmt.Sprintf("planted-%d-%d", i, run)),
 					})
 					violations = append(violations, res.Violations...)

@@ -73,8 +73,8 @@ func TestManyTasks(t *testing.T) {
 		s.kinds = []string{"kill-leader", "kill-follower", "kill-all", "pause-leader", "partition-leader", "vanish-leader", "transfer", "rolling-restart"}
 	}
 
-	var sum models.Judged
-	for seed, faults := s.seed, 0; sum.Looked[queues.Followed] < want && !t.Failed(); seed++ {
+	var sum models.CheckResult
+	for seed, faults := s.seed, 0; sum.Examined[queues.ExaminedTasks] < want && !t.Failed(); seed++ {
 		name := fmt.Sprint("tasks-", seed)
 		t.Run(name, func(t *testing.T) {
 			res := Run(t, Plan{
@@ -83,9 +83,9 @@ func TestManyTasks(t *testing.T) {
 			})
 
 			res.failOnViolations(t)
-			sum.Add(models.Judged{Looked: res.Looked})
+			sum.Add(models.CheckResult{Examined: res.Examined})
 			faults += len(res.Faults)
 		})
-		t.Logf("so far %d tasks under %d faults; checked: %v", sum.Looked[queues.Followed], faults, sum.Looked)
+		t.Logf("so far %d tasks under %d faults; checked: %v", sum.Examined[queues.ExaminedTasks], faults, sum.Examined)
 	}
 }

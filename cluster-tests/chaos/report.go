@@ -37,14 +37,14 @@ type tally struct {
 
 	Gaps   map[string][]time.Duration // by kind of fault
 	Looked map[string]int             // what the data types' own checks examined
-	Shares models.Shares
+	Shares models.OpCounts
 	ByType map[string]int // operations that were compared with the models, by data type
 }
 
 func newTally() *tally {
 	return &tally{
 		Date: time.Now().UTC().Format(time.DateOnly), Commit: results.Commit(), Gaps: make(map[string][]time.Duration), Looked: make(map[string]int), ByType: make(map[string]int),
-		Shares: make(models.Shares), Machine: fmt.Sprintf("%d CPUs, %s", runtime.NumCPU(), runtime.Version()),
+		Shares: make(models.OpCounts), Machine: fmt.Sprintf("%d CPUs, %s", runtime.NumCPU(), runtime.Version()),
 	}
 }
 
@@ -61,11 +61,11 @@ func (y *tally) add(r *Result) {
 	y.Sampled += r.Sampled
 	y.Unsampled += r.Unsampled
 	y.Entries += r.Entries
-	y.Sums += r.Sums
+	y.Sums += r.Checksums
 	y.Elected += r.Elections
 	y.Received += r.Received
 
-	for what, n := range r.Looked {
+	for what, n := range r.Examined {
 		y.Looked[what] += n
 	}
 
@@ -101,7 +101,7 @@ func (y *tally) add(r *Result) {
 func (f figures) sum() (all tally) {
 	all.Looked = make(map[string]int)
 	all.ByType = make(map[string]int)
-	all.Shares = make(models.Shares)
+	all.Shares = make(models.OpCounts)
 	for _, y := range f {
 		all.Histories += y.Histories
 		all.Faults += y.Faults

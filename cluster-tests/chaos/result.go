@@ -31,7 +31,7 @@ type Result struct {
 	Unknown  int `json:"unknown"`
 	Failed   int `json:"failed"`
 	// Shares counts the operations by data type.
-	Shares models.Shares `json:"shares"`
+	Shares models.OpCounts `json:"shares"`
 	// Dropped counts the operations that failed or have an unknown outcome, except those of clients with a deliberately
 	// short timeout and those that the workload allows to fail. Excused counts the dropped operations that overlapped a loss
 	// of quorum.
@@ -48,12 +48,12 @@ type Result struct {
 	// Entries counts the log entries compared between replicas, and Sums the checksum comparisons among all replicas of a shard.
 	// Replayed counts the results compared with the models. Sampled counts the operations that porcupine checked, and Unsampled
 	// those that it had to skip.
-	Entries   int `json:"entries"`
-	Sums      int `json:"sums"`
-	Replayed  int `json:"replayed"`
-	Unclear   int `json:"unclear"` // queries whose results the models could not predict
-	Sampled   int `json:"sampled"`
-	Unsampled int `json:"unsampled"`
+	Entries      int `json:"entries"`
+	Checksums    int `json:"sums"`
+	Replayed     int `json:"replayed"`
+	Unverifiable int `json:"unclear"` // queries whose results the models could not predict
+	Sampled      int `json:"sampled"`
+	Unsampled    int `json:"unsampled"`
 	// Received counts the snapshots that replicas received because the entries they needed had been truncated.
 	Received int `json:"received,omitempty"`
 	// Splits counts shard splits, and Moved the operations that a shard rejected as moved.
@@ -64,16 +64,16 @@ type Result struct {
 	// inconclusive is set if there are violations, but all of them only say that too little was checked.
 	inconclusive bool
 
-	// Lent counts the checked decisions that were made from leases. Looked counts what the data types' own checks examined.
-	Lent   int            `json:"lent"`
-	ByType map[string]int `json:"by_type,omitempty"` // Replayed and Lent by data type
-	Looked map[string]int `json:"looked"`
+	// LeaseDecisions counts the checked decisions that were made from leases. Looked counts what the data types' own checks examined.
+	LeaseDecisions int            `json:"lent"`
+	ByType         map[string]int `json:"by_type,omitempty"` // Replayed and Lent by data type
+	Examined       map[string]int `json:"looked"`
 }
 
 // minOpsPerSecond is the minimum rate of successful operations, in ops/s. A history below it is inconclusive.
 const minOpsPerSecond = 30
 
-// minDefinite is the minimum number of successful operations. It applies instead of minOpsPerSecond if Plan.Tail is set.
+// minDefinite is the minimum number of successful operations. It applies instead of minOpsPerSecond if Plan.TailSteps is set.
 const minDefinite = 1000
 
 // newResult returns a result with the plan's parameters and no counts.
@@ -137,7 +137,7 @@ func (r *run) finish(within time.Duration) *Result {
 	}
 
 	least := int(minOpsPerSecond * res.Length.Seconds())
-	if r.plan.Tail > 0 { // the length depends on the machine
+	if r.plan.TailSteps > 0 { // the length depends on the machine
 		least = minDefinite
 	}
 	if res.Definite < least {

@@ -21,24 +21,24 @@ type Plan struct {
 	// Name is the kind of the history, usually that of its only fault.
 	Name  string
 	Kinds []string // names of the faults; see nemeses
-	// Each injects every fault once, in order. Otherwise, random faults are injected one after another for Length.
-	Each      bool
-	Nodes     int
-	Length    time.Duration
-	Seed      uint64
-	Heartbeat time.Duration // 0 means the default
-	Think     time.Duration // mean think time between a client's steps; 0 means the default
-	Even      bool          // varies Think, so that all Types get about the same number of operations
-	Pause     time.Duration // minimum interval between two faults; 0 means the default
-	Dir       string        // for the artefacts; if empty, they are kept only if the test fails
-	Bench     bool          // holdfast bench runs beside the other clients
-	RaftLog   string        // type of the nodes' Raft logs; empty means the default
-	Bug       inject.Bug    // injected into the nodes for the checks to detect
-	ShortLogs bool          // truncate logs, so lagging replicas need snapshots; such logs cannot be replayed
-	Types     []models.Type // data types that clients use; nil lets the seed choose
-	Release   Release       // the binary that the nodes run initially
-	// Tail is the mean number of steps that each client takes after the last fault. They take longer on a slow machine.
-	Tail int
+	// EachFaultOnce injects every fault once, in order. Otherwise, random faults are injected one after another for Length.
+	EachFaultOnce bool
+	Nodes         int
+	Length        time.Duration
+	Seed          uint64
+	Heartbeat     time.Duration // 0 means the default
+	ThinkTime     time.Duration // mean think time between a client's steps; 0 means the default
+	BalanceTypes  bool          // varies Think, so that all Types get about the same number of operations
+	FaultInterval time.Duration // minimum interval between two faults; 0 means the default
+	Dir           string        // for the artefacts; if empty, they are kept only if the test fails
+	Bench         bool          // holdfast bench runs beside the other clients
+	RaftLog       string        // type of the nodes' Raft logs; empty means the default
+	Bug           inject.Bug    // injected into the nodes for the checks to detect
+	ShortLogs     bool          // truncate logs, so lagging replicas need snapshots; such logs cannot be replayed
+	Types         []models.Type // data types that clients use; nil lets the seed choose
+	Release       Release       // the binary that the nodes run initially
+	// TailSteps is the mean number of steps that each client takes after the last fault. They take longer on a slow machine.
+	TailSteps int
 	// OldRules means that Release is below fsm.RulesLevel.
 	OldRules bool
 }
@@ -84,11 +84,11 @@ type run struct {
 	faults       []Fault
 	handovers    []handover
 	notes        []string
-	replaced     int           // nodes that came back without their data
-	judged       models.Judged // results of the data types' own checks
-	received     int           // snapshots that replicas received
-	splitTime    time.Duration // duration of the last split without a concurrent fault
-	beforeInject func(*Fault)  // if set, it is called right before the next fault takes effect
+	replaced     int                // nodes that came back without their data
+	judged       models.CheckResult // results of the data types' own checks
+	received     int                // snapshots that replicas received
+	splitTime    time.Duration      // duration of the last split without a concurrent fault
+	beforeInject func(*Fault)       // if set, it is called right before the next fault takes effect
 
 	mu         sync.Mutex
 	violations []string
@@ -155,13 +155,13 @@ func (r *run) begin() (err error) {
 	}
 
 	if slices.ContainsFunc(r.nemeses, func(n nemesis) bool { return n.grows }) {
-		opts.Begin = 1
+		opts.InitialNodes = 1
 	}
 
 	if slices.ContainsFunc(r.nemeses, func(n nemesis) bool { return n.spare }) {
-		opts.Begin = opts.Nodes
+		opts.InitialNodes = opts.Nodes
 		opts.Nodes++
-		opts.Replicas = opts.Begin
+		opts.Replicas = opts.InitialNodes
 	}
 
 	if r.plan.ShortLogs {
@@ -192,7 +192,7 @@ func (r *run) work() error {
 		working.Go(r.bench)
 	}
 
-	if r.plan.Each {
+	if r.plan.EachFaultOnce {
 		for _, n := range r.nemeses {
 			if err := r.runFault(n); err != nil {
 				return err
@@ -208,14 +208,14 @@ func (r *run) work() error {
 		}
 	}
 
-	r.w.await(r.plan.Tail)
+	r.w.await(r.plan.TailSteps)
 	time.Sleep(time.Second)
 	return nil
 }
 
 // runFault injects a fault, undoes it and waits for the cluster to recover.
 func (r *run) runFault(n nemesis) error {
-	time.Sleep(randomDuration(r.rng, cmp.Or(r.plan.Pause, 700*time.Millisecond)))
+	time.Sleep(randomDuration(r.rng, cmp.Or(r.plan.FaultInterval, 700*time.Millisecond)))
 	r.faults = append(r.faults, Fault{Kind: n.name, From: r.w.now(), Serving: n.keepsQuorum})
 	f := &r.faults[len(r.faults)-1]
 	undo, err := n.inject(r)
@@ -230,7 +230,7 @@ func (r *run) runFault(n nemesis) error {
 	}
 
 	hold := n.minDuration
-	if r.plan.Each { // a short history
+	if r.plan.EachFaultOnce { // a short history
 		hold /= 2
 	}
 

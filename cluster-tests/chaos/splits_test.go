@@ -28,15 +28,15 @@ func TestManySplits(t *testing.T) {
 	moved := 0
 
 	faults := make(map[string]int)
-	shares := make(models.Shares)
+	shares := make(models.OpCounts)
 	for seed := s.seed; shares.Total() < want && !t.Failed(); seed++ {
 		name := fmt.Sprint("splits-", seed)
 		t.Run(name, func(t *testing.T) {
 			p := s.plan(splitting, cmp.Or(s.nodes, 3))
 			p.Seed, p.Dir = seed, artefacts(t, s.dir, name)
 			p.Types = all.InBursts(cmp.Or(s.burst, all.SmallBurst))
-			p.Even = s.burst == 0
-			p.Think, p.Pause = 100*time.Millisecond, 2500*time.Millisecond // leaves the CPUs to the bursts
+			p.BalanceTypes = s.burst == 0
+			p.ThinkTime, p.FaultInterval = 100*time.Millisecond, 2500*time.Millisecond // leaves the CPUs to the bursts
 			res := Run(t, *p)
 			res.failOnViolations(t)
 			splits += res.Splits
@@ -51,7 +51,7 @@ func TestManySplits(t *testing.T) {
 	}
 
 	t.Log("\n" + shares.Table())
-	if names := shares.Lacking(all.Types()); s.burst == 0 && len(names) > 0 {
+	if names := shares.Underrepresented(all.Types()); s.burst == 0 && len(names) > 0 {
 		t.Errorf("data types %q each got less than 5 percent of the operations", names)
 	}
 }

@@ -119,7 +119,7 @@ func comparisons(log []check.Entry) (n int) {
 		if e.Type != raft.LogCommand || len(e.Data) == 0 {
 			continue
 		}
-		if entry, err := fsm.DecodeEntry(e.Data); err == nil && entry.Kind == fsm.Checksum && entry.Agreed.Index != 0 {
+		if entry, err := fsm.DecodeEntry(e.Data); err == nil && entry.Kind == fsm.Checksum && entry.MajorityHash.Index != 0 {
 			n++
 		}
 	}

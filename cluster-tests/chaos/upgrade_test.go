@@ -50,8 +50,8 @@ func levelOf(t *testing.T, r Release) int {
 
 // typesOf returns the data types that a cluster at the given feature level serves. The cluster rejects newer types.
 func typesOf(level int) []models.Type {
-	known := declared.Types.AtLevel(level).Parts()
-	return slices.DeleteFunc(all.Types(), func(t models.Type) bool { return t.ID != 0 && len(known.With([]uint8{t.ID})) == 0 })
+	known := declared.Types.AtLevel(level).BackupParts()
+	return slices.DeleteFunc(all.Types(), func(t models.Type) bool { return t.ID != 0 && len(known.FilterByID([]uint8{t.ID})) == 0 })
 }
 
 // install restarts the node with another binary, as described in docs/operations/upgrade.md.
@@ -102,8 +102,8 @@ func TestUpgradeAndRollbackPreserveConsistencyUnderFaults(t *testing.T) {
 	for i, name := range []string{"leaders-first", "followers-first"} {
 		runUntilConclusive(t, name, func(t *testing.T, tail int) *Result {
 			plan := Plan{
-				Name: name, Kinds: []string{"kill-leader", "partition-leader"}, Each: true, Nodes: 3, Seed: s.seed + uint64(i),
-				Dir: artefacts(t, s.dir, name), Release: old, Tail: tail, OldRules: levelOf(t, old) < fsm.RulesLevel,
+				Name: name, Kinds: []string{"kill-leader", "partition-leader"}, EachFaultOnce: true, Nodes: 3, Seed: s.seed + uint64(i),
+				Dir: artefacts(t, s.dir, name), Release: old, TailSteps: tail, OldRules: levelOf(t, old) < fsm.RulesLevel,
 			}
 
 			r := &run{t: t, plan: plan, rng: rand.New(rand.NewPCG(plan.Seed, 0)), types: typesOf(levelOf(t, old))}
@@ -186,7 +186,7 @@ func TestUpgradeCausesNoFailedCalls(t *testing.T) {
 // level can do neither.
 func TestUpgradeRejectsOnlyReleasesWithLowerFeatureLevel(t *testing.T) {
 	old := previousRelease(t)
-	c, err := Start(t, Options{Nodes: 2, Begin: 1, Replicas: 1, Shards: 1, Release: old})
+	c, err := Start(t, Options{Nodes: 2, InitialNodes: 1, Replicas: 1, Shards: 1, Release: old})
 	must := func(err error) {
 		t.Helper()
 		if err != nil {
@@ -226,7 +226,7 @@ func TestUpgradeRejectsOnlyReleasesWithLowerFeatureLevel(t *testing.T) {
 
 // The new node executes the logs from their start, including the entries of the bootstrap.
 func TestUpgradeByAddingNode(t *testing.T) {
-	c, err := Start(t, Options{Nodes: 2, Begin: 1, Replicas: 1, Shards: 2, Release: previousRelease(t)})
+	c, err := Start(t, Options{Nodes: 2, InitialNodes: 1, Replicas: 1, Shards: 2, Release: previousRelease(t)})
 	if err != nil {
 		t.Fatal(err)
 	}

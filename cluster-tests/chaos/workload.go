@@ -103,8 +103,8 @@ func (w *workload) run(ctx context.Context, plan *Plan) {
 				for ctx.Err() == nil {
 					_ = caller.Step(by) // the history records errors
 					w.steps.Add(1)
-					think := cmp.Or(plan.Think, defaultThinkTime)
-					if plan.Even {
+					think := cmp.Or(plan.ThinkTime, defaultThinkTime)
+					if plan.BalanceTypes {
 						think = w.loads.Pace(number, w.history.Counts(), think)
 					}
 					_ = sleep.For(ctx, time.Duration(by.Rand.ExpFloat64()*float64(think))) // the loop ends with ctx

@@ -25,35 +25,35 @@ type Entry struct {
 	// Type is the type of the entry in Raft, a command by default.
 	Type raft.LogType
 	Data []byte
-	// Told is a time by which the entry had certainly been committed, on the history's clock. It precedes every response to
+	// CommittedBy is a time by which the entry had certainly been committed, on the history's clock. It precedes every response to
 	// the entry. Leases cannot be checked without it; see Stamped.
-	Told time.Duration
+	CommittedBy time.Duration
 }
 
 // The kinds of violations.
 const (
-	KindResult    = "result"    // a response differs from the model's, or is wrong in any state
-	KindLost      = "lost"      // an acknowledged operation is not in the log
-	KindEffect    = "effect"    // a failed operation was executed
-	KindOrder     = "order"     // the order of the log contradicts real time
-	KindTime      = "time"      // a response's timestamp differs from the log's, or shard time deviates from the true time
-	KindLog       = "log"       // a log cannot be executed
-	KindInvariant = "invariant" // the model violated one of its invariants, or a frame was executed twice
-	KindPromise   = models.BrokenPromise
-	KindLease     = models.BrokenLease
-	KindAgreement = "agreement" // replicas have different logs or states
-	KindWatch     = models.BrokenWatch
-	KindPolicy    = models.BrokenPolicy
-	KindSession   = models.BrokenSession
-	KindFlag      = models.BrokenFlag
-	KindSum       = models.BrokenSum
-	KindRows      = "rows"            // a shard has rows that the model no longer has, or the reverse
-	KindRestore   = "restore"         // the backup or the restored cluster differs from the original
-	KindDurable   = "durability"      // synced data is gone after a crash
-	KindHealth    = "health"          // a cluster without faults does not recover
-	KindService   = "service"         // operations failed although a majority was available
-	KindNode      = "node"            // a node cannot start, go on or stop
-	KindSequence  = "linearizability" // the history is not linearizable
+	KindResult          = "result"    // a response differs from the model's, or is wrong in any state
+	KindLost            = "lost"      // an acknowledged operation is not in the log
+	KindEffect          = "effect"    // a failed operation was executed
+	KindOrder           = "order"     // the order of the log contradicts real time
+	KindTime            = "time"      // a response's timestamp differs from the log's, or shard time deviates from the true time
+	KindLog             = "log"       // a log cannot be executed
+	KindInvariant       = "invariant" // the model violated one of its invariants, or a frame was executed twice
+	KindPromise         = models.KindOverAdmission
+	KindLease           = models.KindLease
+	KindAgreement       = "agreement" // replicas have different logs or states
+	KindWatch           = models.KindWatch
+	KindPolicy          = models.KindPolicy
+	KindSession         = models.KindSession
+	KindFlag            = models.KindFlag
+	KindSum             = models.KindSum
+	KindRows            = "rows"            // a shard has rows that the model no longer has, or the reverse
+	KindRestore         = "restore"         // the backup or the restored cluster differs from the original
+	KindDurability      = "durability"      // synced data is gone after a crash
+	KindHealth          = "health"          // a cluster without faults does not recover
+	KindAvailability    = "service"         // operations failed although a majority was available
+	KindNode            = "node"            // a node cannot start, go on or stop
+	KindLinearizability = "linearizability" // the history is not linearizable
 )
 
 // Violation describes a violated guarantee.
@@ -67,21 +67,21 @@ type Report struct {
 	Checked, Definite, Failed, Unknown int
 	// Executed is how many operations of unknown outcome are in the logs.
 	Executed int
-	// Local counts the operations that no shard received, and Lent those of them that were checked against leases, caches or
+	// Local counts the operations that no shard received, and LeaseDecisions those of them that were checked against leases, caches or
 	// events. Queries counts the operations that a shard served without a log entry.
-	Local, Lent, Queries int
+	Local, LeaseDecisions, Queries int
 	// Splits is how many shards split, and Moved how many operations a shard rejected as moved.
 	Splits, Moved int
 	// ByType counts the operations of Checked and Lent by data type.
 	ByType map[string]int
-	// Unclear counts the queries that the model could not evaluate because it did not know which limits applied: the client
-	// had never been checked before, or its policies had changed. UnclearOps lists those queries.
-	Unclear    int
-	UnclearOps []*history.Op
+	// Unverifiable counts the queries that the model could not evaluate because it did not know which limits applied: the client
+	// had never been checked before, or its policies had changed. UnverifiableOps lists those queries.
+	Unverifiable    int
+	UnverifiableOps []*history.Op
 	// Rows has the number of rows of each shard at the end of its log, by data type.
 	Rows map[uint32]map[uint8]int
-	// Overdue is the longest time that an expired row has waited for a sweep at the end of its log.
-	Overdue time.Duration
+	// MaxSweepLag is the longest time that an expired row has waited for a sweep at the end of its log.
+	MaxSweepLag time.Duration
 }
 
 func (r *Report) add(kind string, op *history.Op, format string, args ...any) {
@@ -96,7 +96,7 @@ type replay struct {
 	positions      []position
 	oneShots       map[[16]byte][]models.Execution // commands executed by one-shot clients, across all shards
 	emptyShard     *models.Shard                   // an empty shard, for checks of a response that need no state
-	hasCommitTimes bool                            // the entries carry commit times (Entry.Told)
+	hasCommitTimes bool                            // the entries carry commit times (Entry.CommittedBy)
 }
 
 // position is the position of an operation in a shard's log.
@@ -128,7 +128,7 @@ func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Rep
 
 	opsAt := make(map[logPos][]*history.Op)
 	for i := range ops {
-		if t := &ops[i].Trace; t.Index != 0 && ops[i].Outcome == history.Definite && r.emptyShard.Of(&ops[i]) != nil {
+		if t := &ops[i].Trace; t.Index != 0 && ops[i].Outcome == history.Definite && r.emptyShard.ModelFor(&ops[i]) != nil {
 			at := logPos{ops[i].Shard(), t.Index}
 			opsAt[at] = append(opsAt[at], &ops[i])
 		}
@@ -144,18 +144,18 @@ func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Rep
 		}
 
 		s := r.shards[id]
-		r.observeAndQuery(s, opsAt[logPos{id, s.Born}])
+		r.observeAndQuery(s, opsAt[logPos{id, s.SplitIndex}])
 
 		for _, e := range logs[id] {
 			data := e.Data
 			if e.Type != raft.LogCommand {
 				data = nil
 			}
-			if e.Index <= s.Born && len(data) == 0 {
+			if e.Index <= s.SplitIndex && len(data) == 0 {
 				continue
 			}
 
-			s.Told, r.hasCommitTimes = e.Told, r.hasCommitTimes || e.Told != 0
+			s.CommittedBy, r.hasCommitTimes = e.CommittedBy, r.hasCommitTimes || e.CommittedBy != 0
 			if err := s.Apply(e.Index, data); err != nil {
 				r.add(KindLog, nil, "shard %d: %v", id, err)
 				break
@@ -168,8 +168,8 @@ func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Rep
 			r.oneShots[client] = append(r.oneShots[client], done...)
 		}
 
-		r.Rows[id], r.Overdue = s.Rows(), max(r.Overdue, s.Overdue())
-		for _, broken := range s.Broken() {
+		r.Rows[id], r.MaxSweepLag = s.Rows(), max(r.MaxSweepLag, s.SweepLag())
+		for _, broken := range s.InvariantViolations() {
 			r.add(KindInvariant, nil, "shard %d: %s", id, broken)
 		}
 	}
@@ -195,7 +195,7 @@ func sortedKeys[V any](m map[uint32]V) []uint32 {
 // observeAndQuery passes the operations that were served at the last entry to their models, and checks the queries among them.
 func (r *replay) observeAndQuery(s *models.Shard, ops []*history.Op) {
 	for _, op := range ops {
-		observer, ok := s.Of(op).(models.Observer)
+		observer, ok := s.ModelFor(op).(models.Observer)
 		if !ok || op.Trace.Query {
 			continue
 		}
@@ -225,11 +225,11 @@ func (r *replay) observeAndQuery(s *models.Shard, ops []*history.Op) {
 			continue
 		}
 
-		m := s.Of(op)
+		m := s.ModelFor(op)
 		result, ok := m.Query(s.Now, op)
 		if !ok {
-			r.Unclear++
-			r.UnclearOps = append(r.UnclearOps, op)
+			r.Unverifiable++
+			r.UnverifiableOps = append(r.UnverifiableOps, op)
 			continue
 		}
 
@@ -262,7 +262,7 @@ func (r *replay) checkOp(op *history.Op) {
 		r.Unknown++
 	}
 
-	m := r.emptyShard.Of(op)
+	m := r.emptyShard.ModelFor(op)
 	if m == nil {
 		if !slices.ContainsFunc(r.types, func(t models.Type) bool { return t.Name == op.Input.DataType() }) {
 			r.add(KindLog, op, "there is no data type %q", op.Input.DataType())
@@ -300,8 +300,8 @@ func (r *replay) checkOp(op *history.Op) {
 			r.Moved++
 		}
 
-		if op.Outcome == history.Definite && (op.Trace.Index < max(s.Born, 1) || op.Trace.Index > s.Index) {
-			r.add(KindLost, op, "a query was served at entry %d, but the log goes from %d to %d", op.Trace.Index, s.Born, s.Index)
+		if op.Outcome == history.Definite && (op.Trace.Index < max(s.SplitIndex, 1) || op.Trace.Index > s.Index) {
+			r.add(KindLost, op, "a query was served at entry %d, but the log goes from %d to %d", op.Trace.Index, s.SplitIndex, s.Index)
 		}
 		return
 	}
@@ -351,7 +351,7 @@ func (r *replay) checkOp(op *history.Op) {
 			r.add(KindEffect, op, "it failed, but was executed at entry %d: %s", done[0].Index, op.Error)
 		}
 	case history.Definite:
-		if !r.shards[op.Shard()].Continues(own) || op.Trace.Index != own.Index {
+		if !r.shards[op.Shard()].Includes(own) || op.Trace.Index != own.Index {
 			r.add(KindOrder, op, "the response has entry %d, but the log has the operation at %d of shard %d", op.Trace.Index, own.Index, own.Shard)
 		}
 
@@ -362,7 +362,7 @@ func (r *replay) checkOp(op *history.Op) {
 			return
 		}
 
-		if err := s.Of(op).Compare(op, done); err != nil {
+		if err := s.ModelFor(op).Compare(op, done); err != nil {
 			r.add(KindResult, op, "at entry %d: %v", own.Index, err)
 		}
 	}
@@ -398,7 +398,7 @@ func (r *replay) checkLocal(ops []history.Op) {
 			}
 
 			judged, broken := m.JudgeLocal(id, local[t.Name], holder)
-			r.Lent += judged
+			r.LeaseDecisions += judged
 			r.ByType[t.Name] += judged
 
 			for _, b := range broken {
@@ -412,7 +412,7 @@ func (r *replay) checkLocal(ops []history.Op) {
 // frame. If that command is a placeholder or was rejected as moved, the result is the steps that a node executed for the
 // operation in other frames. A models.Stepper chooses from both.
 func (r *replay) executionsOf(op *history.Op, own models.Execution, steps []models.Execution) []models.Execution {
-	stepper, stepped := r.emptyShard.Of(op).(models.Stepper)
+	stepper, stepped := r.emptyShard.ModelFor(op).(models.Stepper)
 	var done []models.Execution
 
 	if own.Executed() {

@@ -55,7 +55,7 @@ func TestReplayAcceptsCorrectHistory(t *testing.T) {
 	if len(r.Violations) > 0 {
 		t.Fatal(r.Violations)
 	}
-	if r.Definite != 29 || r.Unknown != 2 || r.Executed != 1 || r.Failed != 1 || r.Local != 1 || r.Checked != 28 || r.Queries != 7 || r.Unclear != 0 {
+	if r.Definite != 29 || r.Unknown != 2 || r.Executed != 1 || r.Failed != 1 || r.Local != 1 || r.Checked != 28 || r.Queries != 7 || r.Unverifiable != 0 {
 		t.Errorf("Replay() = %+v, want 29 definite, 2 unknown (1 executed), 1 failed, 1 local, 28 checked, 7 queries, 0 unclear", r)
 	}
 }
@@ -144,7 +144,7 @@ func TestReplayFindsOperationExecutedInAnotherFrame(t *testing.T) {
 	op.Trace = trace(out.Index, out.Time)
 	op.Trace.Seq = f.Seq
 	elsewhere := fsm.Frame{
-		Client: serve.OperationClient(op.Trace.Client, testShard, f.Seq, 0), Seq: 1, Deadline: w.now + 10_000, Calls: []fsm.Call{takeCall("a", 1)},
+		Client: serve.OperationClientID(op.Trace.Client, testShard, f.Seq, 0), Seq: 1, Deadline: w.now + 10_000, Calls: []fsm.Call{takeCall("a", 1)},
 	}
 	done := w.applyEntry(fsm.Entry{Frames: []fsm.Frame{elsewhere}}).Frames[0]
 	op.Output = w.decision(done.Results[0], done.Time)

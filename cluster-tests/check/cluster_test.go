@@ -224,7 +224,7 @@ func TestReplayAcceptsRealNodeHistory(t *testing.T) {
 
 	ops := h.Ops()
 	for id := range logs {
-		logs[id] = Stamped(logs[id], h.Start())
+		logs[id] = SetCommitTimes(logs[id], h.Start())
 	}
 
 	r := Replay(all.Types(), logs, ops)
@@ -235,8 +235,8 @@ func TestReplayAcceptsRealNodeHistory(t *testing.T) {
 		t.Error(v)
 	}
 
-	t.Logf("%d operations, %d checked, %d definite, %d failed, %d unknown, %d unclear", len(ops), r.Checked, r.Definite, r.Failed, r.Unknown, r.Unclear)
-	if r.Checked < 1500 || r.Definite < 1500 || r.Unclear > r.Queries/8 || r.Lent < 50 {
-		t.Errorf("too little was checked: %d of %d queries are unclear, %d decisions from leases were checked", r.Unclear, r.Queries, r.Lent)
+	t.Logf("%d operations, %d checked, %d definite, %d failed, %d unknown, %d unclear", len(ops), r.Checked, r.Definite, r.Failed, r.Unknown, r.Unverifiable)
+	if r.Checked < 1500 || r.Definite < 1500 || r.Unverifiable > r.Queries/8 || r.LeaseDecisions < 50 {
+		t.Errorf("too little was checked: %d of %d queries are unclear, %d decisions from leases were checked", r.Unverifiable, r.Queries, r.LeaseDecisions)
 	}
 }

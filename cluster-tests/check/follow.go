@@ -19,7 +19,7 @@ func (f *Follower) Read(view kv.Reader) error {
 	changes, revision, err := catalog.Changes(catalog.View(view), f.at)
 	switch {
 	case catalog.IsBehind(err):
-		f.seen = append(f.seen, Change{Revision: revision, Whole: true})
+		f.seen = append(f.seen, Change{Revision: revision, FullSnapshot: true})
 		f.at = revision
 		return nil
 	case err != nil:
@@ -36,8 +36,8 @@ func (f *Follower) Read(view kv.Reader) error {
 // Seen returns the recorded changes, for Watches.
 func (f *Follower) Seen() []Change { return f.seen }
 
-// At returns the revision up to which the follower has seen everything.
-func (f *Follower) At() uint64 { return f.at }
+// Revision returns the revision up to which the follower has seen everything.
+func (f *Follower) Revision() uint64 { return f.at }
 
 // FollowerAt returns a follower that begins after a revision.
 func FollowerAt(revision uint64) Follower { return Follower{at: revision} }

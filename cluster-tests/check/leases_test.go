@@ -61,8 +61,8 @@ func TestReplayDetectsOverspentLeases(t *testing.T) {
 			w.check("a") // shows the model which limit applies
 			test.act(w)
 
-			r := Replay(all.Types(), map[uint32][]Entry{testShard: Stamped(w.log, time.UnixMilli(0))}, w.ops)
-			if r.Lent == 0 {
+			r := Replay(all.Types(), map[uint32][]Entry{testShard: SetCommitTimes(w.log, time.UnixMilli(0))}, w.ops)
+			if r.LeaseDecisions == 0 {
 				t.Error("no decision from a lease was checked")
 			}
 

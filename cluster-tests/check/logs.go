@@ -53,16 +53,16 @@ func Merge(shard uint32, replicas map[string][]Entry) (log []Entry, violations [
 	return log, violations
 }
 
-// Stamped sets each entry's commit time from its timestamp, relative to begin, the start of the history. The result is
+// SetCommitTimes sets each entry's commit time from its timestamp, relative to begin, the start of the history. The result is
 // only correct if the clocks of all leaders agree with the history's clock.
-func Stamped(log []Entry, begin time.Time) []Entry {
+func SetCommitTimes(log []Entry, begin time.Time) []Entry {
 	log = slices.Clone(log)
 	for i := range log {
 		if log[i].Type != raft.LogCommand || len(log[i].Data) == 0 {
 			continue
 		}
 		if e, err := fsm.DecodeEntry(log[i].Data); err == nil { // Replay reports unreadable entries
-			log[i].Told = time.UnixMilli(int64(e.Time)).Sub(begin)
+			log[i].CommittedBy = time.UnixMilli(int64(e.Time)).Sub(begin)
 		}
 	}
 	return log
@@ -82,8 +82,8 @@ type Change struct {
 	Revision uint64
 	// Value describes the change. It is comparable with ==.
 	Value any
-	// Whole is set if the follower read a full snapshot as of Revision instead, which includes all earlier changes.
-	Whole bool
+	// FullSnapshot is set if the follower read a full snapshot as of Revision instead, which includes all earlier changes.
+	FullSnapshot bool
 }
 
 // Watches checks the changes that the followers of a feed received. Every follower must receive the same changes, exactly
@@ -99,17 +99,17 @@ func Watches(followers map[string][]Change) (violations []Violation) {
 		begun := false
 		for _, c := range followers[name] {
 			switch {
-			case c.Whole && c.Revision < at:
+			case c.FullSnapshot && c.Revision < at:
 				add("%s goes back from revision %d to %d", name, at, c.Revision)
-			case !c.Whole && begun && c.Revision <= at:
+			case !c.FullSnapshot && begun && c.Revision <= at:
 				add("%s gets revision %d after %d", name, c.Revision, at)
-			case !c.Whole && begun && c.Revision != at+1:
+			case !c.FullSnapshot && begun && c.Revision != at+1:
 				add("%s misses the revisions between %d and %d", name, at, c.Revision)
 			}
 
 			at = max(at, c.Revision)
 			begun = true
-			if c.Whole {
+			if c.FullSnapshot {
 				continue
 			}
 

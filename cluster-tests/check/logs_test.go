@@ -23,7 +23,7 @@ func TestAgreementDetectsDivergentLogs(t *testing.T) {
 
 func TestWatchesDetectsMissedAndWrongChanges(t *testing.T) {
 	c := func(revision uint64, value any) Change { return Change{Revision: revision, Value: value} }
-	whole := func(revision uint64) Change { return Change{Revision: revision, Whole: true} }
+	whole := func(revision uint64) Change { return Change{Revision: revision, FullSnapshot: true} }
 	for _, test := range []struct {
 		name          string
 		followers     map[string][]Change

@@ -91,7 +91,7 @@ func newRegister() models.Model {
 	return m
 }
 
-func (m *registerModel) set(at *models.Moment, n *wrapperspb.UInt32Value) (*wrapperspb.UInt32Value, error) {
+func (m *registerModel) set(at *models.ExecContext, n *wrapperspb.UInt32Value) (*wrapperspb.UInt32Value, error) {
 	if old, _ := m.Get(at, "r"); n.Value <= old.GetValue() {
 		return nil, fsm.Errorf(fsm.Conflict, "it is %d", old.GetValue())
 	}
@@ -99,7 +99,7 @@ func (m *registerModel) set(at *models.Moment, n *wrapperspb.UInt32Value) (*wrap
 	return n, nil
 }
 
-func (m *registerModel) get(at *models.Moment, _ *emptypb.Empty) (*wrapperspb.UInt32Value, error) {
+func (m *registerModel) get(at *models.ExecContext, _ *emptypb.Empty) (*wrapperspb.UInt32Value, error) {
 	n, ok := m.Get(at, "r")
 	if !ok {
 		return nil, fsm.Errorf(fsm.NotFound, "it was never set")
@@ -122,8 +122,8 @@ func setRegister(_ context.Context, n *wrapperspb.UInt32Value) (*wrapperspb.UInt
 }
 
 // Sequences implements models.Sequencer, which is only needed for porcupine.
-func (registerLoad) Sequences() models.Sequences {
-	return models.Sequences{
+func (registerLoad) Sequences() models.LinearizabilitySpec {
+	return models.LinearizabilitySpec{
 		Key: func(op *history.Op) (string, bool) {
 			return fmt.Sprint("shard ", op.Trace.Shard), op.Input.DataType() == "register"
 		},
@@ -221,11 +221,11 @@ func TestChecksSupportNewDataType(t *testing.T) {
 	sequences := registerLoad{}.Sequences()
 
 	r := Replay(withRegister(), map[uint32][]Entry{testShard: w.log}, w.ops)
-	if len(r.Violations) > 0 || r.Checked != 18 || r.Queries != 9 || r.Unclear != 0 || r.Rows[testShard][registerID] != 1 {
+	if len(r.Violations) > 0 || r.Checked != 18 || r.Queries != 9 || r.Unverifiable != 0 || r.Rows[testShard][registerID] != 1 {
 		t.Errorf("Replay() = %+v, want no violations, 18 checked, 9 queries, 0 unclear and 1 register row", r)
 	}
 
-	s := Porcupine(w.ops, Sampling{Sequences: sequences})
+	s := Porcupine(w.ops, Sampling{LinearizabilitySpec: sequences})
 	if len(s.Violations) > 0 || s.Operations != 10 || s.Keys != 1 {
 		t.Errorf("Porcupine() = %+v, want no violations, 10 operations and 1 key", s)
 	}
@@ -248,7 +248,7 @@ func TestChecksSupportNewDataType(t *testing.T) {
 			w := twoTypeWorld(t)
 			test.corrupt(w)
 			requireViolations(t, Replay(withRegister(), map[uint32][]Entry{testShard: w.log}, w.ops).Violations, test.kind)
-			if s := Porcupine(w.ops, Sampling{Sequences: sequences}); (len(s.Violations) > 0) != test.porcupineFinds {
+			if s := Porcupine(w.ops, Sampling{LinearizabilitySpec: sequences}); (len(s.Violations) > 0) != test.porcupineFinds {
 				t.Errorf("Porcupine() violations = %v, want the opposite verdict", s.Violations)
 			}
 		})
@@ -273,7 +273,7 @@ func TestHistoryRecordsAndSavesNewDataType(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	impatient := &models.Process{Name: "q", History: h, Patience: func(*rand.Rand) time.Duration { return 0 }}
+	impatient := &models.Process{Name: "q", History: h, CallTimeout: func(*rand.Rand) time.Duration { return 0 }}
 	send := func(ctx context.Context, n *wrapperspb.UInt32Value) (*wrapperspb.UInt32Value, error) {
 		return n, ctx.Err()
 	}

@@ -18,7 +18,7 @@ import (
 
 // Sampling configures which operations Porcupine checks, and how.
 type Sampling struct {
-	models.Sequences
+	models.LinearizabilitySpec
 	// Keys limits how many keys are checked; 0 means all.
 	Keys int
 	// Timeout is the time limit for one key, a minute by default.
@@ -37,30 +37,30 @@ const (
 	maxConcurrentChecks = 2
 )
 
-// Sampled is the result of Porcupine.
-type Sampled struct {
+// SamplingResult is the result of Porcupine.
+type SamplingResult struct {
 	Violations []Violation
 	// Keys and Operations count what was checked. Skipped counts the keys that were too large or that their model does not
-	// support. Left counts the unchecked operations: those of skipped keys, those beyond the per-key limit, and those
-	// excluded by Sequences.Until.
-	Keys, Operations, Skipped, Left int
+	// support. UncheckedOps counts the unchecked operations: those of skipped keys, those beyond the per-key limit, and those
+	// excluded by Sequences.StopAt.
+	Keys, Operations, Skipped, UncheckedOps int
 }
 
 // maxSkippedPercent is the percentage of operations that may go unchecked.
 const maxSkippedPercent = 5
 
-// Enough returns an error if too many operations were left out.
-func (r *Sampled) Enough() error {
-	if all := r.Operations + r.Left; r.Left*100 > all*maxSkippedPercent || r.Operations == 0 {
-		return fmt.Errorf("%d of %d operations and %d keys were not checked; at most %d %% of the operations may be left out", r.Left, all, r.Skipped, maxSkippedPercent)
+// CheckCoverage returns an error if too many operations were left out.
+func (r *SamplingResult) CheckCoverage() error {
+	if all := r.Operations + r.UncheckedOps; r.UncheckedOps*100 > all*maxSkippedPercent || r.Operations == 0 {
+		return fmt.Errorf("%d of %d operations and %d keys were not checked; at most %d %% of the operations may be left out", r.UncheckedOps, all, r.Skipped, maxSkippedPercent)
 	}
 	return nil
 }
 
 // Porcupine checks whether samples of a history are linearizable, using only what clients observed. Call it outside
 // virtual time, because its timeouts need a real clock.
-func Porcupine(ops []history.Op, s Sampling) Sampled {
-	var r Sampled
+func Porcupine(ops []history.Op, s Sampling) SamplingResult {
+	var r SamplingResult
 	byKey := make(map[string][]*history.Op)
 	for i := range ops {
 		if key, ok := s.Key(&ops[i]); ok {
@@ -76,8 +76,8 @@ func Porcupine(ops []history.Op, s Sampling) Sampled {
 			break
 		}
 
-		part, last := truncateOps(prefixBefore(byKey[key], s.Until))
-		r.Left += len(byKey[key]) - len(part)
+		part, last := truncateOps(prefixBefore(byKey[key], s.StopAt))
+		r.UncheckedOps += len(byKey[key]) - len(part)
 		if len(part) == 0 {
 			r.Skipped++
 			continue
@@ -86,7 +86,7 @@ func Porcupine(ops []history.Op, s Sampling) Sampled {
 		model, ok := s.Model(key, part)
 		if !ok || tooLarge(part) {
 			r.Skipped++
-			r.Left += len(part)
+			r.UncheckedOps += len(part)
 			continue
 		}
 
@@ -204,9 +204,9 @@ func (s *Sampling) check(key string, model porcupine.Model, ops []*history.Op, l
 	case porcupine.Ok:
 		return nil
 	case porcupine.Unknown:
-		return &Violation{Kind: KindSequence, Detail: fmt.Sprintf("%s: no result within %s, which counts as a failure%s", key, timeout, drawn)}
+		return &Violation{Kind: KindLinearizability, Detail: fmt.Sprintf("%s: no result within %s, which counts as a failure%s", key, timeout, drawn)}
 	default:
-		return &Violation{Kind: KindSequence, Detail: fmt.Sprintf("%s: %d operations have no order that explains them%s", key, len(ops), drawn)}
+		return &Violation{Kind: KindLinearizability, Detail: fmt.Sprintf("%s: %d operations have no order that explains them%s", key, len(ops), drawn)}
 	}
 }
 

@@ -23,13 +23,13 @@ import (
 
 // samplingByClient configures porcupine to check each client's counter as a separate key.
 func samplingByClient(rules fsmlimits.Params) Sampling {
-	return Sampling{Sequences: models.Sequences{
+	return Sampling{LinearizabilitySpec: models.LinearizabilitySpec{
 		Key: func(op *history.Op) (string, bool) {
 			in, ok := op.Input.(limits.Op)
 			return in.Request.Client, ok
 		},
 		Model: func(_ string, ops []*history.Op) (porcupine.Model, bool) {
-			return limits.Sequence(rules), limits.CanJudge(rules, ops)
+			return limits.Sequence(rules), limits.CanCheckSequence(rules, ops)
 		},
 	}}
 }
@@ -109,14 +109,14 @@ func TestPorcupineCountsUncheckedOperations(t *testing.T) {
 	w := mixedOutcomeWorld(t)
 	ops := w.ops[:len(w.ops)-1]
 	s := samplingByClient(testLimit)
-	if r := Porcupine(ops, s); r.Left != 0 || r.Enough() != nil {
-		t.Errorf("Porcupine() = %+v, coverage error %v; want every operation checked", r, r.Enough())
+	if r := Porcupine(ops, s); r.UncheckedOps != 0 || r.CheckCoverage() != nil {
+		t.Errorf("Porcupine() = %+v, coverage error %v; want every operation checked", r, r.CheckCoverage())
 	}
 
-	s.Until = func(op *history.Op) bool { return op == &ops[9] } // the fifth operation on b
+	s.StopAt = func(op *history.Op) bool { return op == &ops[9] } // the fifth operation on b
 	r := Porcupine(ops, s)
-	if judged := len(ops) - r.Left; r.Operations != judged || r.Enough() == nil || len(r.Violations) > 0 {
-		t.Errorf("Porcupine() with Until = %+v, coverage error %v; want the rest counted as unchecked, an error and no violations", r, r.Enough())
+	if judged := len(ops) - r.UncheckedOps; r.Operations != judged || r.CheckCoverage() == nil || len(r.Violations) > 0 {
+		t.Errorf("Porcupine() with Until = %+v, coverage error %v; want the rest counted as unchecked, an error and no violations", r, r.CheckCoverage())
 	}
 
 	var keyOps []*history.Op
@@ -127,12 +127,12 @@ func TestPorcupineCountsUncheckedOperations(t *testing.T) {
 	}
 
 	at := slices.Index(keyOps, &ops[9])
-	if part := prefixBefore(keyOps, s.Until); len(part) != at {
+	if part := prefixBefore(keyOps, s.StopAt); len(part) != at {
 		t.Errorf("prefixBefore() returned %d operations, want %d", len(part), at)
 	}
 
 	keyOps[at-1].Return = ops[9].Call // still running when ops[9] begins
-	if part := prefixBefore(keyOps, s.Until); len(part) != at-1 {
+	if part := prefixBefore(keyOps, s.StopAt); len(part) != at-1 {
 		t.Errorf("prefixBefore() with an overlapping operation returned %d operations, want %d - 1", len(part), at)
 	}
 }
@@ -142,12 +142,12 @@ func TestPorcupineDetectsResponseThatIgnoresLimit(t *testing.T) {
 	w := mixedOutcomeWorld(t)
 	w.ops = w.ops[:len(w.ops)-1]
 	w.ops[4].Output = sdklimits.Decision{Allowed: true}
-	if r := Porcupine(w.ops, samplingByClient(testLimit)); r.Skipped != 1 || r.Left == 0 {
+	if r := Porcupine(w.ops, samplingByClient(testLimit)); r.Skipped != 1 || r.UncheckedOps == 0 {
 		t.Errorf("Porcupine() = %+v, want 1 skipped key while it is unknown whether a limit applies", r)
 	}
 
 	w.markLimited()
-	requireViolations(t, Porcupine(w.ops, samplingByClient(testLimit)).Violations, KindSequence)
+	requireViolations(t, Porcupine(w.ops, samplingByClient(testLimit)).Violations, KindLinearizability)
 }
 
 // A check that does not finish is a violation, not a success.

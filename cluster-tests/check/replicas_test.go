@@ -39,7 +39,7 @@ func TestRealClusterReplicaChecksumsMatch(t *testing.T) {
 
 	for deadline := time.Now().Add(time.Minute); ; time.Sleep(50 * time.Millisecond) {
 		equal := 0
-		sums := make(map[uint32]fsm.Sum)
+		sums := make(map[uint32]fsm.StateHash)
 		for i := range 3 {
 			for _, s := range c.Node(i).Node.LocalStatus().Groups {
 				if s.Diverged != 0 {

@@ -52,7 +52,7 @@ func (sess *testSession) token(kind sessiontoken.Kind, s sessiontoken.Secret) st
 
 // do executes a command, decodes its result into resp, and records an operation whose output is built by response. It reports
 // whether the command succeeded.
-func (w *sessionWorld) do(in sessions.Op, op uint8, req interface{ Append([]byte) []byte }, resp interface{ Decode([]byte) error }, response func() sessions.Answer) bool {
+func (w *sessionWorld) do(in sessions.Op, op uint8, req interface{ Append([]byte) []byte }, resp interface{ Decode([]byte) error }, response func() sessions.Response) bool {
 	w.t.Helper()
 	recorded := w.begin("", "")
 	recorded.Input = in
@@ -77,7 +77,7 @@ func (w *sessionWorld) do(in sessions.Op, op uint8, req interface{ Append([]byte
 }
 
 // query runs a query, decodes its result into resp, and records an operation whose output is built by response.
-func (w *sessionWorld) query(in sessions.Op, op uint8, req interface{ Append([]byte) []byte }, resp interface{ Decode([]byte) error }, response func() sessions.Answer) {
+func (w *sessionWorld) query(in sessions.Op, op uint8, req interface{ Append([]byte) []byte }, resp interface{ Decode([]byte) error }, response func() sessions.Response) {
 	w.t.Helper()
 	recorded := w.begin("", "")
 	recorded.Input = in
@@ -96,7 +96,7 @@ func (w *sessionWorld) query(in sessions.Op, op uint8, req interface{ Append([]b
 }
 
 var verdictTexts = map[fsmsessions.Verdict]string{
-	fsmsessions.UnknownToken: "unknown", fsmsessions.Ended: "ended", fsmsessions.IdleTooLong: "idle", fsmsessions.TimeOver: "expired", fsmsessions.RotatedAway: "rotated",
+	fsmsessions.UnknownToken: "unknown", fsmsessions.Ended: "ended", fsmsessions.IdleExpired: "idle", fsmsessions.LifetimeExpired: "expired", fsmsessions.Superseded: "rotated",
 	fsmsessions.StepUp: "step_up_required", fsmsessions.ReusedToken: "refresh_reuse",
 }
 
@@ -116,23 +116,23 @@ func (w *sessionWorld) login() {
 	refresh := w.secret()
 
 	req := &fsmsessions.CreateRequest{
-		User: sess.key.User, Kind: fsmsessions.Web, Life: 60_000, Access: access.Hash(), Sessions: uint32(w.rand.IntN(4)), Devices: uint32(w.rand.IntN(3)),
+		User: sess.key.User, Kind: fsmsessions.Web, AccessTTL: 60_000, Access: access.Hash(), MaxSessions: uint32(w.rand.IntN(4)), MaxDevices: uint32(w.rand.IntN(3)),
 		Device: deviceHash(sess.device), Login: uint64(w.rand.IntN(2)), Evict: w.rand.IntN(3) > 0,
 	}
 
 	if w.rand.IntN(2) == 0 {
-		req.Idle = 15_000
+		req.IdleTimeout = 15_000
 	}
 	if w.rand.IntN(2) == 0 {
-		req.RefreshLife, req.Refresh, req.Family = 90_000, refresh.Hash(), sess.family.Hash()
+		req.RefreshTTL, req.Refresh, req.Family = 90_000, refresh.Hash(), sess.family.Hash()
 	}
 
 	var resp fsmsessions.CreateResult
-	if w.do(sessions.Op{Kind: sessions.KindLogin, User: user}, fsmsessions.OpCreate, req, &resp, func() sessions.Answer {
+	if w.do(sessions.Op{Kind: sessions.KindLogin, User: user}, fsmsessions.OpCreate, req, &resp, func() sessions.Response {
 		sess.key = resp.Session
 		w.devices[sess.id().String()] = sess.device
-		out := sessions.Answer{Session: sess.id().String(), Until: int64(resp.Until), N: int(resp.Evicted), Token: sess.token(sessiontoken.Access, access)}
-		if req.RefreshLife > 0 {
+		out := sessions.Response{Session: sess.id().String(), Until: int64(resp.Until), EndedCount: int(resp.Evicted), Token: sess.token(sessiontoken.Access, access)}
+		if req.RefreshTTL > 0 {
 			out.Refresh = sess.token(sessiontoken.Refresh, refresh)
 			sess.refresh = append(sess.refresh, refresh)
 		}
@@ -156,8 +156,8 @@ func (w *sessionWorld) validate(sess *testSession) {
 	s := pickRecent(w.rand, sess.access)
 	var i fsmsessions.Info
 	in := sessions.Op{Kind: sessions.KindValidate, Session: sess.id().String(), Token: sess.token(sessiontoken.Access, s)}
-	w.query(in, fsmsessions.OpValidate, &fsmsessions.ValidateRequest{Session: sess.key, Token: s.Hash(), Attributes: true}, &i, func() sessions.Answer {
-		out := sessions.Answer{Valid: i.Verdict == fsmsessions.Valid, Reason: verdictTexts[i.Verdict], Ended: i.Reason.String()}
+	w.query(in, fsmsessions.OpValidate, &fsmsessions.ValidateRequest{Session: sess.key, Token: s.Hash(), Attributes: true}, &i, func() sessions.Response {
+		out := sessions.Response{Valid: i.Verdict == fsmsessions.Valid, Reason: verdictTexts[i.Verdict], EndReason: i.Reason.String()}
 		if out.Valid {
 			out.Session = in.Session
 			out.Until = int64(i.Until)
@@ -176,34 +176,34 @@ func (w *sessionWorld) exchange(sess *testSession) {
 	kind := sessiontoken.Access
 	presented := pickRecent(w.rand, sess.access)
 
-	var req interface{ Append([]byte) []byte } = &fsmsessions.RotateRequest{Session: sess.key, Token: presented.Hash(), Access: access.Hash(), Proved: w.rand.IntN(2) == 0}
+	var req interface{ Append([]byte) []byte } = &fsmsessions.RotateRequest{Session: sess.key, Token: presented.Hash(), Access: access.Hash(), StepUpDone: w.rand.IntN(2) == 0}
 	if len(sess.refresh) > 0 && w.rand.IntN(4) > 0 {
 		presented = pickRecent(w.rand, sess.refresh)
 		in.Kind = sessions.KindRefresh
 		op = fsmsessions.OpRefresh
 		kind = sessiontoken.Refresh
-		req = &fsmsessions.RefreshRequest{Session: sess.key, Family: sess.family.Hash(), Token: presented.Hash(), Access: access.Hash(), Next: next.Hash()}
+		req = &fsmsessions.RefreshRequest{Session: sess.key, Family: sess.family.Hash(), Token: presented.Hash(), Access: access.Hash(), NextRefresh: next.Hash()}
 	}
 
 	in.Token = sess.token(kind, presented)
 	var resp fsmsessions.RefreshResult
-	w.do(in, op, req, &resp, func() sessions.Answer {
+	w.do(in, op, req, &resp, func() sessions.Response {
 		if resp.Verdict != fsmsessions.Valid {
-			return sessions.Answer{Reason: verdictTexts[resp.Verdict], Until: int64(resp.Until)}
+			return sessions.Response{Reason: verdictTexts[resp.Verdict], Until: int64(resp.Until)}
 		}
 
 		sess.access = append(sess.access, access)
 		if kind == sessiontoken.Refresh {
 			sess.refresh = append(sess.refresh, next)
 		}
-		return sessions.Answer{Session: in.Session, Until: int64(resp.Until), Token: sess.token(sessiontoken.Access, access)}
+		return sessions.Response{Session: in.Session, Until: int64(resp.Until), Token: sess.token(sessiontoken.Access, access)}
 	})
 }
 
 func (w *sessionWorld) end(sess *testSession) {
 	in := sessions.Op{Session: sess.id().String()}
 	var c fsmsessions.Count
-	counted := func() sessions.Answer { return sessions.Answer{N: int(c.N)} }
+	counted := func() sessions.Response { return sessions.Response{EndedCount: int(c.N)} }
 
 	switch w.rand.IntN(4) {
 	case 0:
@@ -227,9 +227,9 @@ func (w *sessionWorld) end(sess *testSession) {
 
 		var resp fsmsessions.LogoutResult
 		req := &fsmsessions.LogoutRequest{Session: sess.key, Token: s.Hash(), Scope: fsmsessions.Scope(w.rand.IntN(3))}
-		w.do(in, fsmsessions.OpLogout, req, &resp, func() sessions.Answer {
-			out := sessions.Answer{N: int(resp.Ended.N)}
-			if resp.Verdict == fsmsessions.UnknownToken || resp.Verdict == fsmsessions.RotatedAway {
+		w.do(in, fsmsessions.OpLogout, req, &resp, func() sessions.Response {
+			out := sessions.Response{EndedCount: int(resp.Ended.N)}
+			if resp.Verdict == fsmsessions.UnknownToken || resp.Verdict == fsmsessions.Superseded {
 				out.Reason = verdictTexts[resp.Verdict]
 			}
 			return out
@@ -243,30 +243,30 @@ func (w *sessionWorld) read(sess *testSession) {
 	if w.rand.IntN(2) == 0 {
 		in.Kind, in.Session = sessions.KindGet, sess.id().String()
 		var i fsmsessions.Info
-		w.query(in, fsmsessions.OpGet, &fsmsessions.GetRequest{Session: sess.key}, &i, func() sessions.Answer {
+		w.query(in, fsmsessions.OpGet, &fsmsessions.GetRequest{Session: sess.key}, &i, func() sessions.Response {
 			if i.Verdict == 0 {
-				return sessions.Answer{}
+				return sessions.Response{}
 			}
-			return sessions.Answer{
-				Session: in.Session, Found: true, Ended: i.Reason.String(), Until: int64(i.Until), Version: uint32(i.Version), Device: sess.device,
+			return sessions.Response{
+				Session: in.Session, Found: true, EndReason: i.Reason.String(), Until: int64(i.Until), Version: uint32(i.Version), Device: sess.device,
 			}
 		})
 		return
 	}
 
 	op := uint8(fsmsessions.OpList)
-	list := fsmsessions.Infos{}
+	list := fsmsessions.InfoPage{}
 	if in.Kind = sessions.KindList; w.rand.IntN(2) == 0 {
 		in.Kind = sessions.KindHistory
 		op = fsmsessions.OpHistory
 	}
 
-	w.query(in, op, &fsmsessions.ListRequest{User: sess.key.User}, &list, func() (out sessions.Answer) {
+	w.query(in, op, &fsmsessions.ListRequest{User: sess.key.User}, &list, func() (out sessions.Response) {
 		for _, i := range list.List {
 			id := (&testSession{key: i.Session}).id().String()
-			out.List, out.Devices = append(out.List, id), append(out.Devices, w.devices[id])
+			out.SessionIDs, out.Devices = append(out.SessionIDs, id), append(out.Devices, w.devices[id])
 			if in.Kind == sessions.KindHistory {
-				out.Ends = append(out.Ends, i.Reason.String())
+				out.EndReasons = append(out.EndReasons, i.Reason.String())
 			}
 		}
 		return out
@@ -276,9 +276,9 @@ func (w *sessionWorld) read(sess *testSession) {
 func (w *sessionWorld) setAttributes(sess *testSession) {
 	in := sessions.Op{Kind: sessions.KindSet, Session: sess.id().String()}
 	var made fsmsessions.Version
-	w.do(in, fsmsessions.OpSetAttributes, &fsmsessions.SetAttributesRequest{Session: sess.key, Version: sess.version, Sealed: []byte{1}}, &made, func() sessions.Answer {
+	w.do(in, fsmsessions.OpSetAttributes, &fsmsessions.SetAttributesRequest{Session: sess.key, Version: sess.version, Ciphertext: []byte{1}}, &made, func() sessions.Response {
 		sess.version = made.V
-		return sessions.Answer{Session: in.Session, Version: uint32(made.V)}
+		return sessions.Response{Session: in.Session, Version: uint32(made.V)}
 	})
 }
 
@@ -308,21 +308,21 @@ func (w *sessionWorld) internalCommand(sess *testSession) {
 func (w *sessionWorld) savedSessionStep() {
 	in := sessions.Op{Token: string(rune('a' + w.rand.IntN(5)))}
 	h := fsmsessions.Hash(sha256.Sum256([]byte(in.Token)))
-	var d fsmsessions.Done
+	var d fsmsessions.FoundResult
 
 	switch w.rand.IntN(3) {
 	case 0:
 		in.Kind, in.Value = sessions.KindSave, time.Duration(w.now).String()
-		req := &fsmsessions.SaveRequest{Token: h, Until: w.now + fsm.Time(w.rand.IntN(40_000)), Sealed: []byte(in.Value)}
-		w.do(in, fsmsessions.OpSave, req, &d, func() sessions.Answer { return sessions.Answer{} })
+		req := &fsmsessions.SaveRequest{Token: h, Until: w.now + fsm.Time(w.rand.IntN(40_000)), Ciphertext: []byte(in.Value)}
+		w.do(in, fsmsessions.OpSave, req, &d, func() sessions.Response { return sessions.Response{} })
 	case 1:
 		in.Kind = sessions.KindDrop
-		w.do(in, fsmsessions.OpDrop, &fsmsessions.DropRequest{Token: h}, &d, func() sessions.Answer { return sessions.Answer{Found: d.Found} })
+		w.do(in, fsmsessions.OpDrop, &fsmsessions.DropRequest{Token: h}, &d, func() sessions.Response { return sessions.Response{Found: d.Found} })
 	default:
 		in.Kind = sessions.KindFind
 		var s fsmsessions.Saved
-		w.query(in, fsmsessions.OpFindSaved, &fsmsessions.DropRequest{Token: h}, &s, func() sessions.Answer {
-			return sessions.Answer{Found: s.Found, Value: string(s.Sealed)}
+		w.query(in, fsmsessions.OpFindSaved, &fsmsessions.DropRequest{Token: h}, &s, func() sessions.Response {
+			return sessions.Response{Found: s.Found, Value: string(s.Ciphertext)}
 		})
 	}
 }
@@ -368,8 +368,8 @@ func TestSessionModelMatchesStateMachine(t *testing.T) {
 	for seed := range uint64(8) {
 		w := randomSessionWorld(t, seed, 500)
 		r := w.replay()
-		if len(r.Violations) > 0 || r.Unclear > 0 || r.Checked < 150 || r.Queries < 80 {
-			t.Fatalf("seed %d: %d checked, %d queries, %d unclear; %.3v", seed, r.Checked, r.Queries, r.Unclear, r.Violations[:min(3, len(r.Violations))])
+		if len(r.Violations) > 0 || r.Unverifiable > 0 || r.Checked < 150 || r.Queries < 80 {
+			t.Fatalf("seed %d: %d checked, %d queries, %d unclear; %.3v", seed, r.Checked, r.Queries, r.Unverifiable, r.Violations[:min(3, len(r.Violations))])
 		}
 
 		it, err := w.store.View().Iter([]byte{fsmsessions.TypeID}, []byte{fsmsessions.TypeID + 1})
@@ -395,33 +395,35 @@ func TestSessionModelMatchesStateMachine(t *testing.T) {
 func TestReplayDetectsWrongSessionResponses(t *testing.T) {
 	for _, test := range []struct {
 		name, kind string // kind selects the operation to corrupt
-		corrupt    func(o *sessions.Answer)
+		corrupt    func(o *sessions.Response)
 	}{
-		{"whether a token is valid", sessions.KindValidate, func(o *sessions.Answer) { o.Valid = !o.Valid }},
-		{"when a token expires", sessions.KindValidate, func(o *sessions.Answer) { o.Until++ }},
-		{"the version of the attributes", sessions.KindSet, func(o *sessions.Answer) { o.Version++ }},
-		{"how many sessions a revocation ended", sessions.KindRevoke, func(o *sessions.Answer) { o.N++ }},
-		{"how many sessions a login ended", sessions.KindLogin, func(o *sessions.Answer) { o.N++ }},
-		{"a token of another session", sessions.KindLogin, func(o *sessions.Answer) { o.Token = (&testSession{}).token(sessiontoken.Access, sessiontoken.Secret{}) }},
-		{"why a refresh was refused", sessions.KindRefresh, func(o *sessions.Answer) { o.Reason += "x" }},
-		{"whether a saved session exists", sessions.KindFind, func(o *sessions.Answer) { o.Found = !o.Found }},
-		{"whether a deleted session existed", sessions.KindDrop, func(o *sessions.Answer) { o.Found = !o.Found }},
-		{"how many sessions a logout ended", sessions.KindLogout, func(o *sessions.Answer) { o.N++ }},
-		{"how many sessions an erasure ended", sessions.KindErase, func(o *sessions.Answer) { o.N++ }},
-		{"whether a session exists", sessions.KindGet, func(o *sessions.Answer) { o.Found = !o.Found }},
-		{"why a session ended", sessions.KindGet, func(o *sessions.Answer) { o.Ended += "x" }},
-		{"when a session ends", sessions.KindGet, func(o *sessions.Answer) { o.Until++ }},
-		{"the device of a session", sessions.KindGet, func(o *sessions.Answer) { o.Device += "x" }},
-		{"the sessions of a user", sessions.KindList, func(o *sessions.Answer) { o.List = append(o.List, "x") }},
-		{"the devices of a user", sessions.KindList, func(o *sessions.Answer) { o.Devices = append(o.Devices, "x") }},
-		{"the sessions in a history", sessions.KindHistory, func(o *sessions.Answer) { o.List = append(o.List, "x") }},
-		{"the reasons in a history", sessions.KindHistory, func(o *sessions.Answer) { o.Ends = append(o.Ends, "x") }},
+		{"whether a token is valid", sessions.KindValidate, func(o *sessions.Response) { o.Valid = !o.Valid }},
+		{"when a token expires", sessions.KindValidate, func(o *sessions.Response) { o.Until++ }},
+		{"the version of the attributes", sessions.KindSet, func(o *sessions.Response) { o.Version++ }},
+		{"how many sessions a revocation ended", sessions.KindRevoke, func(o *sessions.Response) { o.EndedCount++ }},
+		{"how many sessions a login ended", sessions.KindLogin, func(o *sessions.Response) { o.EndedCount++ }},
+		{"a token of another session", sessions.KindLogin, func(o *sessions.Response) {
+			o.Token = (&testSession{}).token(sessiontoken.Access, sessiontoken.Secret{})
+		}},
+		{"why a refresh was refused", sessions.KindRefresh, func(o *sessions.Response) { o.Reason += "x" }},
+		{"whether a saved session exists", sessions.KindFind, func(o *sessions.Response) { o.Found = !o.Found }},
+		{"whether a deleted session existed", sessions.KindDrop, func(o *sessions.Response) { o.Found = !o.Found }},
+		{"how many sessions a logout ended", sessions.KindLogout, func(o *sessions.Response) { o.EndedCount++ }},
+		{"how many sessions an erasure ended", sessions.KindErase, func(o *sessions.Response) { o.EndedCount++ }},
+		{"whether a session exists", sessions.KindGet, func(o *sessions.Response) { o.Found = !o.Found }},
+		{"why a session ended", sessions.KindGet, func(o *sessions.Response) { o.EndReason += "x" }},
+		{"when a session ends", sessions.KindGet, func(o *sessions.Response) { o.Until++ }},
+		{"the device of a session", sessions.KindGet, func(o *sessions.Response) { o.Device += "x" }},
+		{"the sessions of a user", sessions.KindList, func(o *sessions.Response) { o.SessionIDs = append(o.SessionIDs, "x") }},
+		{"the devices of a user", sessions.KindList, func(o *sessions.Response) { o.Devices = append(o.Devices, "x") }},
+		{"the sessions in a history", sessions.KindHistory, func(o *sessions.Response) { o.SessionIDs = append(o.SessionIDs, "x") }},
+		{"the reasons in a history", sessions.KindHistory, func(o *sessions.Response) { o.EndReasons = append(o.EndReasons, "x") }},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			w := randomSessionWorld(t, 1, 600)
 			for i := range w.ops {
 				in := w.ops[i].Input.(sessions.Op)
-				if out, ok := w.ops[i].Output.(sessions.Answer); ok && in.Kind == test.kind {
+				if out, ok := w.ops[i].Output.(sessions.Response); ok && in.Kind == test.kind {
 					test.corrupt(&out)
 					w.ops[i].Output = out
 					requireViolations(t, w.replay().Violations, KindResult)
@@ -450,20 +452,20 @@ func TestReplayEnforcesMaxStaleForCachedSessions(t *testing.T) {
 			sess := w.known[0]
 			var c fsmsessions.Count
 			in := sessions.Op{Kind: sessions.KindRevoke, Session: sess.id().String()}
-			w.do(in, fsmsessions.OpRevoke, &fsmsessions.RevokeRequest{Reason: fsmsessions.Revoked, Sessions: []fsmsessions.Key{sess.key}}, &c, func() sessions.Answer {
-				return sessions.Answer{N: int(c.N)}
+			w.do(in, fsmsessions.OpRevoke, &fsmsessions.RevokeRequest{Reason: fsmsessions.Revoked, Sessions: []fsmsessions.Key{sess.key}}, &c, func() sessions.Response {
+				return sessions.Response{EndedCount: int(c.N)}
 			})
 
 			o := w.begin("", "")
 			o.Call = time.Duration(w.now)*time.Millisecond + test.after
 			o.Return = o.Call
-			o.Input = sessions.Op{Kind: sessions.KindValidate, Session: in.Session, Token: sess.token(sessiontoken.Access, sess.access[0]), Stale: 500 * time.Millisecond}
-			o.Output = sessions.Answer{Valid: true, Session: in.Session}
+			o.Input = sessions.Op{Kind: sessions.KindValidate, Session: in.Session, Token: sess.token(sessiontoken.Access, sess.access[0]), MaxStale: 500 * time.Millisecond}
+			o.Output = sessions.Response{Valid: true, Session: in.Session}
 			w.ops = append(w.ops, o)
 
-			r := Replay(all.Types(), map[uint32][]Entry{testShard: Stamped(w.log, time.UnixMilli(0))}, w.ops)
-			if r.Lent != 1 || (len(r.Violations) > 0) != test.wantViolation {
-				t.Errorf("%d cached responses were checked, want 1; violations: %v", r.Lent, r.Violations)
+			r := Replay(all.Types(), map[uint32][]Entry{testShard: SetCommitTimes(w.log, time.UnixMilli(0))}, w.ops)
+			if r.LeaseDecisions != 1 || (len(r.Violations) > 0) != test.wantViolation {
+				t.Errorf("%d cached responses were checked, want 1; violations: %v", r.LeaseDecisions, r.Violations)
 			}
 			if test.wantViolation {
 				requireViolations(t, r.Violations, KindLease)

@@ -31,7 +31,7 @@ func (w *sessionWorld) allEvents() []sessions.WatchedEvent {
 			}
 
 			one := sessions.Event{
-				Kind: eventKinds[e.Kind], Session: (&testSession{key: e.Session}).id().String(), Reason: e.Reason.String() + signalTexts[e.Mark],
+				Kind: eventKinds[e.Kind], Session: (&testSession{key: e.Session}).id().String(), Reason: e.Reason.String() + signalTexts[e.Signal],
 				At: int64(out.Time), Index: out.Index,
 			}
 			events = append(events, sessions.WatchedEvent{Shard: testShard, Event: one})
@@ -46,7 +46,7 @@ func (w *sessionWorld) replayWithWatch(events []sessions.WatchedEvent) *Report {
 	ops := append(slices.Clone(w.ops), history.Op{
 		Process: "watcher", Outcome: history.Definite, Input: sessions.Op{Kind: sessions.KindWatch}, Output: events,
 	})
-	return Replay(all.Types(), map[uint32][]Entry{testShard: Stamped(w.log, time.UnixMilli(0))}, ops)
+	return Replay(all.Types(), map[uint32][]Entry{testShard: SetCommitTimes(w.log, time.UnixMilli(0))}, ops)
 }
 
 // The model has the same events as the state machine, in the same order.

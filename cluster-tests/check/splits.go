@@ -18,13 +18,13 @@ func (r *replay) addChildren(parent *models.Shard, logs map[uint32][]Entry) {
 
 	for frame, moved := range parent.Moved {
 		for _, i := range moved {
-			senders[serve.ForwardClient(frame.Client, parent.ID, frame.Seq, i)] = frame.Client
+			senders[serve.ForwardClientID(frame.Client, parent.ID, frame.Seq, i)] = frame.Client
 		}
 	}
 
 	for _, child := range parent.Children {
 		if _, ok := logs[child.ID]; !ok || r.shards[child.ID] != nil {
-			r.add(KindLog, nil, "shard %d splits at entry %d, but shard %d exists already or has no log", parent.ID, child.Born, child.ID)
+			r.add(KindLog, nil, "shard %d splits at entry %d, but shard %d exists already or has no log", parent.ID, child.SplitIndex, child.ID)
 			continue
 		}
 		r.shards[child.ID], child.Senders = child, senders
@@ -34,13 +34,13 @@ func (r *replay) addChildren(parent *models.Shard, logs map[uint32][]Entry) {
 
 // oneShotOf returns the client id under which nodes execute commands for an operation outside of its frame.
 func oneShotOf(op *history.Op) [16]byte {
-	return serve.OperationClient(op.Trace.Client, op.Trace.Shard, op.Trace.Seq, op.Trace.Op)
+	return serve.OperationClientID(op.Trace.Client, op.Trace.Shard, op.Trace.Seq, op.Trace.Op)
 }
 
 // frameOf returns the commands of an operation's frame, or nil if the frame was not executed.
 func (r *replay) frameOf(op *history.Op) []models.Execution {
 	if s := r.shards[op.Trace.Shard]; s != nil {
-		return s.Done(models.FrameID{Client: op.Trace.Client, Seq: op.Trace.Seq})
+		return s.Executions(models.FrameID{Client: op.Trace.Client, Seq: op.Trace.Seq})
 	}
 	return nil
 }
@@ -64,7 +64,7 @@ func (r *replay) forwarded(op *history.Op, frame []models.Execution) (found []mo
 	for i, x := range frame[:op.Trace.Op+1] {
 		sameGroup := x.Result.Code == fsm.Moved && x.Slots == own.Slots
 		if rank < 0 && (sameGroup || unmodeled(x)) {
-			candidateIDs = append(candidateIDs, models.FrameID{Client: serve.ForwardClient(op.Trace.Client, op.Trace.Shard, op.Trace.Seq, i), Seq: 1})
+			candidateIDs = append(candidateIDs, models.FrameID{Client: serve.ForwardClientID(op.Trace.Client, op.Trace.Shard, op.Trace.Seq, i), Seq: 1})
 		}
 		if sameGroup {
 			rank++
@@ -73,7 +73,7 @@ func (r *replay) forwarded(op *history.Op, frame []models.Execution) (found []mo
 
 	for _, s := range r.shards {
 		for _, id := range candidateIDs {
-			part := slices.DeleteFunc(slices.Clone(s.Done(id)), unmodeled)
+			part := slices.DeleteFunc(slices.Clone(s.Executions(id)), unmodeled)
 			if rank < len(part) && sameSlots(part[rank], own) && part[rank].Executed() {
 				found = append(found, part[rank])
 			}
@@ -92,7 +92,7 @@ func sameCall(a, b fsm.Call) bool {
 // checkOnce checks that no other shard executed the command of an operation again. Only the steps of a models.Stepper
 // may repeat.
 func (r *replay) checkOnce(op *history.Op, own models.Execution, steps []models.Execution) {
-	if _, stepped := r.emptyShard.Of(op).(models.Stepper); stepped || len(steps) == 0 {
+	if _, stepped := r.emptyShard.ModelFor(op).(models.Stepper); stepped || len(steps) == 0 {
 		return
 	}
 
@@ -124,7 +124,7 @@ func (r *replay) addSplits(byShard map[uint32][]position) {
 
 		if first != nil {
 			resp := &history.Op{Process: first.Process, Return: first.Return, Outcome: history.Definite} // Call is 0: nothing must precede it
-			byShard[s.Parent.ID] = append(byShard[s.Parent.ID], position{resp, s.Parent.ID, s.Born, 0})
+			byShard[s.Parent.ID] = append(byShard[s.Parent.ID], position{resp, s.Parent.ID, s.SplitIndex, 0})
 		}
 	}
 }

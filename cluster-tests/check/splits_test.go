@@ -18,8 +18,8 @@ func TestReplayDetectsCommandExecutedInTwoShards(t *testing.T) {
 	const other, child = 2, 3 // other has never split, so it accepts every slot
 	sdk := [16]byte{1}
 
-	forward := serve.ForwardClient(sdk, testShard, 1, 0)
-	step := serve.OperationClient(sdk, testShard, 1, 0)
+	forward := serve.ForwardClientID(sdk, testShard, 1, 0)
+	step := serve.OperationClientID(sdk, testShard, 1, 0)
 	for name, test := range map[string]struct {
 		moved   bool                // the frame reaches the parent after the split
 		senders map[uint32][16]byte // the client ID of each copy of the command, by shard
@@ -37,7 +37,7 @@ func TestReplayDetectsCommandExecutedInTwoShards(t *testing.T) {
 			if !test.moved {
 				w.applyEntry(fsm.Entry{Frames: []fsm.Frame{f}})
 			}
-			w.applyEntry(fsm.Entry{Kind: fsm.Split, Division: fsm.Division{Child: child, Whole: fsm.Slots{Last: 99}, At: 50}})
+			w.applyEntry(fsm.Entry{Kind: fsm.Split, Split: fsm.SplitSpec{Child: child, Whole: fsm.SlotRange{Last: 99}, At: 50}})
 			next := map[uint32]uint64{other: 1, child: uint64(len(w.log) + 1)}
 			w.applyEntry(fsm.Entry{Frames: []fsm.Frame{f}})
 
@@ -92,7 +92,7 @@ func TestReplayAllowsLateMarkOnlyForSingleLimitReservation(t *testing.T) {
 			op.Trace = trace(out.Index, out.Time)
 			op.Trace.Seq = f.Seq
 			step := func(seq uint64, call fsm.Call) fsm.FrameOutcome {
-				sender := serve.OperationClient(op.Trace.Client, testShard, f.Seq, 0)
+				sender := serve.OperationClientID(op.Trace.Client, testShard, f.Seq, 0)
 				return w.applyEntry(fsm.Entry{Frames: []fsm.Frame{{Client: sender, Seq: seq, Deadline: w.now + 10_000, Calls: []fsm.Call{call}}}}).Frames[0]
 			}
 

@@ -20,7 +20,7 @@ import (
 type world struct {
 	t       *testing.T
 	reg     *fsm.Registry
-	store   *fsmtest.Memory
+	store   *fsmtest.MemoryStore
 	machine *fsm.Machine
 	log     []Entry
 	ops     []history.Op
@@ -38,7 +38,7 @@ var testLimit = fsmlimits.Params{Algorithm: fsmlimits.FixedWindow, Rate: 5, Wind
 
 func newWorld(t *testing.T, others ...fsm.Type) *world {
 	t.Helper()
-	w := &world{t: t, store: fsmtest.NewMemory(), now: 1_700_000_000_000}
+	w := &world{t: t, store: fsmtest.NewMemoryStore(), now: 1_700_000_000_000}
 
 	var err error
 	if w.reg, err = fsm.New(append(others, fsmlimits.Type())...); err != nil {

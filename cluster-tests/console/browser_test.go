@@ -47,7 +47,7 @@ func startChromium(t *testing.T) context.Context {
 		t.Fatal(missing, "is not installed")
 	}
 
-	testenv.Missing(t, missing)
+	testenv.SkipMissing(t, missing)
 	return nil
 }
 

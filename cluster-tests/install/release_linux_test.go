@@ -35,7 +35,7 @@ func requireTools(t *testing.T, tools ...string) {
 }
 
 // missing skips the test because a prerequisite is missing, or fails it if HOLDFAST_REQUIRE_TOOLS is set. It duplicates
-// testenv.Missing, because this module tests only released files and does not depend on the main module.
+// testenv.SkipMissing, because this module tests only released files and does not depend on the main module.
 func missing(t *testing.T, why string) {
 	t.Helper()
 	if os.Getenv("HOLDFAST_REQUIRE_TOOLS") != "" {

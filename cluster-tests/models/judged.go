@@ -8,28 +8,28 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 )
 
-// Judged is the result of a check.
-type Judged struct {
+// CheckResult is the result of a check.
+type CheckResult struct {
 	Violations []Violation
-	Looked     map[string]int // number of items examined, by description; a count of 0 means that the check was vacuous
+	Examined   map[string]int // number of items examined, by description; a count of 0 means that the check was vacuous
 }
 
 // Add merges in the result of another check.
-func (j *Judged) Add(other Judged) {
+func (j *CheckResult) Add(other CheckResult) {
 	j.Violations = append(j.Violations, other.Violations...)
-	if j.Looked == nil {
-		j.Looked = make(map[string]int)
+	if j.Examined == nil {
+		j.Examined = make(map[string]int)
 	}
 
-	for what, n := range other.Looked {
-		j.Looked[what] += n
+	for what, n := range other.Examined {
+		j.Examined[what] += n
 	}
 }
 
-// Idle returns the sorted descriptions of the checks that examined nothing.
-func (j *Judged) Idle() (what []string) {
-	for _, name := range slices.Sorted(maps.Keys(j.Looked)) {
-		if j.Looked[name] == 0 {
+// Vacuous returns the sorted descriptions of the checks that examined nothing.
+func (j *CheckResult) Vacuous() (what []string) {
+	for _, name := range slices.Sorted(maps.Keys(j.Examined)) {
+		if j.Examined[name] == 0 {
 			what = append(what, name)
 		}
 	}
@@ -53,14 +53,14 @@ func (v Violation) String() string {
 
 // The kinds of violations that workloads report. Package check defines the others.
 const (
-	BrokenSum     = "sum"     // a counter does not match the acknowledged operations
-	BrokenPromise = "promise" // a limit admitted more than it guarantees
-	BrokenPolicy  = "policy"  // an acknowledged change of a policy is missing
-	BrokenSession = "session" // a revoked or expired session is accepted, or a valid one is rejected
-	BrokenLink    = "link"    // a link is lost or stale, has two codes, or shares its code
-	BrokenFlag    = "flag"    // the flags of an SDK or node differ from the writes up to their revision, or the revision decreases
-	BrokenLease   = "lease"   // an SDK served a result that its lease or cache did not cover
-	BrokenWatch   = "watch"   // a watcher missed an event, or got a wrong one
+	KindSum           = "sum"     // a counter does not match the acknowledged operations
+	KindOverAdmission = "promise" // a limit admitted more than it guarantees
+	KindPolicy        = "policy"  // an acknowledged change of a policy is missing
+	KindSession       = "session" // a revoked or expired session is accepted, or a valid one is rejected
+	KindLink          = "link"    // a link is lost or stale, has two codes, or shares its code
+	KindFlag          = "flag"    // the flags of an SDK or node differ from the writes up to their revision, or the revision decreases
+	KindLease         = "lease"   // an SDK served a result that its lease or cache did not cover
+	KindWatch         = "watch"   // a watcher missed an event, or got a wrong one
 )
 
 // Violationf returns a violation that is not about a single operation.
@@ -70,18 +70,18 @@ func Violationf(kind, format string, args ...any) Violation {
 
 // Bounds is the allowed range of a sum. An acknowledged operation raises both bounds; an operation with an unknown outcome
 // raises only Most.
-type Bounds struct{ Least, Most uint64 }
+type Bounds struct{ Min, Max uint64 }
 
-// Allow reports whether n is in the range.
-func (b Bounds) Allow(n uint64) bool { return b.Least <= n && n <= b.Most }
+// Contains reports whether n is in the range.
+func (b Bounds) Contains(n uint64) bool { return b.Min <= n && n <= b.Max }
 
 // With returns the range after another operation that adds n.
 func (b Bounds) With(n uint64, outcome history.Outcome) Bounds {
 	switch outcome {
 	case history.Definite:
-		return Bounds{b.Least + n, b.Most + n}
+		return Bounds{b.Min + n, b.Max + n}
 	case history.Unknown:
-		return Bounds{b.Least, b.Most + n}
+		return Bounds{b.Min, b.Max + n}
 	}
 	return b
 }

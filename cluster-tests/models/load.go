@@ -24,14 +24,14 @@ type Load interface {
 	Callers() []Caller
 }
 
-// RealCallers is the number of clients that a workload needs against real processes. There, every step waits for a real
+// ChaosCallers is the number of clients that a workload needs against real processes. There, every step waits for a real
 // disk, so a workload with fewer clients would not reach its share of the operations.
-const RealCallers = 4
+const ChaosCallers = 4
 
 // Caller is a test client that runs one step at a time.
 type Caller struct {
-	// Reads is set if the client is read-only.
-	Reads bool
+	// ReadOnly is set if the client is read-only.
+	ReadOnly bool
 	// Step runs one operation, or several related ones, and returns the error of the last one.
 	Step func(proc *Process) error
 }
@@ -49,47 +49,47 @@ type FailureAllower interface {
 
 // Overloader is implemented by workloads that can overload a shard.
 type Overloader interface {
-	// Press runs one operation on a hot key in the given shard. All concurrent calls use the same key. The operation is not
+	// HitHotKey runs one operation on a hot key in the given shard. All concurrent calls use the same key. The operation is not
 	// recorded in the history.
-	Press(ctx context.Context, cl *client.Client, shard uint32)
+	HitHotKey(ctx context.Context, cl *client.Client, shard uint32)
 }
 
 // Finisher is implemented by workloads that compare the cluster's final state, such as counter totals, with the history.
 type Finisher interface {
 	// Finish is called once the cluster is healthy again and all clients have stopped.
-	Finish(ctx context.Context, proc *Process) Judged
+	Finish(ctx context.Context, proc *Process) CheckResult
 }
 
 // Judge is implemented by workloads whose responses can be checked from the history alone, without the logs.
 type Judge interface {
 	// Judge checks the completed history against the data type's guarantees.
-	Judge(ops []history.Op, at ShardTimes) Judged
+	Judge(ops []history.Op, at ShardTimes) CheckResult
 }
 
-// Excuser is implemented by workloads whose model cannot evaluate every query; see Model.Query.
-type Excuser interface {
-	// Unclear receives the queries that no model could evaluate, and returns how many of them this workload's model was expected
+// UnverifiableCounter is implemented by workloads whose model cannot evaluate every query; see Model.Query.
+type UnverifiableCounter interface {
+	// CountUnexpectedUnverifiable receives the queries that no model could evaluate, and returns how many of them this workload's model was expected
 	// to evaluate.
-	Unclear(ops []history.Op, unclear []*history.Op) int
+	CountUnexpectedUnverifiable(ops []history.Op, unclear []*history.Op) int
 }
 
 // Sequencer is implemented by workloads that porcupine can check for linearizability, one key at a time.
 type Sequencer interface {
-	Sequences() Sequences
+	Sequences() LinearizabilitySpec
 }
 
 // ShardTimes returns the earliest and the latest possible shard time at an offset from the start of the history. A nil
 // ShardTimes means that these bounds are unknown.
 type ShardTimes func(time.Duration) (earliest, latest fsm.Time)
 
-// Sequences describes how porcupine checks the operations on single keys, using only what clients saw.
-type Sequences struct {
+// LinearizabilitySpec describes how porcupine checks the operations on single keys, using only what clients saw.
+type LinearizabilitySpec struct {
 	// Key returns the key of an operation, and false to skip it. Operations on different keys must be independent.
 	Key func(op *history.Op) (key string, ok bool)
 	// Model returns a model whose inputs are the operations of the key. It returns false if they cannot be checked.
 	Model func(key string, ops []*history.Op) (m porcupine.Model, ok bool)
-	// Until reports whether op makes all later operations on its key impossible to check. If Until is nil, no operation does.
-	Until func(op *history.Op) bool
+	// StopAt reports whether op makes all later operations on its key impossible to check. If StopAt is nil, no operation does.
+	StopAt func(op *history.Op) bool
 }
 
 // Process is one logical client in the history. It has at most one operation in flight.
@@ -98,8 +98,8 @@ type Process struct {
 	Client  *client.Client
 	Rand    *rand.Rand
 	History *history.History
-	// Patience returns a random timeout for a call. If it is nil, the SDK's default applies.
-	Patience func(*rand.Rand) time.Duration
+	// CallTimeout returns a random timeout for a call. If it is nil, the SDK's default applies.
+	CallTimeout func(*rand.Rand) time.Duration
 	// OldRules means that the cluster starts at a feature level below fsm.RulesLevel. Checks that do not read the log must
 	// then accept the behaviour of both levels.
 	OldRules bool
@@ -116,8 +116,8 @@ func (p *Process) Do(in history.Input, call func(ctx context.Context) (any, erro
 	var trace client.Trace
 	ctx := client.WithTrace(context.Background(), &trace)
 
-	if p.Patience != nil {
-		timeoutCtx, cancel := context.WithTimeout(ctx, p.Patience(p.Rand))
+	if p.CallTimeout != nil {
+		timeoutCtx, cancel := context.WithTimeout(ctx, p.CallTimeout(p.Rand))
 		defer cancel()
 		ctx = timeoutCtx
 	}
@@ -128,9 +128,9 @@ func (p *Process) Do(in history.Input, call func(ctx context.Context) (any, erro
 	return err
 }
 
-// Together calls step n times concurrently, each time with a separate child process, and returns the first error. Concurrent
+// Concurrently calls step n times concurrently, each time with a separate child process, and returns the first error. Concurrent
 // calls make the SDK batch several operations into one frame.
-func (p *Process) Together(n int, step func(proc *Process, i int) error) error {
+func (p *Process) Concurrently(n int, step func(proc *Process, i int) error) error {
 	for i := len(p.children); i < n; i++ {
 		helper := *p
 		helper.Name, helper.Rand, helper.children = fmt.Sprint(p.Name, ".", i), rand.New(rand.NewPCG(p.Rand.Uint64(), 0)), nil

@@ -52,7 +52,7 @@ func (l Loads) Overloaders() (all []Overloader) {
 }
 
 // Finish implements Finisher.
-func (l Loads) Finish(ctx context.Context, proc *Process) (result Judged) {
+func (l Loads) Finish(ctx context.Context, proc *Process) (result CheckResult) {
 	for _, entry := range l {
 		if f, ok := entry.Load.(Finisher); ok {
 			result.Add(f.Finish(ctx, proc))
@@ -62,7 +62,7 @@ func (l Loads) Finish(ctx context.Context, proc *Process) (result Judged) {
 }
 
 // Judge implements the interface Judge.
-func (l Loads) Judge(ops []history.Op, at ShardTimes) (result Judged) {
+func (l Loads) Judge(ops []history.Op, at ShardTimes) (result CheckResult) {
 	for _, entry := range l {
 		if judge, ok := entry.Load.(Judge); ok {
 			result.Add(judge.Judge(ops, at))
@@ -71,11 +71,11 @@ func (l Loads) Judge(ops []history.Op, at ShardTimes) (result Judged) {
 	return result
 }
 
-// Unclear implements Excuser. If a workload is not an Excuser, its model is expected to evaluate every query.
-func (l Loads) Unclear(ops []history.Op, unclear []*history.Op) (n int) {
+// CountUnexpectedUnverifiable implements Excuser. If a workload is not an Excuser, its model is expected to evaluate every query.
+func (l Loads) CountUnexpectedUnverifiable(ops []history.Op, unclear []*history.Op) (n int) {
 	for _, entry := range l {
-		if e, ok := entry.Load.(Excuser); ok {
-			n += e.Unclear(ops, unclear)
+		if e, ok := entry.Load.(UnverifiableCounter); ok {
+			n += e.CountUnexpectedUnverifiable(ops, unclear)
 			continue
 		}
 
@@ -89,7 +89,7 @@ func (l Loads) Unclear(ops []history.Op, unclear []*history.Op) (n int) {
 }
 
 // Sequences returns the porcupine configuration of every workload that has one.
-func (l Loads) Sequences() (all []Sequences) {
+func (l Loads) Sequences() (all []LinearizabilitySpec) {
 	for _, entry := range l {
 		if s, ok := entry.Load.(Sequencer); ok {
 			all = append(all, s.Sequences())

@@ -16,7 +16,7 @@ import (
 // Messages implements Apply, Query and Compare of Model for types whose commands, queries and results are protobuf messages
 // and whose clients receive the result unchanged. It maps each operation number to a handler made by On. Embed it together
 // with a Table, which provides the rest of Model.
-type Messages map[uint8]func(m *Moment, request []byte) (fsm.Result, error)
+type Messages map[uint8]func(m *ExecContext, request []byte) (fsm.Result, error)
 
 // Message is a pointer to a generated message.
 type Message[T any] interface {
@@ -26,8 +26,8 @@ type Message[T any] interface {
 
 // On adapts a function that executes a command or query into an entry of Messages. To reject a request, the function
 // returns an error made by fsm.Errorf, as the state machine does.
-func On[Q any, PQ Message[Q], R proto.Message](execute func(m *Moment, req PQ) (R, error)) func(*Moment, []byte) (fsm.Result, error) {
-	return func(m *Moment, request []byte) (fsm.Result, error) {
+func On[Q any, PQ Message[Q], R proto.Message](execute func(m *ExecContext, req PQ) (R, error)) func(*ExecContext, []byte) (fsm.Result, error) {
+	return func(m *ExecContext, request []byte) (fsm.Result, error) {
 		req := PQ(new(Q))
 		if err := proto.Unmarshal(request, req); err != nil {
 			return fsm.Result{}, err
@@ -51,7 +51,7 @@ func encode(m proto.Message) []byte {
 }
 
 // Apply implements Model.
-func (all Messages) Apply(m *Moment, call fsm.Call) (fsm.Result, error) {
+func (all Messages) Apply(m *ExecContext, call fsm.Call) (fsm.Result, error) {
 	execute := all[call.Op]
 	if execute == nil {
 		return fsm.Result{}, fmt.Errorf("the model has no operation %d", call.Op)
@@ -62,7 +62,7 @@ func (all Messages) Apply(m *Moment, call fsm.Call) (fsm.Result, error) {
 // Query implements Model.
 func (all Messages) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 	in := op.Input.(Request)
-	resp, err := all.Apply(&Moment{Now: now}, fsm.Call{Op: in.Op, Body: encode(in.Message)})
+	resp, err := all.Apply(&ExecContext{Now: now}, fsm.Call{Op: in.Op, Body: encode(in.Message)})
 	return resp, err == nil
 }
 

@@ -32,20 +32,20 @@ type Type struct {
 	Sim, Chaos func() Load
 }
 
-// Round is the number of consecutive seeds that Pick needs to select every workload once. A round starts at a seed that is a
-// multiple of Round.
-const Round = 3
+// SeedsPerRound is the number of consecutive seeds that Pick needs to select every workload once. A round starts at a seed that is a
+// multiple of SeedsPerRound.
+const SeedsPerRound = 3
 
 // Pick returns the types for a seed's run. Running every workload would leave too few operations for each, so only some
 // types keep theirs: the first type, whose leases and policies every run checks, and a third of the others. Each of the
 // others runs once per Round, in a different random combination each time.
 func Pick(types []Type, seed uint64) []Type {
 	others := namesWithLoad(types)[1:]
-	rng := rand.New(rand.NewPCG(seed/Round, 0))
+	rng := rand.New(rand.NewPCG(seed/SeedsPerRound, 0))
 	rng.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
 
 	var names []string
-	for place := int(seed % Round); place < len(others); place += Round {
+	for place := int(seed % SeedsPerRound); place < len(others); place += SeedsPerRound {
 		names = append(names, others[place])
 	}
 	return Only(types, names)
@@ -79,7 +79,7 @@ func namesWithLoad(types []Type) (names []string) {
 // Model may also implement Divider, Sweeper, Observer, Stepper, Marker, ResponseChecker, LocalJudge or InvariantChecker.
 type Model interface {
 	// Apply executes a command.
-	Apply(m *Moment, call fsm.Call) (fsm.Result, error)
+	Apply(m *ExecContext, call fsm.Call) (fsm.Result, error)
 	// Query evaluates a read-only operation against the current state. It returns false if the model lacks information, such
 	// as which limits the server applied.
 	Query(now fsm.Time, op *history.Op) (fsm.Result, bool)
@@ -92,8 +92,8 @@ type Model interface {
 
 // Sweeper is implemented by models whose rows expire.
 type Sweeper interface {
-	// Sweep is called for a key at or after a time that was passed to Moment.Expire.
-	Sweep(m *Moment, key string)
+	// Sweep is called for a key at or after a time that was passed to Moment.ScheduleSweep.
+	Sweep(m *ExecContext, key string)
 }
 
 // Observer is implemented by models whose commands contain more than the client's request, such as the limits that apply to
@@ -139,28 +139,28 @@ type InvariantChecker interface {
 	BrokenInvariants() []string
 }
 
-// Moment is the time and the position in the log at which a command is executed.
-type Moment struct {
-	Index  uint64
-	Op     int // position among the commands that the entry executes
-	Now    fsm.Time
-	Client [16]byte      // the client that originally sent the command
-	Told   time.Duration // when the entry was committed, as an offset from the start of the history
+// ExecContext is the time and the position in the log at which a command is executed.
+type ExecContext struct {
+	Index       uint64
+	Op          int // position among the commands that the entry executes
+	Now         fsm.Time
+	Client      [16]byte      // the client that originally sent the command
+	CommittedBy time.Duration // when the entry was committed, as an offset from the start of the history
 	// OldRules is set if the entry was written at a feature level below fsm.RulesLevel.
 	OldRules bool
 	expire   func(key string, at fsm.Time)
 }
 
 // ID returns an identifier for the command that is unique within the shard.
-func (m *Moment) ID() uint64 { return m.Index*fsm.MaxOps + uint64(m.Op) }
+func (m *ExecContext) ID() uint64 { return m.Index*fsm.MaxOps + uint64(m.Op) }
 
-// Expire schedules a call of Sweeper.Sweep for key, at or after at.
-func (m *Moment) Expire(key string, at fsm.Time) { m.expire(key, at) }
+// ScheduleSweep schedules a call of Sweeper.Sweep for key, at or after at.
+func (m *ExecContext) ScheduleSweep(key string, at fsm.Time) { m.expire(key, at) }
 
 // Execution is a command that was executed, with the result that the model computed.
 type Execution struct {
 	Shard  uint32
-	Slots  fsm.Slots // the slots that the command touches; known only in shards that took part in a split
+	Slots  fsm.SlotRange // the slots that the command touches; known only in shards that took part in a split
 	Index  uint64
 	Place  int // position among all commands of the entry, including those of duplicate frames
 	Time   fsm.Time

@@ -11,7 +11,7 @@ import (
 func TestPickSelectsEachWorkloadOncePerRound(t *testing.T) {
 	load := func() Load { return nil }
 	types := []Type{{Name: "first", Sim: load}, {Name: "without a load"}}
-	want := map[string]int{"first": Round}
+	want := map[string]int{"first": SeedsPerRound}
 	for i := range 10 {
 		types = append(types, Type{Name: fmt.Sprint("type ", i), Chaos: load})
 		want[fmt.Sprint("type ", i)] = 1
@@ -20,7 +20,7 @@ func TestPickSelectsEachWorkloadOncePerRound(t *testing.T) {
 	ranTogether := make(map[[2]string]bool)
 	for round := range uint64(100) {
 		seen := make(map[string]int)
-		for seed := round * Round; seed < (round+1)*Round; seed++ {
+		for seed := round * SeedsPerRound; seed < (round+1)*SeedsPerRound; seed++ {
 			got := Pick(types, seed)
 			names := namesWithLoad(got)
 			if len(got) != len(types) || len(names) < 4 || len(names) > 5 {
@@ -47,11 +47,11 @@ func TestPickSelectsEachWorkloadOncePerRound(t *testing.T) {
 
 func TestTableExpiresRows(t *testing.T) {
 	due := make(map[string]fsm.Time)
-	at := func(now fsm.Time) *Moment {
-		return &Moment{Now: now, expire: func(key string, at fsm.Time) { due[key] = at }}
+	at := func(now fsm.Time) *ExecContext {
+		return &ExecContext{Now: now, expire: func(key string, at fsm.Time) { due[key] = at }}
 	}
 
-	table := Table[fsm.Time]{Until: func(row fsm.Time) fsm.Time { return row }}
+	table := Table[fsm.Time]{ExpiresAt: func(row fsm.Time) fsm.Time { return row }}
 	table.Put(at(1), "short", 5)
 	table.Put(at(1), "long", 9)
 	table.Put(at(1), "ever", 0)

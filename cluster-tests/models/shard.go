@@ -22,14 +22,14 @@ type Shard struct {
 	Now   fsm.Time // shard time
 	// OldRules is set if the last entry was written at a feature level below fsm.RulesLevel.
 	OldRules bool
-	// Told is the commit time of the next entry, as an offset from the start of the history. Set it before calling Apply.
-	Told time.Duration
+	// CommittedBy is the commit time of the next entry, as an offset from the start of the history. Set it before calling Apply.
+	CommittedBy time.Duration
 
 	// Parent is the shard that this one was split from, at log index Born. It is nil for the initial shards.
-	Parent   *Shard
-	Born     uint64
-	Children []*Shard
-	// OneShots holds the executed commands of each one-shot client (see fsm.OneShot), excluding placeholders and moved
+	Parent     *Shard
+	SplitIndex uint64
+	Children   []*Shard
+	// OneShots holds the executed commands of each one-shot client (see fsm.OneShotClientID), excluding placeholders and moved
 	// commands.
 	OneShots map[[16]byte][]Execution
 	// Moved holds, for each frame, the positions of the commands that were rejected because a split had moved their slots.
@@ -38,7 +38,7 @@ type Shard struct {
 	Senders map[[16]byte][16]byte
 
 	types          []Type
-	slots          fsm.Slots
+	slots          fsm.SlotRange
 	clients        map[[16]byte]*window    // idempotency records, by client ID
 	sweepQueue     dueRows                 // keys that are scheduled for an expiry sweep
 	scheduled      map[dueRow]bool         // the set of rows in sweepQueue
@@ -74,11 +74,11 @@ func NewShard(types []Type, id uint32) *Shard {
 	return s
 }
 
-// Of returns the model of the operation's data type, or nil if there is none.
-func (s *Shard) Of(op *history.Op) Model { return s.modelsByName[op.Input.DataType()] }
+// ModelFor returns the model of the operation's data type, or nil if there is none.
+func (s *Shard) ModelFor(op *history.Op) Model { return s.modelsByName[op.Input.DataType()] }
 
-// Done returns the executed commands of a frame, or nil if the frame was not executed.
-func (s *Shard) Done(id FrameID) []Execution { return s.executedFrames[id] }
+// Executions returns the executed commands of a frame, or nil if the frame was not executed.
+func (s *Shard) Executions(id FrameID) []Execution { return s.executedFrames[id] }
 
 // Rows returns the number of rows by data type.
 func (s *Shard) Rows() map[uint8]int {
@@ -89,16 +89,16 @@ func (s *Shard) Rows() map[uint8]int {
 	return rows
 }
 
-// Overdue returns how long the oldest expired row has waited for a sweep.
-func (s *Shard) Overdue() time.Duration {
+// SweepLag returns how long the oldest expired row has waited for a sweep.
+func (s *Shard) SweepLag() time.Duration {
 	if len(s.sweepQueue) == 0 {
 		return 0
 	}
 	return time.Duration(max(s.Now-s.sweepQueue[0].at, 0)) * time.Millisecond
 }
 
-// Broken describes the invariant violations of the shard and its models.
-func (s *Shard) Broken() []string {
+// InvariantViolations describes the invariant violations of the shard and its models.
+func (s *Shard) InvariantViolations() []string {
 	all := s.violations
 	for _, m := range s.Models {
 		if checker, ok := m.(InvariantChecker); ok {
@@ -132,7 +132,7 @@ func (s *Shard) Apply(index uint64, data []byte) error {
 	}
 
 	if e.Kind == fsm.Split {
-		return s.split(e.Division)
+		return s.split(e.Split)
 	}
 
 	executed := 0
@@ -178,7 +178,7 @@ func (s *Shard) admit(f *fsm.Frame) bool {
 // and offset is the frame's offset among all commands of the entry, including those of frames that were not admitted.
 func (s *Shard) execute(f *fsm.Frame, executedBefore, offset int) error {
 	id := FrameID{f.Client, f.Seq}
-	if f.Client != [16]byte{} && f.Retain == 0 && s.hasExecuted(id) {
+	if f.Client != [16]byte{} && f.Retention == 0 && s.hasExecuted(id) {
 		s.violations = append(s.violations, fmt.Sprintf("shard %d: frame %d of client %x is executed again at entry %d", s.ID, f.Seq, f.Client, s.Index))
 	}
 
@@ -234,7 +234,7 @@ func (s *Shard) execute(f *fsm.Frame, executedBefore, offset int) error {
 		s.clients[f.Client] = w
 	}
 
-	w[f.Seq%fsm.MaxWindow] = fsm.Frame{Seq: f.Seq, AckUpTo: f.AckUpTo, Deadline: f.Deadline, Retain: f.Retain}
+	w[f.Seq%fsm.MaxWindow] = fsm.Frame{Seq: f.Seq, AckUpTo: f.AckUpTo, Deadline: f.Deadline, Retention: f.Retention}
 	if !known {
 		s.scheduleSweep(0, string(f.Client[:]), w.expiresAt())
 	}
@@ -246,19 +246,19 @@ func (w *window) expiresAt() (at fsm.Time) {
 	for i := range w {
 		switch f := &w[i]; {
 		case f.Seq == 0:
-		case f.Retain == 0:
+		case f.Retention == 0:
 			at = max(at, f.Deadline+2*fsm.MaxDeadline)
 		default:
-			at = max(at, f.Deadline+fsm.Time(f.Retain))
+			at = max(at, f.Deadline+fsm.Time(f.Retention))
 		}
 	}
 	return at
 }
 
 // moment returns the execution context for the command at position op of the current entry.
-func (s *Shard) moment(typeID uint8, op int, client [16]byte) *Moment {
-	return &Moment{
-		Index: s.Index, Op: op, Now: s.Now, Client: client, Told: s.Told, OldRules: s.OldRules,
+func (s *Shard) moment(typeID uint8, op int, client [16]byte) *ExecContext {
+	return &ExecContext{
+		Index: s.Index, Op: op, Now: s.Now, Client: client, CommittedBy: s.CommittedBy, OldRules: s.OldRules,
 		expire: func(key string, at fsm.Time) { s.scheduleSweep(typeID, key, at) },
 	}
 }

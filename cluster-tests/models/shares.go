@@ -12,18 +12,18 @@ import (
 // minShare is the smallest fraction of the operations that a data type may have in a long test.
 const minShare = 1.0 / 20
 
-// Shares counts operations by data type.
-type Shares map[string]int
+// OpCounts counts operations by data type.
+type OpCounts map[string]int
 
 // Add adds the counts of another history.
-func (s Shares) Add(other Shares) {
+func (s OpCounts) Add(other OpCounts) {
 	for name, n := range other {
 		s[name] += n
 	}
 }
 
 // Total returns the number of operations of all types.
-func (s Shares) Total() (sum int) {
+func (s OpCounts) Total() (sum int) {
 	for _, n := range s {
 		sum += n
 	}
@@ -31,17 +31,17 @@ func (s Shares) Total() (sum int) {
 }
 
 // fraction returns a type's fraction of the operations, from 0 to 1.
-func (s Shares) fraction(name string) float64 {
+func (s OpCounts) fraction(name string) float64 {
 	return float64(s[name]) / float64(max(s.Total(), 1))
 }
 
-// Lacking returns the names of the types that have a workload but less than 5% of the operations.
-func (s Shares) Lacking(types []Type) []string {
+// Underrepresented returns the names of the types that have a workload but less than 5% of the operations.
+func (s OpCounts) Underrepresented(types []Type) []string {
 	return slices.DeleteFunc(namesWithLoad(types), func(name string) bool { return s.fraction(name) >= minShare })
 }
 
 // Table returns the shares as a table in Markdown.
-func (s Shares) Table() string {
+func (s OpCounts) Table() string {
 	var b strings.Builder
 	b.WriteString("| data type | operations | share |\n| --- | ---: | ---: |\n")
 	for _, name := range slices.Sorted(maps.Keys(s)) {
@@ -57,7 +57,7 @@ const maxSpeedup, maxSlowdown = 32, 64
 // Pace returns how long a client of workload l[load] should wait between steps so that all data types get about the same
 // number of operations. If the type's count is average, the wait is thinkTime; if it is 10% above average, the wait is about
 // twice as long.
-func (l Loads) Pace(load int, counts Shares, thinkTime time.Duration) time.Duration {
+func (l Loads) Pace(load int, counts OpCounts, thinkTime time.Duration) time.Duration {
 	// Pad every count so that the first few operations do not skew the ratio.
 	const padding = 20
 	sum := 0

@@ -10,10 +10,10 @@ import (
 func TestSharesReportTypesBelowFivePercent(t *testing.T) {
 	load := func() Load { return nil }
 	types := []Type{{Name: "large", Sim: load}, {Name: "enough", Sim: load}, {Name: "small", Chaos: load}, {Name: "absent", Sim: load}, {Name: "without a load"}}
-	shares := Shares{"large": 900, "enough": 25}
+	shares := OpCounts{"large": 900, "enough": 25}
 
-	shares.Add(Shares{"large": 1, "enough": 25, "small": 49})
-	if got, want := shares.Lacking(types), []string{"small", "absent"}; !slices.Equal(got, want) {
+	shares.Add(OpCounts{"large": 1, "enough": 25, "small": 49})
+	if got, want := shares.Underrepresented(types), []string{"small", "absent"}; !slices.Equal(got, want) {
 		t.Errorf("Lacking() = %q, want %q", got, want)
 	}
 
@@ -27,7 +27,7 @@ func TestPaceBalancesOperationsAcrossWorkloads(t *testing.T) {
 	perStep := []int{1, 10, 100}
 	loads := Loads{{dataType: Type{Name: "a"}}, {dataType: Type{Name: "b"}}, {dataType: Type{Name: "c"}}}
 
-	shares := make(Shares)
+	shares := make(OpCounts)
 	next := make([]time.Duration, len(loads))
 	for now := slices.Min(next); now < time.Hour; now = slices.Min(next) {
 		i := slices.Index(next, now)

@@ -15,7 +15,7 @@ import (
 // machine's Slot, Touches or Inherit.
 type Divider interface {
 	// Divide moves the state of all slots >= at to a new model. moved reports whether a key that was passed to
-	// Moment.Expire now belongs to the child.
+	// Moment.ScheduleSweep now belongs to the child.
 	Divide(at uint16) (child Model, moved func(key string) bool)
 	// CommandSlots returns the slots that a shard must have to execute a command.
 	CommandSlots(call fsm.Call) []uint16
@@ -24,7 +24,7 @@ type Divider interface {
 }
 
 // AllSlots returns the slots that a shard accepts before its first split.
-func AllSlots() fsm.Slots { return fsm.Slots{Last: math.MaxUint16} }
+func AllSlots() fsm.SlotRange { return fsm.SlotRange{Last: math.MaxUint16} }
 
 // Extract removes the map entries for which moves returns true, and returns them in a new map.
 func Extract[K comparable, V any](from map[K]V, moves func(K, V) bool) map[K]V {
@@ -39,17 +39,17 @@ func Extract[K comparable, V any](from map[K]V, moves func(K, V) bool) map[K]V {
 }
 
 // split executes a Split entry. A duplicate entry has no effect, because the shard no longer covers the range.
-func (s *Shard) split(d fsm.Division) error {
+func (s *Shard) split(d fsm.SplitSpec) error {
 	if !s.slots.Covers(d.Whole) {
 		return nil
 	}
 
 	child := NewShard(s.types, d.Child)
 	child.Parent = s
-	child.Born = s.Index
+	child.SplitIndex = s.Index
 	child.Index = s.Index
 	child.Now = s.Now
-	s.slots, child.slots = fsm.Slots{First: d.Whole.First, Last: d.At - 1}, fsm.Slots{First: d.At, Last: d.Whole.Last}
+	s.slots, child.slots = fsm.SlotRange{First: d.Whole.First, Last: d.At - 1}, fsm.SlotRange{First: d.At, Last: d.Whole.Last}
 
 	for id, w := range s.clients {
 		if isOneShot(id) { // only one-shot clients may retry a frame on the child
@@ -94,7 +94,7 @@ func (s *Shard) split(d fsm.Division) error {
 
 // CanServe reports whether the shard owns the slots that a query needs.
 func (s *Shard) CanServe(op *history.Op) bool {
-	return s.slots == AllSlots() || s.ownsSlots(s.Of(op).(Divider).QuerySlots(op))
+	return s.slots == AllSlots() || s.ownsSlots(s.ModelFor(op).(Divider).QuerySlots(op))
 }
 
 // mayExecute fills in x.Slots and reports whether the shard owns those slots.
@@ -105,7 +105,7 @@ func (s *Shard) mayExecute(x *Execution) bool {
 
 	slots := s.Models[x.Call.Type].(Divider).CommandSlots(x.Call)
 	if len(slots) > 0 {
-		x.Slots = fsm.Slots{First: slices.Min(slots), Last: slices.Max(slots)}
+		x.Slots = fsm.SlotRange{First: slices.Min(slots), Last: slices.Max(slots)}
 	}
 	return s.ownsSlots(slots)
 }
@@ -115,7 +115,7 @@ func (s *Shard) hasMoved(machine *fsm.Type, call fsm.Call) bool {
 	if s.slots == AllSlots() {
 		return false
 	}
-	slots, ok := machine.Touched(call)
+	slots, ok := machine.TouchedSlots(call)
 	return ok && !s.slots.Covers(slots)
 }
 
@@ -124,11 +124,11 @@ func (s *Shard) ownsSlots(slots []uint16) bool {
 	return !slices.ContainsFunc(slots, func(slot uint16) bool { return !s.slots.Has(slot) })
 }
 
-func isOneShot(client [16]byte) bool { return client == fsm.OneShot(client) }
+func isOneShot(client [16]byte) bool { return client == fsm.OneShotClientID(client) }
 
-// Continues reports whether the shard's state includes x: x is in the shard's own log, or in an ancestor's log before the split.
-func (s *Shard) Continues(x Execution) bool {
-	for until := s.Index; s != nil; s, until = s.Parent, s.Born {
+// Includes reports whether the shard's state includes x: x is in the shard's own log, or in an ancestor's log before the split.
+func (s *Shard) Includes(x Execution) bool {
+	for until := s.Index; s != nil; s, until = s.Parent, s.SplitIndex {
 		if s.ID == x.Shard {
 			return x.Index <= until
 		}
@@ -139,7 +139,7 @@ func (s *Shard) Continues(x Execution) bool {
 // hasExecuted reports whether the shard has executed a frame, or has inherited its effects.
 func (s *Shard) hasExecuted(id FrameID) bool {
 	for p := s.Parent; p != nil && isOneShot(id.Client); p = p.Parent {
-		if slices.ContainsFunc(p.executedFrames[id], s.Continues) {
+		if slices.ContainsFunc(p.executedFrames[id], s.Includes) {
 			return true
 		}
 	}

@@ -13,9 +13,9 @@ func TestMovedUnmodeledCommandDoesNotConsumeSequenceNumber(t *testing.T) {
 
 	machine := func() fsm.Type {
 		return fsm.Type{
-			ID:      typeID,
-			Ops:     []fsm.Op{fsm.Command(op, "touch", func(_ *fsm.Tx, req *slot) (slot, error) { return *req, nil })},
-			Touches: func(_ uint8, req any) (fsm.Slots, bool) { return fsm.OneSlot(req.(*slot).V), true },
+			ID:        typeID,
+			Ops:       []fsm.Op{fsm.Command(op, "touch", func(_ *fsm.Tx, req *slot) (slot, error) { return *req, nil })},
+			CallSlots: func(_ uint8, req any) (fsm.SlotRange, bool) { return fsm.OneSlot(req.(*slot).V), true },
 		}
 	}
 
@@ -25,14 +25,14 @@ func TestMovedUnmodeledCommandDoesNotConsumeSequenceNumber(t *testing.T) {
 		slot         string
 		wantAdmitted bool
 	}{
-		{"moved", fsm.OneShot([16]byte{15: 1}), "100", true},
-		{"kept", fsm.OneShot([16]byte{15: 1}), "99", false},
+		{"moved", fsm.OneShotClientID([16]byte{15: 1}), "100", true},
+		{"kept", fsm.OneShotClientID([16]byte{15: 1}), "99", false},
 		{"moved, but not of a one-shot client", [16]byte{1}, "100", false},
 	} {
 		s := NewShard([]Type{{ID: typeID, Machine: machine}}, 1)
 		frame := fsm.Frame{Client: c.client, Seq: 1, Deadline: 1000, Calls: []fsm.Call{{Type: typeID, Op: op, Body: []byte(c.slot)}}}
 		for _, e := range []fsm.Entry{
-			{Kind: fsm.Split, Division: fsm.Division{Child: 2, Whole: AllSlots(), At: 100}},
+			{Kind: fsm.Split, Split: fsm.SplitSpec{Child: 2, Whole: AllSlots(), At: 100}},
 			{Frames: []fsm.Frame{frame}},
 		} {
 			if err := s.Apply(s.Index+1, e.Append(nil)); err != nil {

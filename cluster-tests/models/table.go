@@ -5,21 +5,21 @@ import "github.com/holdfastdb/holdfast/fsm"
 // Table holds the rows of a model, some of which may expire. It is the reference for the state machines' tables. Embedding
 // it gives a model the methods Rows and Sweep.
 type Table[R any] struct {
-	// Until returns when a row expires, or 0 for never. If Until is nil, no row expires.
-	Until func(R) fsm.Time
+	// ExpiresAt returns when a row expires, or 0 for never. If ExpiresAt is nil, no row expires.
+	ExpiresAt func(R) fsm.Time
 
 	rows map[string]R
 }
 
 func (t *Table[R]) expiresAt(row R) fsm.Time {
-	if t.Until == nil {
+	if t.ExpiresAt == nil {
 		return 0
 	}
-	return t.Until(row)
+	return t.ExpiresAt(row)
 }
 
 // Get returns the row stored under key. ok is false if the row is absent or has expired.
-func (t *Table[R]) Get(m *Moment, key string) (row R, ok bool) {
+func (t *Table[R]) Get(m *ExecContext, key string) (row R, ok bool) {
 	if row, ok = t.rows[key]; !ok {
 		return row, false
 	}
@@ -28,14 +28,14 @@ func (t *Table[R]) Get(m *Moment, key string) (row R, ok bool) {
 }
 
 // Put stores a row and, if the row expires, schedules its sweep.
-func (t *Table[R]) Put(m *Moment, key string, row R) {
+func (t *Table[R]) Put(m *ExecContext, key string, row R) {
 	if t.rows == nil {
 		t.rows = make(map[string]R)
 	}
 
 	t.rows[key] = row
 	if at := t.expiresAt(row); at != 0 {
-		m.Expire(key, at)
+		m.ScheduleSweep(key, at)
 	}
 }
 
@@ -51,7 +51,7 @@ func (t *Table[R]) MoveTo(child *Table[R], moves func(key string) bool) {
 func (t *Table[R]) Rows() int { return len(t.rows) }
 
 // Sweep implements Sweeper.
-func (t *Table[R]) Sweep(m *Moment, key string) {
+func (t *Table[R]) Sweep(m *ExecContext, key string) {
 	row, ok := t.rows[key]
 	if !ok {
 		return
@@ -60,7 +60,7 @@ func (t *Table[R]) Sweep(m *Moment, key string) {
 	switch at := t.expiresAt(row); {
 	case at == 0:
 	case at > m.Now:
-		m.Expire(key, at)
+		m.ScheduleSweep(key, at)
 	default:
 		delete(t.rows, key)
 	}

@@ -96,63 +96,63 @@ var bugs = []struct {
 	{inject.RefundTwice, "refund counted twice", retries, []string{check.KindSum, check.KindResult}},
 	{inject.ReadUnconfirmed, "read without confirming leadership", staleLeader, []string{check.KindOrder, check.KindResult}},
 	{inject.FollowerReads, "a follower serves a query", transfers, []string{check.KindOrder, check.KindResult}},
-	{inject.FollowerReads, "a follower serves a query, found by porcupine", hotKeys, []string{check.KindSequence}},
+	{inject.FollowerReads, "a follower serves a query, found by porcupine", hotKeys, []string{check.KindLinearizability}},
 	{inject.AckBeforeQuorum, "ack before quorum", partitions, []string{check.KindLost, check.KindAgreement}},
 	{inject.TruncateEarly, "truncate the log before the state is flushed", restarts, []string{check.KindNode}},
-	{inject.SnapshotShort, "snapshot one entry short", snapshots, []string{check.KindAgreement, check.KindSum, check.KindResult, check.KindNode}},
-	{inject.VoteUnsynced, "vote not synced", powerCuts, []string{check.KindDurable}},
-	{inject.VoteApart, "term and vote written apart", powerCuts, []string{check.KindDurable}},
-	{inject.LogUnsynced, "log not synced", powerCuts, []string{check.KindDurable}},
-	{inject.CountUnsynced, "the leader counts an entry before its disk has it", powerCuts, []string{check.KindDurable}},
+	{inject.IncompleteSnapshot, "snapshot one entry short", snapshots, []string{check.KindAgreement, check.KindSum, check.KindResult, check.KindNode}},
+	{inject.VoteUnsynced, "vote not synced", powerCuts, []string{check.KindDurability}},
+	{inject.NonAtomicVote, "term and vote written apart", powerCuts, []string{check.KindDurability}},
+	{inject.LogUnsynced, "log not synced", powerCuts, []string{check.KindDurability}},
+	{inject.CountUnsynced, "the leader counts an entry before its disk has it", powerCuts, []string{check.KindDurability}},
 	{inject.OverSpend, "lease spent without counting", allFaults, []string{check.KindLease}},
-	{inject.SpendLate, "lease spent after its end", allFaults, []string{check.KindLease}},
-	{inject.AllowShort, "allowed with nothing left", allFaults, []string{check.KindPromise}},
+	{inject.SpendExpiredLease, "lease spent after its end", allFaults, []string{check.KindLease}},
+	{inject.AllowOverLimit, "allowed with nothing left", allFaults, []string{check.KindPromise}},
 	{inject.FailOpen, "responded without the limits that apply", allFaults, []string{check.KindResult}},
 	{inject.WrongClock, "a leader's time is ahead", allFaults, []string{check.KindTime}},
 	{inject.MissChange, "a node misses changes of policies", allFaults, []string{check.KindWatch}},
-	{inject.ForgetPolicy, "a change of a policy acknowledged but not made", allFaults, []string{check.KindPolicy}},
+	{inject.DropPolicyChange, "a change of a policy acknowledged but not made", allFaults, []string{check.KindPolicy}},
 	{inject.RejectExecuted, "rejected after it was executed", allFaults, []string{check.KindEffect}},
 	{inject.KeepRevoked, "a revoked session stays", retries, []string{check.KindResult}},
 	{inject.KeepRevoked, "a revoked session stays, found without the logs", retries, []string{check.KindSession}},
-	{inject.KeepRevoked, "a revoked session stays, found by porcupine", retries, []string{check.KindSequence}},
-	{inject.ForgiveReuse, "reuse of a refresh token is not noticed", retries, []string{check.KindResult}},
-	{inject.ForgiveReuse, "reuse of a refresh token is not noticed, found without the logs", retries, []string{check.KindSession}},
+	{inject.KeepRevoked, "a revoked session stays, found by porcupine", retries, []string{check.KindLinearizability}},
+	{inject.AcceptReusedToken, "reuse of a refresh token is not noticed", retries, []string{check.KindResult}},
+	{inject.AcceptReusedToken, "reuse of a refresh token is not noticed, found without the logs", retries, []string{check.KindSession}},
 	{inject.NoTombstone, "a deleted session is saved again", retries, []string{check.KindSession}},
-	{inject.OneTooMany, "one session more than allowed", retries, []string{check.KindSession}},
-	{inject.MissEnds, "the SDK misses that a session ended", retries, []string{check.KindLease, check.KindSession}},
+	{inject.ExceedSessionLimit, "one session more than allowed", retries, []string{check.KindSession}},
+	{inject.MissSessionEnd, "the SDK misses that a session ended", retries, []string{check.KindLease, check.KindSession}},
 	{inject.KeepHistory, "the history of an erased user stays", retries, []string{check.KindSession}},
-	{inject.LoginApart, "a logout of a whole login ends one session", retries, []string{check.KindSession}},
-	{inject.DeviceMore, "one device more than allowed", retries, []string{check.KindSession}},
-	{inject.SpareNone, "an excepted session ends", retries, []string{check.KindSession}},
+	{inject.PartialLogout, "a logout of a whole login ends one session", retries, []string{check.KindSession}},
+	{inject.ExceedDeviceLimit, "one device more than allowed", retries, []string{check.KindSession}},
+	{inject.RevokeExcepted, "an excepted session ends", retries, []string{check.KindSession}},
 	{inject.WrongReason, "a session has the wrong end reason", retries, []string{check.KindSession}},
-	{inject.MissBegins, "watchers miss new sessions", retries, []string{check.KindWatch}},
-	{inject.ResumeShort, "a resumed watch of flags skips a change", withFlags, []string{check.KindFlag}},
+	{inject.MissSessionStart, "watchers miss new sessions", retries, []string{check.KindWatch}},
+	{inject.ResumeSkipsChange, "a resumed watch of flags skips a change", withFlags, []string{check.KindFlag}},
 	{inject.DropFollowUp, "tasks: a follow-up is dropped", withQueues, []string{queues.Lost}},
-	{inject.CompleteTwice, "tasks: a task is completed twice", withQueues, []string{queues.Twice}},
-	{inject.ShareKey, "tasks: two share a unique key", withQueues, []string{queues.Twice}},
+	{inject.CompleteTwice, "tasks: a task is completed twice", withQueues, []string{queues.Duplicated}},
+	{inject.IgnoreUniqueKey, "tasks: two share a unique key", withQueues, []string{queues.Duplicated}},
 	{inject.SkipDelay, "tasks: delays are ignored", withQueues, []string{queues.Early}},
 	{inject.SkipParents, "tasks: dependencies are ignored", withQueues, []string{queues.Early}},
-	{inject.SkipGroup, "tasks: groups are ignored", withQueues, []string{queues.Disorder}},
-	{inject.SkipLabeledTasks, "tasks: a lease passes over a task", withQueues, []string{queues.Disorder}},
+	{inject.SkipGroup, "tasks: groups are ignored", withQueues, []string{queues.OutOfOrder}},
+	{inject.SkipLabeledTasks, "tasks: a lease passes over a task", withQueues, []string{queues.OutOfOrder}},
 	{inject.StaleToken, "tasks: a token outlives its lease", withQueues, []string{queues.Fencing}},
-	{inject.SkipDedup, "tasks: skip dedup", lostResponses, []string{queues.Twice}},
-	{inject.SkipDedup, "skip dedup, found by porcupine", lostResponses, []string{check.KindSequence}},
+	{inject.SkipDedup, "tasks: skip dedup", lostResponses, []string{queues.Duplicated}},
+	{inject.SkipDedup, "skip dedup, found by porcupine", lostResponses, []string{check.KindLinearizability}},
 	{inject.IgnoreCap, "notifications: caps are ignored", withNotifications, []string{notifications.Forbidden}},
 	{inject.IgnoreOptOut, "notifications: opt-outs are ignored", withNotifications, []string{notifications.Forbidden}},
 	{inject.IgnoreJobCancel, "notifications: a cancelled job goes on", withNotifications, []string{notifications.Forbidden}},
 	{inject.IgnoreAck, "notifications: an acknowledged one escalates", withNotifications, []string{notifications.Forbidden}},
-	{inject.ReplaceResult, "files: a step has two results", withFiles, []string{files.Twice}},
+	{inject.ReplaceResult, "files: a step has two results", withFiles, []string{files.Duplicated}},
 	{inject.LosePart, "files: a part is lost", withFiles, []string{files.Lost}},
 	{inject.OrphanBlob, "files: a blob is orphaned", withFiles, []string{check.KindRows}},
 	{inject.FlushUnread, "activity: a flush skips a page", withActivity, []string{activity.Lost}},
-	{inject.KeepCopies, "activity: a copy of a flushed event counts", withActivity, []string{activity.Twice}},
-	{inject.KeepDevices, "activity: the devices of an erased user stay", withActivity, []string{activity.Back}},
+	{inject.KeepDuplicates, "activity: a copy of a flushed event counts", withActivity, []string{activity.Duplicated}},
+	{inject.KeepAnonymousEvents, "activity: the devices of an erased user stay", withActivity, []string{activity.Resurrected}},
 	{inject.CompactUnread, "metrics: compaction skips a page", withMetrics, []string{metrics.Lost}},
 	{inject.LaterWriteWins, "metrics: a later write replaces a sample", withMetrics, []string{metrics.Changed}},
-	{inject.SilentDeletion, "suggest: a deletion enters no page", withSuggest, []string{suggest.Shown}},
-	{inject.IgnoreAnnouncement, "suggest: a node ignores an announcement", withSuggest, []string{suggest.Shown}},
+	{inject.SilentDeletion, "suggest: a deletion enters no page", withSuggest, []string{suggest.RemovedButShown}},
+	{inject.IgnoreAnnouncement, "suggest: a node ignores an announcement", withSuggest, []string{suggest.RemovedButShown}},
 	{inject.SkipReportDedup, "suggest: a repeated report counts again", withSuggest, []string{suggest.Miscounted}},
-	{inject.NoWindows, "splits: the child has no windows", splits, []string{check.KindSum, check.KindResult}},
+	{inject.SplitLosesDedup, "splits: the child has no windows", splits, []string{check.KindSum, check.KindResult}},
 	{inject.AcceptMoved, "splits: the parent accepts moved slots", splits, []string{check.KindSum, check.KindResult}},
 	{inject.KeepMoved, "splits: the parent keeps moved rows", splits, []string{check.KindRows}},
 }
@@ -174,8 +174,8 @@ func (sc scenario) seedsToRun(t *testing.T) []uint64 {
 // options returns the simulation options for a seed in this scenario.
 func (sc scenario) options(seed uint64) sim.Options {
 	opts := sim.Options{
-		Seed: seed, Nodes: 3, Shards: 1, Duration: 2 * time.Minute, Think: 150 * time.Millisecond, TrailingEntries: sc.trailingEntries,
-		Faults: sc.faults, Pause: 5 * time.Second, Checksum: sc.checksumInterval, Logger: slog.New(slog.DiscardHandler),
+		Seed: seed, Nodes: 3, Shards: 1, Duration: 2 * time.Minute, ThinkTime: 150 * time.Millisecond, TrailingEntries: sc.trailingEntries,
+		Faults: sc.faults, FaultInterval: 5 * time.Second, Checksum: sc.checksumInterval, Logger: slog.New(slog.DiscardHandler),
 	}
 
 	switch sc.name {
@@ -183,36 +183,36 @@ func (sc scenario) options(seed uint64) sim.Options {
 		opts.Types = all.Types()
 	case hotKeys.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies()}
-		opts.Think = 20 * time.Millisecond
+		opts.ThinkTime = 20 * time.Millisecond
 		opts.Duration = time.Minute
 	case splits.name:
 		opts.Types = all.InBursts(all.SmallBurst)
 		opts.SplitTo = 8
-		opts.Think = time.Second
+		opts.ThinkTime = time.Second
 		opts.Duration = time.Minute
 	case withNotifications.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), notifications.Type()}
-		opts.Think = time.Second
+		opts.ThinkTime = time.Second
 		opts.Duration = time.Minute
 	case withFiles.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), {ID: queues.Type().ID, Machine: queues.Type().Machine}, files.Type()} // a file's processing steps are queue tasks
-		opts.Think = time.Second
+		opts.ThinkTime = time.Second
 		opts.Duration = time.Minute
 	case withActivity.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), activity.Type()}
-		opts.Think = 500 * time.Millisecond
+		opts.ThinkTime = 500 * time.Millisecond
 		opts.Duration = time.Minute
 	case withMetrics.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), metrics.Type()}
-		opts.Think = 500 * time.Millisecond
+		opts.ThinkTime = 500 * time.Millisecond
 		opts.Duration = time.Minute
 	case withSuggest.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), suggest.Type()}
-		opts.Think = 500 * time.Millisecond
+		opts.ThinkTime = 500 * time.Millisecond
 		opts.Duration = time.Minute
 	case withQueues.name, lostResponses.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), queues.InBatches(20)}
-		opts.Think = time.Second
+		opts.ThinkTime = time.Second
 	}
 
 	return opts
@@ -233,7 +233,7 @@ func run(t *testing.T, opts sim.Options) (*sim.Report, error) {
 	var err error
 	synctest.Test(t, func(*testing.T) { report, err = sim.Run(opts) })
 
-	for _, v := range report.Sample("", false).Violations { // porcupine runs after the simulation, so err lacks these
+	for _, v := range report.CheckLinearizability("", false).Violations { // porcupine runs after the simulation, so err lacks these
 		err = errors.Join(err, errors.New(v.String()))
 	}
 	return report, err
@@ -327,7 +327,7 @@ func TestNothingIsFoundWithoutABug(t *testing.T) {
 				opts := sc.options(seed)
 
 				report, err := run(t, opts)
-				if report.OnlyIdle() {
+				if report.OnlyLacksCoverage() {
 					t.Logf("a longer run follows: %v", err)
 					opts.Duration *= 2
 					report, err = run(t, opts)

@@ -138,7 +138,7 @@ func checkRows(id uint32, g *shard.Group) error {
 		return err
 	}
 
-	types, _ := serve.States(all.Types)
+	types, _ := serve.StateMachines(all.Types)
 	for _, t := range types {
 		if t.Check == nil {
 			continue
@@ -170,8 +170,8 @@ func (c *Cluster) checkRestore(l *load, r *Report) error {
 		return err
 	}
 
-	r.Restored = len(backedUp)
-	if err := backedUp.Between(before, after); err != nil {
+	r.RestoredRows = len(backedUp)
+	if err := backedUp.CheckBetween(before, after); err != nil {
 		return fmt.Errorf("the backup differs from the cluster: %w", err)
 	}
 	return nil

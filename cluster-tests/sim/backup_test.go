@@ -163,7 +163,7 @@ func TestBackupSurvivesLeaderChangesButFailsIfAllNodesStop(t *testing.T) {
 		}
 		got, err := c.backUp(onFirstProgress(func() {
 			for _, s := range c.list() {
-				s.running().Node.HandOver(t.Context())
+				s.running().Node.TransferAllLeadership(t.Context())
 				c.extend(0)
 			}
 		}))
@@ -217,7 +217,7 @@ func TestPlaintextBackupOfEncryptedClusterRequiresOptIn(t *testing.T) {
 			t.Errorf("got %v, want a rejection", err)
 		}
 
-		if _, err := c.backUp(backup.Options{Plain: true}); err != nil {
+		if _, err := c.backUp(backup.Options{AllowUnencrypted: true}); err != nil {
 			t.Error(err)
 		}
 	})

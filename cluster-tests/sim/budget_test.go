@@ -120,7 +120,7 @@ const budgetCallers = 128
 
 func TestMainOperationsStayWithinTheirBudgets(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // with more processors, fewer operations share an entry
-	operate(t, Options{Nodes: 3, Shards: 1, Checksum: time.Hour, Unwatched: true}, func(o *operator) {
+	operate(t, Options{Nodes: 3, Shards: 1, Checksum: time.Hour, NoPolling: true}, func(o *operator) {
 		time.Sleep(10 * time.Second) // until leadership is stable
 		for _, op := range o.budgets() {
 			callers := budgetCallers
@@ -214,7 +214,7 @@ func (o *operator) totalCost() (sum opCost) {
 	sum.allocations, sum.messages = float64(memory.Mallocs), float64(o.net.Sent(peerPort).Messages)
 
 	for _, s := range o.list() {
-		syncs, logBytes := s.currentDisk().Logged()
+		syncs, logBytes := s.currentDisk().LogStats()
 		sum.syncs += float64(syncs)
 		sum.logBytes += float64(logBytes)
 

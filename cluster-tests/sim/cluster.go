@@ -29,33 +29,33 @@ import (
 // Options describe a simulation.
 type Options struct {
 	Seed uint64
-	// Nodes is the final number of nodes. Begin is the initial number (default: Nodes); the others join during the run.
-	Nodes, Begin int
-	Shards       uint32
+	// Nodes is the final number of nodes. InitialNodes is the initial number (default: Nodes); the others join during the run.
+	Nodes, InitialNodes int
+	Shards              uint32
 	// SplitTo adds faults that split shards, until there are this many.
 	SplitTo uint32
 	// Duration is how long faults and load last.
 	Duration time.Duration
-	// Think is the mean think time of a client between two steps.
-	Think time.Duration
-	// Even adjusts the think time per data type, so that all Types get about the same number of operations.
-	Even bool
+	// ThinkTime is the mean think time of a client between two steps.
+	ThinkTime time.Duration
+	// BalanceTypes adjusts the think time per data type, so that all Types get about the same number of operations.
+	BalanceTypes bool
 	// TrailingEntries is how many entries the nodes keep in their logs after a snapshot.
 	TrailingEntries uint64
 	// Checksum is how often replicas compare their states, 5 s by default. A comparison writes the state to disk, so
 	// with frequent ones a crash loses less.
 	Checksum time.Duration
 	// Faults names the faults to inject; nil means all. Pause is the longest interval between two faults, 25 s by default.
-	Faults []string
-	Pause  time.Duration
+	Faults        []string
+	FaultInterval time.Duration
 	// Types are the data types that clients use; nil means all.WithoutFlags.
 	Types []models.Type
 	// Encrypted encrypts the data directories and rotates their keys continuously.
 	Encrypted bool
 	// Churn replaces the usual faults with continuous membership changes.
 	Churn bool
-	// Unwatched turns off the polling of catalogs and hashes, whose cost would distort a measurement.
-	Unwatched bool
+	// NoPolling turns off the polling of catalogs and hashes, whose cost would distort a measurement.
+	NoPolling bool
 	// Zones has the zone of each node, as one letter. Further nodes have none.
 	Zones string
 	// Memory is node.Config.Memory.
@@ -70,8 +70,8 @@ const runDuration = 10 * time.Minute
 // four starts with one or two nodes and grows, and one in eight has membership churn. Independently, half of the seeds
 // compare (and therefore flush) replica states only rarely, and a third use encryption.
 func FromSeed(seed uint64) Options {
-	o := Options{Seed: seed, Nodes: 3, Shards: 2, Duration: runDuration, Think: time.Second, TrailingEntries: 64, Types: models.Pick(all.Types(), seed)}
-	o.Even = true
+	o := Options{Seed: seed, Nodes: 3, Shards: 2, Duration: runDuration, ThinkTime: time.Second, TrailingEntries: 64, Types: models.Pick(all.Types(), seed)}
+	o.BalanceTypes = true
 	o.Encrypted = seed%3 == 2
 	if seed%4 >= 2 {
 		o.Checksum = 45 * time.Second
@@ -83,9 +83,9 @@ func FromSeed(seed uint64) Options {
 	case 3:
 		o.Churn = seed%8 == 7
 	case 2:
-		o.Begin = 1
+		o.InitialNodes = 1
 		if seed%8 == 6 {
-			o.Begin = 2
+			o.InitialNodes = 2
 			o.Nodes = 4
 		}
 	}
@@ -100,7 +100,7 @@ type Cluster struct {
 	servers    []*server
 	work       sync.WaitGroup
 	record     *record
-	frames     atomic.Pointer[Frames]
+	frames     atomic.Pointer[MessageFaults]
 	frameStats frameStats
 	wake       atomic.Pointer[chan struct{}] // see wakeClients
 
@@ -122,14 +122,14 @@ func New(opts Options) *Cluster {
 	if opts.Types == nil {
 		opts.Types = all.WithoutFlags()
 	}
-	if opts.Begin == 0 {
-		opts.Begin = opts.Nodes
+	if opts.InitialNodes == 0 {
+		opts.InitialNodes = opts.Nodes
 	}
 
 	c := &Cluster{opts: opts, net: network.New(opts.Seed), rng: rand.New(rand.NewPCG(opts.Seed, 2)), record: newRecord()}
 	c.wake.Store(new(make(chan struct{})))
 
-	for range opts.Begin {
+	for range opts.InitialNodes {
 		c.addServer()
 	}
 	return c

@@ -58,7 +58,7 @@ func crash(s *server, stop func(*server) bool, downtime time.Duration) func(cont
 func longAbsence(n *nemesis) func(context.Context) bool {
 	longest := 2 * time.Minute
 	// A cluster of one or two nodes can neither serve nor grow without one of them, so a short run would check almost nothing.
-	if n.c.opts.Begin < 3 {
+	if n.c.opts.InitialNodes < 3 {
 		longest = min(longest, n.c.opts.Duration/4)
 	}
 	return crash(n.server(), (*server).kill, n.between(longest/2, longest))
@@ -126,7 +126,7 @@ func cut(n *nemesis, links []network.Link, d time.Duration) func(context.Context
 // blockedAttempts returns the total number of attempts that cuts have blocked on links.
 func (n *nemesis) blockedAttempts(links []network.Link) (sum int) {
 	for _, l := range links {
-		sum += n.c.net.Stopped(l)
+		sum += n.c.net.BlockedCount(l)
 	}
 	return sum
 }
@@ -205,9 +205,9 @@ func lossyNetwork(n *nemesis) func(context.Context) bool {
 	longest := n.between(10*time.Millisecond, 500*time.Millisecond)
 	d := n.between(5*time.Second, 30*time.Second)
 	return func(ctx context.Context) bool {
-		restore := setAllLinks(n.c, network.Quality{Latency: time.Millisecond, Jitter: 20 * time.Millisecond, Loss: loss, Repeat: repeat})
+		restore := setAllLinks(n.c, network.Quality{Latency: time.Millisecond, Jitter: 20 * time.Millisecond, Loss: loss, Duplicate: repeat})
 		before := n.c.frameStats.lost.Load() + n.c.frameStats.repeated.Load() + n.c.frameStats.late.Load()
-		n.c.frames.Store(&Frames{Loss: loss, Repeat: repeat, Late: late, MaxDelay: longest})
+		n.c.frames.Store(&MessageFaults{Loss: loss, Duplicate: repeat, Delay: late, MaxDelay: longest})
 		hold(ctx, d)
 		n.c.frames.Store(nil)
 		restore()
@@ -296,11 +296,11 @@ func slowDisk(n *nemesis) func(context.Context) bool {
 	d := n.between(5*time.Second, 30*time.Second)
 	return func(ctx context.Context) bool {
 		dsk := s.currentDisk()
-		before := dsk.Delayed()
+		before := dsk.DelayedWrites()
 		dsk.Slow(latency)
 		hold(ctx, d)
 		dsk.Slow(0)
-		return dsk.Delayed() > before
+		return dsk.DelayedWrites() > before
 	}
 }
 
@@ -309,11 +309,11 @@ func stalledDisk(n *nemesis) func(context.Context) bool {
 	d := n.between(500*time.Millisecond, 12*time.Second)
 	return func(ctx context.Context) bool {
 		dsk := s.currentDisk()
-		before := dsk.Delayed()
+		before := dsk.DelayedWrites()
 		resume := dsk.Stall()
 		hold(ctx, d)
 		resume()
-		return dsk.Delayed() > before
+		return dsk.DelayedWrites() > before
 	}
 }
 
@@ -391,7 +391,7 @@ func clockSkew(maxSkew time.Duration) func(*nemesis) func(context.Context) bool 
 
 // powerCutAt cuts a server's power right after its Raft log reports the nth write of the given kind as durable, for a random
 // n up to maxWrites. It also triggers elections, so that there are votes to store.
-func powerCutAt(what disk.Write, maxWrites int) func(*nemesis) func(context.Context) bool {
+func powerCutAt(what disk.WriteKind, maxWrites int) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
 		s, other := n.two()
 		nth, keepPercent, downtime := 1+n.rng.IntN(maxWrites), 50*n.rng.IntN(2), n.between(time.Second, 5*time.Second)

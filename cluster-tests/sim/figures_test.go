@@ -25,18 +25,18 @@ type totals struct {
 	lastSeed         uint64
 	faults           map[string]int
 	ops              map[history.Outcome]int
-	shares           models.Shares
+	shares           models.OpCounts
 	sum              Report // sums of the numbers
-	sampled          check.Sampled
+	sampled          check.SamplingResult
 	violationsByKind map[string]int
 	cpuTime          time.Duration // CPU time of all runs
 }
 
 func newTotals() *totals {
-	return &totals{faults: make(map[string]int), ops: make(map[history.Outcome]int), shares: make(models.Shares), violationsByKind: make(map[string]int)}
+	return &totals{faults: make(map[string]int), ops: make(map[history.Outcome]int), shares: make(models.OpCounts), violationsByKind: make(map[string]int)}
 }
 
-func (s *totals) add(r *Report, sampled *check.Sampled) {
+func (s *totals) add(r *Report, sampled *check.SamplingResult) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -56,28 +56,28 @@ func (s *totals) add(r *Report, sampled *check.Sampled) {
 		s.ops[outcome] += n
 	}
 
-	s.shares.Add(r.Shares)
+	s.shares.Add(r.OpsByType)
 	for _, v := range r.Violations {
 		s.violationsByKind[v.Kind]++
 	}
 
 	t := &s.sum
-	t.Faulted += r.Faulted
-	t.Calm = max(t.Calm, r.Calm)
-	t.Healed = max(t.Healed, r.Healed)
+	t.FaultDuration += r.FaultDuration
+	t.MaxSingleFaultWait = max(t.MaxSingleFaultWait, r.MaxSingleFaultWait)
+	t.RecoveryTime = max(t.RecoveryTime, r.RecoveryTime)
 
 	for to, from := range map[*int]int{
 		&t.Splits: r.Splits, &t.Moved: r.Moved,
-		&t.Terms: r.Terms, &t.Installs: r.Installs, &t.Entries: r.Entries, &t.Checked: r.Checked, &t.Lent: r.Lent,
-		&t.Timed: r.Timed, &t.Excused: r.Excused, &t.Queries: r.Queries, &t.Unclear: r.Unclear, &t.Watched: r.Watched, &t.Sums: r.Sums,
-		&s.sampled.Keys: sampled.Keys, &s.sampled.Operations: sampled.Operations, &s.sampled.Skipped: sampled.Skipped, &s.sampled.Left: sampled.Left,
+		&t.Terms: r.Terms, &t.SnapshotInstalls: r.SnapshotInstalls, &t.Entries: r.Entries, &t.Checked: r.Checked, &t.LeaseDecisions: r.LeaseDecisions,
+		&t.TimesChecked: r.TimesChecked, &t.ExpectedTimeSkews: r.ExpectedTimeSkews, &t.Queries: r.Queries, &t.Unverifiable: r.Unverifiable, &t.CatalogChanges: r.CatalogChanges, &t.Checksums: r.Checksums,
+		&s.sampled.Keys: sampled.Keys, &s.sampled.Operations: sampled.Operations, &s.sampled.Skipped: sampled.Skipped, &s.sampled.UncheckedOps: sampled.UncheckedOps,
 	} {
 		*to += from
 	}
 
-	t.Messages += r.Messages
-	if t.Looked == nil {
-		t.Looked = make(map[string]int)
+	t.MessageFaults += r.MessageFaults
+	if t.Examined == nil {
+		t.Examined = make(map[string]int)
 		t.ByType = make(map[string]int)
 	}
 
@@ -85,8 +85,8 @@ func (s *totals) add(r *Report, sampled *check.Sampled) {
 		t.ByType[name] += n
 	}
 
-	for what, n := range r.Looked {
-		t.Looked[what] += n
+	for what, n := range r.Examined {
+		t.Examined[what] += n
 	}
 }
 
@@ -100,7 +100,7 @@ func (s *totals) faultCount() (sum int) {
 // wantEveryType fails the test if a data type has less than a twentieth of the operations.
 func (s *totals) wantEveryType(t *testing.T) {
 	t.Helper()
-	if names := s.shares.Lacking(all.Types()); len(names) > 0 {
+	if names := s.shares.Underrepresented(all.Types()); len(names) > 0 {
 		t.Errorf("data types %q each got less than 5 percent of the operations: %v", names, s.shares)
 	}
 }
@@ -124,8 +124,8 @@ func (s *totals) page() string {
 	}
 
 	row("seeds", "%d, from %d to %d", s.runs, s.firstSeed, s.lastSeed)
-	row("virtual time under faults", "%.1f hours", s.sum.Faulted.Hours())
-	speed := s.sum.Faulted.Minutes() / max(s.cpuTime.Minutes(), 1e-9)
+	row("virtual time under faults", "%.1f hours", s.sum.FaultDuration.Hours())
+	speed := s.sum.FaultDuration.Minutes() / max(s.cpuTime.Minutes(), 1e-9)
 
 	verdict := "missed"
 	if speed >= goalSpeed {
@@ -135,26 +135,26 @@ func (s *totals) page() string {
 	row(fmt.Sprintf("virtual minutes per minute of CPU time (goal: %d)", goalSpeed), "%.0f: %s", speed, verdict)
 	row("faults that had an effect", "%d", s.faultCount())
 	row("of these, power cuts", "%d", cuts)
-	row("messages lost, repeated or delayed", "%d", s.sum.Messages)
-	row("elections; snapshots sent to replicas", "%d; %d", s.sum.Terms, s.sum.Installs)
+	row("messages lost, repeated or delayed", "%d", s.sum.MessageFaults)
+	row("elections; snapshots sent to replicas", "%d; %d", s.sum.Terms, s.sum.SnapshotInstalls)
 	row("operations that succeeded; failed; have an unknown outcome", "%d; %d; %d", s.ops[history.Definite], s.ops[history.Failed], s.ops[history.Unknown])
-	row("responses compared with the models", "%d; the models could not evaluate %d of %d queries", s.sum.Checked, s.sum.Unclear, s.sum.Queries)
-	row("operations checked by porcupine", "%d, on %d keys; %d operations and %d keys were left out", s.sampled.Operations, s.sampled.Keys, s.sampled.Left, s.sampled.Skipped)
-	row("local rate-limit decisions compared with their leases", "%d", s.sum.Lent)
+	row("responses compared with the models", "%d; the models could not evaluate %d of %d queries", s.sum.Checked, s.sum.Unverifiable, s.sum.Queries)
+	row("operations checked by porcupine", "%d, on %d keys; %d operations and %d keys were left out", s.sampled.Operations, s.sampled.Keys, s.sampled.UncheckedOps, s.sampled.Skipped)
+	row("local rate-limit decisions compared with their leases", "%d", s.sum.LeaseDecisions)
 
 	for _, name := range slices.Sorted(maps.Keys(s.sum.ByType)) {
 		row("responses and decisions checked for "+name, "%d", s.sum.ByType[name])
 	}
 
-	for _, what := range slices.Sorted(maps.Keys(s.sum.Looked)) {
-		row(what, "%d", s.sum.Looked[what])
+	for _, what := range slices.Sorted(maps.Keys(s.sum.Examined)) {
+		row(what, "%d", s.sum.Examined[what])
 	}
 
-	row("shard times compared with the true time", "%d; %d were wrong while a leader warned of its clock", s.sum.Timed, s.sum.Excused)
-	row("catalog changes seen by nodes", "%d", s.sum.Watched)
-	row("state hashes compared", "%d", s.sum.Sums)
-	row("longest wait while at most one server had a fault", "%v", s.sum.Calm.Round(time.Millisecond))
-	row("recovery after the last fault", "%v at most", s.sum.Healed.Round(time.Millisecond))
+	row("shard times compared with the true time", "%d; %d were wrong while a leader warned of its clock", s.sum.TimesChecked, s.sum.ExpectedTimeSkews)
+	row("catalog changes seen by nodes", "%d", s.sum.CatalogChanges)
+	row("state hashes compared", "%d", s.sum.Checksums)
+	row("longest wait while at most one server had a fault", "%v", s.sum.MaxSingleFaultWait.Round(time.Millisecond))
+	row("recovery after the last fault", "%v at most", s.sum.RecoveryTime.Round(time.Millisecond))
 
 	violations := 0
 	for _, n := range s.violationsByKind {
@@ -180,12 +180,12 @@ func (s *totals) page() string {
 func TestTotalsPageContainsFigures(t *testing.T) {
 	s := newTotals()
 	r := &Report{
-		Seed: 7, Faulted: 90 * time.Minute, Faults: map[string]int{"kill": 2, "power cut of all": 3}, Ops: map[history.Outcome]int{history.Unknown: 4},
-		Shares: models.Shares{"links": 1, "files": 3}, Checked: 55, ByType: map[string]int{"sessions": 5}, Looked: map[string]int{"sums": 3}, Violations: []check.Violation{{Kind: check.KindLost}},
+		Seed: 7, FaultDuration: 90 * time.Minute, Faults: map[string]int{"kill": 2, "power cut of all": 3}, Ops: map[history.Outcome]int{history.Unknown: 4},
+		OpsByType: models.OpCounts{"links": 1, "files": 3}, Checked: 55, ByType: map[string]int{"sessions": 5}, Examined: map[string]int{"sums": 3}, Violations: []check.Violation{{Kind: check.KindLost}},
 	}
 
-	s.add(r, &check.Sampled{Operations: 9})
-	s.add(&Report{Seed: 8, Checked: 1}, &check.Sampled{})
+	s.add(r, &check.SamplingResult{Operations: 9})
+	s.add(&Report{Seed: 8, Checked: 1}, &check.SamplingResult{})
 	s.cpuTime = 3 * time.Minute
 
 	text := s.page()

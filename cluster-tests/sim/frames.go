@@ -5,12 +5,12 @@ import (
 	"time"
 )
 
-// Frames configures faults for the Raft messages of all nodes. Connections deliver bytes in order, so individual messages
+// MessageFaults configures faults for the Raft messages of all nodes. Connections deliver bytes in order, so individual messages
 // can only be dropped, duplicated and reordered at this level.
-type Frames struct {
-	// Loss, Repeat and Late are the percentages of messages that are dropped, duplicated, and delayed by up to MaxDelay.
-	Loss, Repeat, Late int
-	MaxDelay           time.Duration
+type MessageFaults struct {
+	// Loss, Duplicate and Delay are the percentages of messages that are dropped, duplicated, and delayed by up to MaxDelay.
+	Loss, Duplicate, Delay int
+	MaxDelay               time.Duration
 }
 
 type frameStats struct{ lost, repeated, late atomic.Uint64 }
@@ -28,14 +28,14 @@ func (c *Cluster) tamper(_ string, send func()) {
 		return
 	}
 
-	if c.net.Chance(f.Repeat) {
+	if c.net.Chance(f.Duplicate) {
 		c.frameStats.repeated.Add(1)
-		time.AfterFunc(c.net.Within(f.MaxDelay), send)
+		time.AfterFunc(c.net.RandomDuration(f.MaxDelay), send)
 	}
 
-	if c.net.Chance(f.Late) {
+	if c.net.Chance(f.Delay) {
 		c.frameStats.late.Add(1)
-		time.AfterFunc(c.net.Within(f.MaxDelay), send)
+		time.AfterFunc(c.net.RandomDuration(f.MaxDelay), send)
 		return
 	}
 

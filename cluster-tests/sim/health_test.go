@@ -152,7 +152,7 @@ func (o *operator) checkFaultTolerance(rng *rand.Rand, faults int) (checkedClaim
 
 func TestZoneOutageCausesNoFailedCalls(t *testing.T) {
 	testenv.Slow(t)
-	operate(t, Options{Nodes: 9, Begin: 3, Shards: 9, Zones: "aaabbbccc"}, func(o *operator) {
+	operate(t, Options{Nodes: 9, InitialNodes: 3, Shards: 9, Zones: "aaabbbccc"}, func(o *operator) {
 		for range 6 { // in this order, the first five nodes are a bad choice of voters
 			o.addServer().start()
 			o.must(o.WaitHealthy(o.t.Context()))

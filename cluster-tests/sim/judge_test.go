@@ -137,7 +137,7 @@ func TestIsInjectedFailureAcceptsOnlyDiskErrors(t *testing.T) {
 	if _, err := l.disk.Create("x", vfs.WriteCategoryUnspecified); !errors.Is(err, disk.EIO) {
 		t.Fatal(err)
 	}
-	if !l.isInjectedFailure(fmt.Errorf("apply: %w", disk.EIO)) || !l.isInjectedFailure(fmt.Errorf("%w for 21s", node.ErrDiskHangs)) || l.isInjectedFailure(errors.New("the states differ")) {
+	if !l.isInjectedFailure(fmt.Errorf("apply: %w", disk.EIO)) || !l.isInjectedFailure(fmt.Errorf("%w for 21s", node.ErrDiskStalled)) || l.isInjectedFailure(errors.New("the states differ")) {
 		t.Error("an error of the disk is not excused, or another error is")
 	}
 }
@@ -158,10 +158,10 @@ func TestDivergentChecksumsAndCatalogsAreReported(t *testing.T) {
 
 	sums := func(last uint64) func(c *Cluster) {
 		return func(c *Cluster) {
-			c.compareSum("n1", 1, fsm.Sum{Index: 5, Hash: 7})
-			c.compareSum("n2", 1, fsm.Sum{Index: 6, Hash: 8})
-			c.compareSum("n2", 0, fsm.Sum{Index: 5, Hash: 8})
-			c.compareSum("n3", 1, fsm.Sum{Index: 5, Hash: last})
+			c.compareSum("n1", 1, fsm.StateHash{Index: 5, Hash: 7})
+			c.compareSum("n2", 1, fsm.StateHash{Index: 6, Hash: 8})
+			c.compareSum("n2", 0, fsm.StateHash{Index: 5, Hash: 8})
+			c.compareSum("n3", 1, fsm.StateHash{Index: 5, Hash: last})
 		}
 	}
 	if found := kinds(sums(7)); len(found) != 0 {
@@ -194,23 +194,23 @@ func TestOnlyIdleIsFalseIfRunHasOtherProblems(t *testing.T) {
 	idle := func() *Report {
 		return &Report{
 			Faults: map[string]int{"kill": 1}, Ops: map[history.Outcome]int{history.Definite: 1000},
-			Checked: 900, Lent: 1, Looked: map[string]int{"sums": 0}, Timed: 1, Watched: 1, Sums: 1, Queries: 100,
+			Checked: 900, LeaseDecisions: 1, Examined: map[string]int{"sums": 0}, TimesChecked: 1, CatalogChanges: 1, Checksums: 1, Queries: 100,
 		}
 	}
-	if !idle().OnlyIdle() {
+	if !idle().OnlyLacksCoverage() {
 		t.Errorf("OnlyIdle() = false, want true; coverage: %v", idle().checkCoverage())
 	}
 
 	for name, change := range map[string]func(r *Report){
-		"no check is idle":         func(r *Report) { r.Looked["sums"] = 1 },
+		"no check is idle":         func(r *Report) { r.Examined["sums"] = 1 },
 		"a violation":              func(r *Report) { r.addViolations(check.KindNode, errors.New("one")) },
 		"no fault":                 func(r *Report) { r.Faults = nil },
 		"few operations succeeded": func(r *Report) { r.Ops[history.Unknown] = 200 },
-		"unanswered queries":       func(r *Report) { r.Unclear = 2 },
+		"unanswered queries":       func(r *Report) { r.Unverifiable = 2 },
 	} {
 		r := idle()
 		change(r)
-		if r.OnlyIdle() {
+		if r.OnlyLacksCoverage() {
 			t.Errorf("%s: OnlyIdle() = true, want false", name)
 		}
 	}
@@ -221,7 +221,7 @@ func TestCheckCoverageFailsIfRunChecksTooLittle(t *testing.T) {
 	good := func() *Report {
 		return &Report{
 			Faults: map[string]int{"kill": 1}, Ops: map[history.Outcome]int{history.Definite: 1000, history.Unknown: 10},
-			Checked: 900, Lent: 1, Looked: map[string]int{"sums": 1}, Timed: 1, Watched: 1, Sums: 1, Queries: 100, Unclear: 1,
+			Checked: 900, LeaseDecisions: 1, Examined: map[string]int{"sums": 1}, TimesChecked: 1, CatalogChanges: 1, Checksums: 1, Queries: 100, Unverifiable: 1,
 		}
 	}
 	if err := good().checkCoverage(); err != nil {
@@ -230,8 +230,8 @@ func TestCheckCoverageFailsIfRunChecksTooLittle(t *testing.T) {
 
 	for name, mutate := range map[string]func(r *Report){
 		"no fault": func(r *Report) { r.Faults = nil }, "few done": func(r *Report) { r.Ops[history.Unknown] = 200 },
-		"unclear": func(r *Report) { r.Unclear = 2 }, "no leases": func(r *Report) { r.Lent = 0 }, "a data type's check had nothing": func(r *Report) { r.Looked["sums"] = 0 },
-		"no sums": func(r *Report) { r.Sums = 0 },
+		"unclear": func(r *Report) { r.Unverifiable = 2 }, "no leases": func(r *Report) { r.LeaseDecisions = 0 }, "a data type's check had nothing": func(r *Report) { r.Examined["sums"] = 0 },
+		"no sums": func(r *Report) { r.Checksums = 0 },
 	} {
 		r := good()
 		if mutate(r); r.checkCoverage() == nil {

@@ -53,7 +53,7 @@ func startLoad(ctx context.Context, c *Cluster) (*load, error) {
 }
 
 func (l *load) process(name string, cl *client.Client, rng *rand.Rand) *models.Process {
-	return &models.Process{Name: name, Client: cl, Rand: rng, History: l.history, Patience: randomTimeout}
+	return &models.Process{Name: name, Client: cl, Rand: rng, History: l.history, CallTimeout: randomTimeout}
 }
 
 // maxShortTimeout is the upper bound of the short timeouts that some calls get in order to produce unknown outcomes.
@@ -74,7 +74,7 @@ func (l *load) run(ctx context.Context) {
 	for number, part := range l.workloads {
 		for _, caller := range part.Callers() {
 			cl := l.clients[i%(len(l.clients)-1)]
-			if caller.Reads {
+			if caller.ReadOnly {
 				cl = l.clients[len(l.clients)-1]
 			}
 
@@ -85,8 +85,8 @@ func (l *load) run(ctx context.Context) {
 				for hurried := 0; ctx.Err() == nil; hurried-- {
 					wake := l.c.wakeChan()
 					_ = caller.Step(w) // the history records errors
-					think := l.c.opts.Think
-					if l.c.opts.Even {
+					think := l.c.opts.ThinkTime
+					if l.c.opts.BalanceTypes {
 						think = l.workloads.Pace(number, l.history.Counts(), think)
 					}
 					if hurried > 0 {

@@ -58,8 +58,8 @@ func (n *nemesis) run(ctx context.Context) {
 	if only := n.c.opts.Faults; only != nil {
 		kinds = slices.DeleteFunc(slices.Clone(kinds), func(f fault) bool { return !slices.Contains(only, f.name) })
 	}
-	if n.c.opts.Pause != 0 {
-		longest = n.c.opts.Pause
+	if n.c.opts.FaultInterval != 0 {
+		longest = n.c.opts.FaultInterval
 	}
 
 	sum := 0

@@ -28,14 +28,14 @@ func TestManyTasks(t *testing.T) {
 
 	first, _ := envNumber(t, "SIM_SEED")
 	sum := newTotals()
-	for seed := cmp.Or(uint64(first), uint64(time.Now().Unix())); sum.sum.Looked[tasks.Followed] < int(want) && !t.Failed(); seed++ {
+	for seed := cmp.Or(uint64(first), uint64(time.Now().Unix())); sum.sum.Examined[tasks.ExaminedTasks] < int(want) && !t.Failed(); seed++ {
 		opts := FromSeed(seed)
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), tasks.InBatches(500)}
 		opts.Duration = 2 * time.Minute
-		opts.Pause = 10 * time.Second
+		opts.FaultInterval = 10 * time.Second
 		opts.Checksum = 100 * time.Second
-		opts.Think = opts.Think / 2
-		opts.Even = false
+		opts.ThinkTime = opts.ThinkTime / 2
+		opts.BalanceTypes = false
 		simulate(t, opts, fmt.Sprint("make sim-tasks SIM_SEED=", seed), sum)
 	}
 

@@ -112,7 +112,7 @@ func (r *record) log(group uint32, begin time.Time) (log []check.Entry) {
 	for _, e := range entries {
 		one := check.Entry{Index: e.Index, Term: e.Term, Type: e.Type, Data: e.Data}
 		if first, ok := r.firstApplied[e]; ok {
-			one.Told = first.Sub(begin)
+			one.CommittedBy = first.Sub(begin)
 		}
 		log = append(log, one)
 	}

@@ -73,7 +73,7 @@ func (d *disaster) recoverWith(survivors ...*server) *recovery.Plan {
 
 	config := func(s *server) node.Config {
 		cfg := node.Config{Dir: "data", FS: s.disk}
-		cfg.Types, cfg.CatalogTypes = serve.States(all.Types)
+		cfg.Types, cfg.CatalogTypes = serve.StateMachines(all.Types)
 		cfg.SettingOwners = all.Types.SettingOwners()
 		if d.opts.Encrypted {
 			cfg.Encryption.Ring = rotatingRing
@@ -231,13 +231,13 @@ func TestRecoveryUsesMostRecentSurvivingReplicaOfEachShard(t *testing.T) {
 				}
 
 				plan := d.recoverWith(surviving...)
-				if got := plan.Groups[0].Loss; (got == recovery.Nothing) != (survivors == 3) {
+				if got := plan.Groups[0].Loss; (got == recovery.LossNone) != (survivors == 3) {
 					t.Errorf("with %d of 5 voters, the catalog may lose: %s", survivors, got)
 				}
 
 				d.growBack()
 				for _, g := range plan.Groups[1:] {
-					if want := []recovery.Loss{recovery.Everything, recovery.Recent, recovery.Nothing}[min(copies[g.ID], 2)]; g.Loss != want {
+					if want := []recovery.Loss{recovery.LossAll, recovery.LossRecent, recovery.LossNone}[min(copies[g.ID], 2)]; g.Loss != want {
 						t.Errorf("shard %d may lose %s, want %s", g.ID, g.Loss, want)
 					}
 					_, id := d.enqueue(g.ID)

@@ -105,12 +105,12 @@ func TestClusterReplacesReplicasOfLostNodes(t *testing.T) {
 		for range 2 {
 			id := killPermanently(c, c.list()[len(c.list())-1])
 			time.Sleep(repairAfter / 2)
-			if placement.Replicas(topology(c), id) == 0 {
+			if placement.ReplicaCount(topology(c), id) == 0 {
 				t.Fatal("its replicas were moved although the node may still come back")
 			}
 
 			eventually(t, 2*time.Minute, "no replica on the lost node, and all elsewhere", func() bool {
-				return placement.Replicas(topology(c), id) == 0 && !hasIncompleteShard(topology(c))
+				return placement.ReplicaCount(topology(c), id) == 0 && !hasIncompleteShard(topology(c))
 			})
 		}
 	})
@@ -139,10 +139,10 @@ func TestNodeReturningAfterRepairGetsNewReplicas(t *testing.T) {
 		s := c.list()[3]
 		id := s.running().Node.ID()
 		s.kill()
-		eventually(t, placement.DefaultRepairAfter+time.Minute, "no replica on the lost node", func() bool { return placement.Replicas(topology(c), id) == 0 })
+		eventually(t, placement.DefaultRepairAfter+time.Minute, "no replica on the lost node", func() bool { return placement.ReplicaCount(topology(c), id) == 0 })
 		s.start()
 		eventually(t, time.Minute, "a share for the node that is back", func() bool {
-			return !hasIncompleteShard(topology(c)) && placement.Replicas(topology(c), id) >= 2 && s.running() != nil && s.running().Node.Ready() == nil
+			return !hasIncompleteShard(topology(c)) && placement.ReplicaCount(topology(c), id) >= 2 && s.running() != nil && s.running().Node.Ready() == nil
 		})
 	})
 }

@@ -52,7 +52,7 @@ type shop struct {
 func withShop(ctx context.Context, t *testing.T, nodes int, shards uint32, test func(shop)) {
 	t.Logf("%d nodes, %d shards", nodes, shards)
 	c := New(Options{
-		Seed: 1, Nodes: nodes, Shards: shards, Types: all.Types(), Think: 200 * time.Millisecond, TrailingEntries: 4096,
+		Seed: 1, Nodes: nodes, Shards: shards, Types: all.Types(), ThinkTime: 200 * time.Millisecond, TrailingEntries: 4096,
 		Logger: slog.New(slog.DiscardHandler),
 	})
 	defer func() {

@@ -42,7 +42,7 @@ type contents map[table]map[string]string
 // stateAt replays the recorded log of a group up to index, and returns the resulting rows.
 func (c *Cluster) stateAt(t *testing.T, group uint32, index uint64, types []fsm.Type) map[string][]byte {
 	t.Helper()
-	store := fsmtest.NewMemory()
+	store := fsmtest.NewMemoryStore()
 
 	m := mustValue(fsm.Open(mustValue(fsm.New(types...))(t), store))(t)
 	for _, e := range c.record.entries(group)[:index] {
@@ -85,7 +85,7 @@ func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) cont
 		found[tbl][key] = string(value)
 	}
 
-	types, inCatalog := serve.States(all.Types)
+	types, inCatalog := serve.StateMachines(all.Types)
 
 	// Policies with their names, clients and history; flags with their versions.
 	catalogPrefixes := map[byte]string{catalog.TypeID: "pmabh", usage.TypeID: "iv"}

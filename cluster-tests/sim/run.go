@@ -17,36 +17,36 @@ import (
 
 // Report is the result of a run.
 type Report struct {
-	Seed           uint64
-	Faulted        time.Duration // virtual time under faults and load
-	Calm           time.Duration // longest wait of an operation while at most one server had a fault
-	Healed         time.Duration // how long the cluster took to recover after the last fault
-	Faults         map[string]int
-	Ops            map[history.Outcome]int
-	Shares         models.Shares
-	FailureReasons map[string]int // why operations had no effect
-	Terms          int            // elections that led to a leader, over all groups
-	Installs       int            // snapshots sent to replicas that were too far behind
-	Entries        int
-	Splits         int
-	Moved          int            // operations that a shard rejected as moved
-	Checked        int            // responses compared with the models
-	Lent           int            // decisions from leases that were compared with the leases
-	ByType         map[string]int // of Checked and Lent, by data type
-	Looked         map[string]int // what the data types' own checks examined
-	Timed          int            // responses whose shard time was compared with the true time
-	// Excused counts the responses whose wrong shard time is explained by a leader that had logged that its clock is wrong.
-	Excused int
-	Queries int // responses from a shard without a log entry
-	Unclear int // queries that the models should have been able to evaluate but could not
-	Watched int // catalog changes that nodes observed
-	Sums    int // state checksums that were compared with another replica's
-	// Restored is the number of rows that were compared after the final backup and restore.
-	Restored int
-	// Messages counts the messages that the network dropped, duplicated or delayed.
-	Messages  uint64
-	history   []history.Op // for Sample
-	workloads models.Loads // for Sample
+	Seed               uint64
+	FaultDuration      time.Duration // virtual time under faults and load
+	MaxSingleFaultWait time.Duration // longest wait of an operation while at most one server had a fault
+	RecoveryTime       time.Duration // how long the cluster took to recover after the last fault
+	Faults             map[string]int
+	Ops                map[history.Outcome]int
+	OpsByType          models.OpCounts
+	FailureReasons     map[string]int // why operations had no effect
+	Terms              int            // elections that led to a leader, over all groups
+	SnapshotInstalls   int            // snapshots sent to replicas that were too far behind
+	Entries            int
+	Splits             int
+	Moved              int            // operations that a shard rejected as moved
+	Checked            int            // responses compared with the models
+	LeaseDecisions     int            // decisions from leases that were compared with the leases
+	ByType             map[string]int // of Checked and Lent, by data type
+	Examined           map[string]int // what the data types' own checks examined
+	TimesChecked       int            // responses whose shard time was compared with the true time
+	// ExpectedTimeSkews counts the responses whose wrong shard time is explained by a leader that had logged that its clock is wrong.
+	ExpectedTimeSkews int
+	Queries           int // responses from a shard without a log entry
+	Unverifiable      int // queries that the models should have been able to evaluate but could not
+	CatalogChanges    int // catalog changes that nodes observed
+	Checksums         int // state checksums that were compared with another replica's
+	// RestoredRows is the number of rows that were compared after the final backup and restore.
+	RestoredRows int
+	// MessageFaults counts the messages that the network dropped, duplicated or delayed.
+	MessageFaults uint64
+	history       []history.Op // for Sample
+	workloads     models.Loads // for Sample
 	// Violations lists the violated guarantees. Each names the check that found it.
 	Violations []check.Violation
 }
@@ -84,18 +84,18 @@ func (r *Report) FaultCount() (sum int) {
 func (r *Report) String() string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "seed %d: %v of virtual time under faults, %d faults, longest wait %v while at most one server had a fault, recovery in %v, %d operations succeeded, %d failed, %d have an unknown outcome, %d entries, %d elections, %d states sent, %d messages lost, repeated or delayed\n",
-		r.Seed, r.Faulted.Round(time.Second), r.FaultCount(), r.Calm.Round(time.Millisecond), r.Healed.Round(time.Millisecond), r.Ops[history.Definite], r.Ops[history.Failed], r.Ops[history.Unknown], r.Entries, r.Terms, r.Installs, r.Messages)
+		r.Seed, r.FaultDuration.Round(time.Second), r.FaultCount(), r.MaxSingleFaultWait.Round(time.Millisecond), r.RecoveryTime.Round(time.Millisecond), r.Ops[history.Definite], r.Ops[history.Failed], r.Ops[history.Unknown], r.Entries, r.Terms, r.SnapshotInstalls, r.MessageFaults)
 	fmt.Fprintf(&b, "  checked: %d responses by the models, which could not evaluate %d of %d queries, %d decisions from leases, %d shard times, %d of them excused, %d changes seen by nodes, %d hashes of states\n",
-		r.Checked, r.Unclear, r.Queries, r.Lent, r.Timed, r.Excused, r.Watched, r.Sums)
-	fmt.Fprintf(&b, "  %d rows were backed up, restored and compared\n", r.Restored)
-	fmt.Fprintf(&b, "  operations by data type: %v\n", r.Shares)
+		r.Checked, r.Unverifiable, r.Queries, r.LeaseDecisions, r.TimesChecked, r.ExpectedTimeSkews, r.CatalogChanges, r.Checksums)
+	fmt.Fprintf(&b, "  %d rows were backed up, restored and compared\n", r.RestoredRows)
+	fmt.Fprintf(&b, "  operations by data type: %v\n", r.OpsByType)
 
 	if r.Splits > 0 {
 		fmt.Fprintf(&b, "  %d splits, %d moved operations\n", r.Splits, r.Moved)
 	}
 
-	for _, what := range slices.Sorted(maps.Keys(r.Looked)) {
-		fmt.Fprintf(&b, "  %4d  %s\n", r.Looked[what], what)
+	for _, what := range slices.Sorted(maps.Keys(r.Examined)) {
+		fmt.Fprintf(&b, "  %4d  %s\n", r.Examined[what], what)
 	}
 
 	for _, kind := range slices.Sorted(maps.Keys(r.Faults)) {
@@ -130,14 +130,14 @@ func Run(opts Options) (*Report, error) {
 	r.addViolations(check.KindHealth, c.simulate(r))
 	r.addViolations(check.KindNode, c.Stop())
 	r.Terms = c.record.terms()
-	r.Installs = c.record.installs
+	r.SnapshotInstalls = c.record.installs
 
 	for group := range c.shards() + 1 {
 		r.Entries += len(c.record.entries(group))
 	}
 
 	net := c.net.Stats()
-	r.Messages = net.Lost + net.Repeated + c.frameStats.lost.Load() + c.frameStats.repeated.Load() + c.frameStats.late.Load()
+	r.MessageFaults = net.Lost + net.Duplicated + c.frameStats.lost.Load() + c.frameStats.repeated.Load() + c.frameStats.late.Load()
 	c.checkWatches(r)
 	r.Violations = append(r.Violations, c.recordedViolations()...)
 	return r, errors.Join(r.err(), r.checkCoverage())
@@ -148,7 +148,7 @@ func (c *Cluster) recordedViolations() []check.Violation {
 	var r Report
 	r.addViolations(check.KindAgreement, c.record.conflicts...)
 	for _, s := range c.list() {
-		r.addViolations(check.KindDurable, s.currentDisk().Lost()...)
+		r.addViolations(check.KindDurability, s.currentDisk().DurabilityViolations()...)
 	}
 	return append(r.Violations, c.violations...)
 }
@@ -156,9 +156,9 @@ func (c *Cluster) recordedViolations() []check.Violation {
 // errIdle means that a data type's check was vacuous: it had nothing to examine.
 var errIdle = errors.New("nothing was checked")
 
-// OnlyIdle reports whether the run found no violation but failed because a data type's check had nothing to examine. Clients
+// OnlyLacksCoverage reports whether the run found no violation but failed because a data type's check had nothing to examine. Clients
 // act at random, so this can happen by chance.
-func (r *Report) OnlyIdle() bool {
+func (r *Report) OnlyLacksCoverage() bool {
 	return len(r.Violations) == 0 && errors.Is(r.checkCoverage(), errIdle)
 }
 
@@ -170,20 +170,20 @@ func (r *Report) checkCoverage() error {
 		all += n
 	}
 
-	idle := (&models.Judged{Looked: r.Looked}).Idle()
+	idle := (&models.CheckResult{Examined: r.Examined}).Vacuous()
 	unchecked := r.workloads.Unchecked(r.ByType)
 	switch {
 	case r.FaultCount() == 0:
 		return errors.New("no fault was applied")
 	case done < 100 || done*10 < all*9:
 		return fmt.Errorf("only %d of %d operations succeeded", done, all)
-	case r.Unclear*100 > r.Queries:
-		return fmt.Errorf("the models could not evaluate %d of %d queries", r.Unclear, r.Queries)
+	case r.Unverifiable*100 > r.Queries:
+		return fmt.Errorf("the models could not evaluate %d of %d queries", r.Unverifiable, r.Queries)
 	case len(idle) > 0:
 		return fmt.Errorf("%w: there were no %s", errIdle, strings.Join(idle, ", no "))
 	case len(unchecked) > 0:
 		return fmt.Errorf("no response for %s was compared with the model", strings.Join(unchecked, ", "))
-	case r.Checked == 0 || r.Lent == 0 || r.Timed == 0 || r.Watched == 0 || r.Sums == 0:
+	case r.Checked == 0 || r.LeaseDecisions == 0 || r.TimesChecked == 0 || r.CatalogChanges == 0 || r.Checksums == 0:
 		return fmt.Errorf("a check had nothing to examine: %s", r)
 	}
 
@@ -211,7 +211,7 @@ func (c *Cluster) simulate(r *Report) error {
 	var running sync.WaitGroup
 
 	var joins []time.Duration
-	for range c.opts.Nodes - c.opts.Begin {
+	for range c.opts.Nodes - c.opts.InitialNodes {
 		joins = append(joins, n.between(0, c.opts.Duration/2))
 	}
 
@@ -229,12 +229,12 @@ func (c *Cluster) simulate(r *Report) error {
 	running.Go(func() { l.run(faultCtx) })
 	running.Wait()
 
-	r.Faulted = c.opts.Duration
+	r.FaultDuration = c.opts.Duration
 	var found []check.Violation
 	ops := l.history.Ops()
-	r.Calm, found = checkAvailability(ops, l.history.Start(), n.spans, l.workloads.MayFail)
+	r.MaxSingleFaultWait, found = checkAvailability(ops, l.history.Start(), n.spans, l.workloads.MayFail)
 	r.Violations = append(r.Violations, found...)
-	r.Shares = l.history.Counts()
+	r.OpsByType = l.history.Counts()
 	r.Faults = n.applied
 
 	r.Ops = make(map[history.Outcome]int)
@@ -263,8 +263,8 @@ func (c *Cluster) checkFinalState(l *load, r *Report) error {
 		return err
 	}
 
-	if r.Healed = time.Since(begin); r.Healed > maxRecoveryTime {
-		c.violate(check.KindHealth, "recovery after the last fault took %v", r.Healed)
+	if r.RecoveryTime = time.Since(begin); r.RecoveryTime > maxRecoveryTime {
+		c.violate(check.KindHealth, "recovery after the last fault took %v", r.RecoveryTime)
 	}
 
 	time.Sleep(settleDelay)
@@ -274,7 +274,7 @@ func (c *Cluster) checkFinalState(l *load, r *Report) error {
 	r.addViolations(check.KindRows, c.checkInvariants())
 	c.replay(l, agreed, r, &judged)
 	r.Violations = append(r.Violations, judged.Violations...)
-	r.Looked = judged.Looked
+	r.Examined = judged.Examined
 	r.addViolations(check.KindRestore, c.checkRestore(l, r))
 	return nil
 }
@@ -284,7 +284,7 @@ const maxReportedViolations = 10
 
 // replay checks every operation, both against the shards' logs and from the history alone, and compares each shard's row
 // counts with the models'.
-func (c *Cluster) replay(l *load, agreed map[uint32]*replicaState, r *Report, own *models.Judged) {
+func (c *Cluster) replay(l *load, agreed map[uint32]*replicaState, r *Report, own *models.CheckResult) {
 	begin := l.history.Start()
 	ops := l.history.Ops()
 	r.history = ops
@@ -301,21 +301,21 @@ func (c *Cluster) replay(l *load, agreed map[uint32]*replicaState, r *Report, ow
 
 	judged := check.Replay(c.opts.Types, logs, ops)
 	r.Checked = judged.Checked
-	r.Lent = judged.Lent
+	r.LeaseDecisions = judged.LeaseDecisions
 	r.Queries = judged.Queries
 	r.ByType = judged.ByType
 	r.Splits = judged.Splits
 	r.Moved = judged.Moved
-	r.Unclear = l.workloads.Unclear(ops, judged.UnclearOps)
+	r.Unverifiable = l.workloads.CountUnexpectedUnverifiable(ops, judged.UnverifiableOps)
 	own.Add(l.workloads.Judge(ops, c.shardTimes(begin)))
 	r.Violations = append(r.Violations, judged.Violations...)
 	var found []check.Violation
-	r.Timed, r.Excused, found = checkShardTimes(ops, begin, c.wrongClocks.leads)
+	r.TimesChecked, r.ExpectedTimeSkews, found = checkShardTimes(ops, begin, c.wrongClocks.leads)
 	r.Violations = append(r.Violations, found...)
 
 	// The models sweep only when the log has a sweep entry, so comparing row counts cannot reveal missing sweeps.
-	if judged.Overdue > settleDelay/2 {
-		r.addViolations(check.KindRows, fmt.Errorf("a row expired %v ago and was not swept", judged.Overdue))
+	if judged.MaxSweepLag > settleDelay/2 {
+		r.addViolations(check.KindRows, fmt.Errorf("a row expired %v ago and was not swept", judged.MaxSweepLag))
 	}
 
 	for shard, at := range agreed {

@@ -5,15 +5,15 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 )
 
-// Sample checks a run's operations with porcupine. Call it after the run, outside virtual time. If dir is set,
+// CheckLinearizability checks a run's operations with porcupine. Call it after the run, outside virtual time. If dir is set,
 // visualizations of non-linearizable histories are written there, or of all histories if draw is set.
-func (r *Report) Sample(dir string, draw bool) (all check.Sampled) {
+func (r *Report) CheckLinearizability(dir string, draw bool) (all check.SamplingResult) {
 	for _, sequences := range r.workloads.Sequences() {
-		s := check.Porcupine(r.history, check.Sampling{Sequences: sequences, Dir: dir, Draw: draw})
+		s := check.Porcupine(r.history, check.Sampling{LinearizabilitySpec: sequences, Dir: dir, Draw: draw})
 		all.Keys += s.Keys
 		all.Operations += s.Operations
 		all.Skipped += s.Skipped
-		all.Left += s.Left
+		all.UncheckedOps += s.UncheckedOps
 		all.Violations = append(all.Violations, s.Violations...)
 	}
 

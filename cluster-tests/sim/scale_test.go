@@ -219,7 +219,7 @@ func measureScale(t *testing.T, nodes, shards int) *scaleRun {
 	r := &scaleRun{nodes: nodes, shards: shards}
 	synctest.Test(t, func(t *testing.T) {
 		m := meter{t: t, began: time.Now(), Cluster: New(Options{
-			Seed: 1, Nodes: nodes, Shards: uint32(shards), Checksum: 5 * time.Minute, Unwatched: true, Memory: 64 << 20,
+			Seed: 1, Nodes: nodes, Shards: uint32(shards), Checksum: 5 * time.Minute, NoPolling: true, Memory: 64 << 20,
 			Logger: slog.New(slog.DiscardHandler),
 		})}
 		defer func() {

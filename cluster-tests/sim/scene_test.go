@@ -21,7 +21,7 @@ func underLoad(t *testing.T, test func(ctx context.Context, c *Cluster)) {
 // load in virtual time.
 func preparedUnderLoad(t *testing.T, prepare func(c *Cluster), test func(ctx context.Context, c *Cluster)) {
 	synctest.Test(t, func(t *testing.T) {
-		c := New(Options{Seed: 1, Nodes: 3, Shards: 1, Think: 100 * time.Millisecond, TrailingEntries: 4096, Logger: slog.New(slog.DiscardHandler)})
+		c := New(Options{Seed: 1, Nodes: 3, Shards: 1, ThinkTime: 100 * time.Millisecond, TrailingEntries: 4096, Logger: slog.New(slog.DiscardHandler)})
 		ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 		defer cancel()
 

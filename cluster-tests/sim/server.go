@@ -97,7 +97,7 @@ func (s *server) start() {
 func (p *processRun) run(ctx context.Context) {
 	defer close(p.started)
 	s := p.s
-	packets, err := p.host.Packets(gossipPort)
+	packets, err := p.host.ListenGossip(gossipPort)
 	if err != nil {
 		return // already killed
 	}
@@ -123,10 +123,10 @@ func (p *processRun) run(ctx context.Context) {
 			Shards: s.c.opts.Shards, Replicas: replicas, Timing: shard.Timing{Heartbeat: time.Second, Checksum: s.c.opts.Checksum},
 			Logger: s.log, Bootstrap: s.name == "n1", JoinSecret: joinSecret,
 			Clock:   func() time.Time { return time.Now().Add(time.Duration(s.skew.Load())) },
-			OnFatal: p.onFatal, WrapLog: p.disk.Logs, BeforeSync: p.disk.Wait, Tamper: s.c.tamper, TrailingEntries: s.c.opts.TrailingEntries, LogBytes: logBytes,
+			OnFatal: p.onFatal, WrapLog: p.disk.WrapLog, BeforeSync: p.disk.WaitForSync, InjectFaults: s.c.tamper, TrailingEntries: s.c.opts.TrailingEntries, LogBytes: logBytes,
 			LargeValueBytes: largeValueBytes,
 			OnCommit: func(group uint32, entries []*raft.Log) {
-				p.disk.Applied(group, entries[len(entries)-1].Index)
+				p.disk.CheckDurable(group, entries[len(entries)-1].Index)
 
 				// A killed process may still commit entries by itself if it is the only voter. One that is stopping still
 				// serves clients, so the record needs its entries now, and not when a follower applies them.
@@ -162,7 +162,7 @@ func (p *processRun) run(ctx context.Context) {
 	}
 
 	p.process = proc
-	if !s.c.opts.Unwatched {
+	if !s.c.opts.NoPolling {
 		s.c.work.Go(func() { p.follow(ctx) })
 	}
 }
@@ -194,7 +194,7 @@ func (p *processRun) onFatal(err error) {
 // isInjectedFailure reports whether an error is a consequence of injected write failures. This includes a stalled log, because
 // storage that cannot write its tables blocks all writes.
 func (p *processRun) isInjectedFailure(err error) bool {
-	return p.disk.Failures() > 0 && (errors.Is(err, disk.EIO) || errors.Is(err, disk.ENOSPC) || errors.Is(err, node.ErrDiskHangs))
+	return p.disk.Failures() > 0 && (errors.Is(err, disk.EIO) || errors.Is(err, disk.ENOSPC) || errors.Is(err, node.ErrDiskStalled))
 }
 
 func (p *processRun) alive() bool {

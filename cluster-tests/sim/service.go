@@ -52,7 +52,7 @@ func checkAvailability(ops []history.Op, begin time.Time, spans []span, mayFail 
 
 		if mustSucceed && op.Outcome != history.Definite && end-op.Call > maxShortTimeout && !mayFail(op) {
 			violations = append(violations, check.Violation{
-				Kind: check.KindService, Op: op, Detail: "it did not succeed although at most one server had a fault: " + op.Error,
+				Kind: check.KindAvailability, Op: op, Detail: "it did not succeed although at most one server had a fault: " + op.Error,
 			})
 		}
 
@@ -61,7 +61,7 @@ func checkAvailability(ops []history.Op, begin time.Time, spans []span, mayFail 
 
 		if waited > maxWait {
 			violations = append(violations, check.Violation{
-				Kind: check.KindService, Op: op, Detail: "it waited for " + waited.String() + " although at most one server had a fault",
+				Kind: check.KindAvailability, Op: op, Detail: "it waited for " + waited.String() + " although at most one server had a fault",
 			})
 		}
 	}

@@ -33,8 +33,8 @@ func artifactDir(seed uint64) (dir string, keep bool, err error) {
 // simulate runs a seed and adds its report to sum. If a check had nothing to examine, the seed runs once more, for twice as
 // long, and fails if that happens again. A violation fails either run. reproCommand is printed with failures.
 func simulate(t *testing.T, opts Options, reproCommand string, sum *totals) {
-	r := simulateOnce(t, opts, reproCommand, sum, (*Report).OnlyIdle)
-	if r.OnlyIdle() {
+	r := simulateOnce(t, opts, reproCommand, sum, (*Report).OnlyLacksCoverage)
+	if r.OnlyLacksCoverage() {
 		t.Logf("inconclusive, retrying with a longer run: %v", r.checkCoverage())
 		opts.Duration *= 2
 		simulateOnce(t, opts, reproCommand, sum, func(*Report) bool { return false })
@@ -72,13 +72,13 @@ func simulateOnce(t *testing.T, opts Options, reproCommand string, sum *totals, 
 		t.Errorf("%s (repeats the faults, and mostly the failure): %v", reproCommand, err)
 	}
 
-	sampled := r.Sample(dir, keep)
+	sampled := r.CheckLinearizability(dir, keep)
 	for _, v := range sampled.Violations {
 		t.Errorf("%s: %s", reproCommand, v)
 	}
 
 	sum.add(r, &sampled)
-	t.Logf("checked by porcupine: %d operations on %d keys; %d operations and %d keys were left out", sampled.Operations, sampled.Keys, sampled.Left, sampled.Skipped)
+	t.Logf("checked by porcupine: %d operations on %d keys; %d operations and %d keys were left out", sampled.Operations, sampled.Keys, sampled.UncheckedOps, sampled.Skipped)
 	t.Logf("%v of real time", time.Since(wallStart).Round(time.Millisecond))
 	if !keep && !t.Failed() {
 		_ = os.RemoveAll(dir)
@@ -126,10 +126,10 @@ func TestAllDataTypesKeepTheirPromisesInAShortSimulation(t *testing.T) {
 	opts.Types = all.Types()
 	opts.Faults = []string{"kill", "power cut at an entry", "responses lost", "leader replaced without noticing"}
 	opts.Duration = 90 * time.Second
-	opts.Pause = 10 * time.Second
+	opts.FaultInterval = 10 * time.Second
 
 	// The rarest checks need many operations to find something to examine.
-	opts.Think = 150 * time.Millisecond
+	opts.ThinkTime = 150 * time.Millisecond
 	sum := newTotals()
 	simulate(t, opts, "go test -run "+t.Name()+" ./cluster-tests/sim", sum)
 	if faults := sum.faultCount(); faults < 3 {
@@ -144,8 +144,8 @@ func TestLongOutageOfSingleNodeDoesNotConsumeShortRun(t *testing.T) {
 	sum := newTotals()
 	opts.Types = models.Only(all.Types(), nil)
 	opts.Duration = 2 * time.Minute
-	opts.Pause = 10 * time.Second
-	opts.Think = 200 * time.Millisecond
+	opts.FaultInterval = 10 * time.Second
+	opts.ThinkTime = 200 * time.Millisecond
 
 	simulate(t, opts, "go test -run "+t.Name()+" ./cluster-tests/sim", sum)
 	if sum.faults["long absence"] == 0 {
@@ -164,9 +164,9 @@ func TestSimulation(t *testing.T) {
 	hours, hasHours := envNumber(t, "SIM_HOURS")
 	switch {
 	case hasHours:
-		rounds := max(1, int(math.Ceil(hours*float64(time.Hour)/float64(models.Round*runDuration))))
-		first = uint64(time.Now().Unix()) / models.Round * models.Round
-		seeds = rounds * models.Round
+		rounds := max(1, int(math.Ceil(hours*float64(time.Hour)/float64(models.SeedsPerRound*runDuration))))
+		first = uint64(time.Now().Unix()) / models.SeedsPerRound * models.SeedsPerRound
+		seeds = rounds * models.SeedsPerRound
 		if hasSeed {
 			first = uint64(seed)
 		}
@@ -198,17 +198,17 @@ func TestSimulation(t *testing.T) {
 		}
 	}
 
-	if !hasSeed && !hasHours && (sum.sum.Faulted < 30*time.Minute || sum.faultCount() < 40) {
+	if !hasSeed && !hasHours && (sum.sum.FaultDuration < 30*time.Minute || sum.faultCount() < 40) {
 		t.Error("less than 30 minutes and 40 faults were simulated")
 	}
 
 	// Over only a few rounds, a type's share depends too much on which other types run with it.
-	if seeds >= 6*models.Round {
+	if seeds >= 6*models.SeedsPerRound {
 		sum.wantEveryType(t)
 	}
 
 	// In most counters, what follows an operation of unknown outcome cannot be checked.
-	if s := &sum.sampled; !hasSeed && (s.Operations < 500*seeds || s.Left*10 > s.Operations+s.Left) {
-		t.Errorf("porcupine checked %d operations of %d runs and left out %d", s.Operations, seeds, s.Left)
+	if s := &sum.sampled; !hasSeed && (s.Operations < 500*seeds || s.UncheckedOps*10 > s.Operations+s.UncheckedOps) {
+		t.Errorf("porcupine checked %d operations of %d runs and left out %d", s.Operations, seeds, s.UncheckedOps)
 	}
 }

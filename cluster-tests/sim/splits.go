@@ -106,7 +106,7 @@ func (n *nemesis) beginSplit(ctx context.Context, rng *rand.Rand) *splitProgress
 			if err != nil || entry.Kind != fsm.Split {
 				return false
 			}
-			group = entry.Division.Child
+			group = entry.Split.Child
 		default:
 			group = 0
 		}

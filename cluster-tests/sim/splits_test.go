@@ -20,10 +20,10 @@ func withSplits(seed uint64, burst int) Options {
 	o.Shards = 1 + uint32(seed/4%2)
 	o.SplitTo = 12
 	o.Types = all.InBursts(cmp.Or(burst, all.SmallBurst))
-	o.Even = burst == 0
+	o.BalanceTypes = burst == 0
 	o.Duration = 2 * time.Minute
-	o.Think = 3 * time.Second
-	o.Pause = 3 * time.Second
+	o.ThinkTime = 3 * time.Second
+	o.FaultInterval = 3 * time.Second
 	o.Churn = seed%4 == 3
 	o.Checksum = max(o.Checksum, 15*time.Second)
 	return o
@@ -35,7 +35,7 @@ func TestShardsSplitUnderFaults(t *testing.T) {
 	sum := newTotals()
 	opts.SplitTo = 4
 	opts.Duration = 70 * time.Second
-	opts.Think = time.Second
+	opts.ThinkTime = time.Second
 	opts.Faults = []string{"split while responses are lost", "split, leader killed at its entry", "splits during a short absence"}
 
 	simulate(t, opts, "go test -run "+t.Name()+" ./cluster-tests/sim", sum)

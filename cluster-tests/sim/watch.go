@@ -82,7 +82,7 @@ func (p *processRun) follow(ctx context.Context) {
 }
 
 // compareSum compares a replica's checksum with the first one observed for the same group and index.
-func (c *Cluster) compareSum(name string, group uint32, sum fsm.Sum) {
+func (c *Cluster) compareSum(name string, group uint32, sum fsm.StateHash) {
 	c.watch.mu.Lock()
 	defer c.watch.mu.Unlock()
 
@@ -111,7 +111,7 @@ func (c *Cluster) checkWatches(r *Report) {
 	for _, run := range c.watch.runs {
 		seen[run.name] = run.follower.Seen()
 		last[run.server] = run
-		r.Watched += len(seen[run.name])
+		r.CatalogChanges += len(seen[run.name])
 	}
 
 	r.Violations = append(r.Violations, check.Watches(seen)...)
@@ -124,14 +124,14 @@ func (c *Cluster) checkWatches(r *Report) {
 	}
 
 	for _, run := range last {
-		newest = max(newest, run.follower.At())
+		newest = max(newest, run.follower.Revision())
 	}
 
 	for _, run := range last {
-		if at := run.follower.At(); at != newest {
+		if at := run.follower.Revision(); at != newest {
 			c.violate(check.KindWatch, "%s has seen the catalog only up to revision %d at the end, others up to %d", run.name, at, newest)
 		}
 	}
 
-	r.Sums = c.watch.compared
+	r.Checksums = c.watch.compared
 }

@@ -52,7 +52,7 @@ type benchResult struct {
 }
 
 // workload prepares the cluster and returns the operation to measure. cleanup deletes what it created.
-type workload func(ctx context.Context, cl *client.Client, r *benchRun) (do load.Work, cleanup func(context.Context) error, err error)
+type workload func(ctx context.Context, cl *client.Client, r *benchRun) (do load.OpFunc, cleanup func(context.Context) error, err error)
 
 // workloads contains all workloads and their defaults for --keys.
 var workloads = map[string]struct {
@@ -165,7 +165,7 @@ func runBench(ctx context.Context, c *cli.CLI, name string, r *benchRun) (err er
 	}
 	defer func() { err = cli.WithExitCode(errors.Join(err, cl.Close())) }()
 
-	if r.tls, err = c.VisitorTLS(ctx); err != nil {
+	if r.tls, err = c.PublicTLSConfig(ctx); err != nil {
 		return err
 	}
 
@@ -184,14 +184,14 @@ func runBench(ctx context.Context, c *cli.CLI, name string, r *benchRun) (err er
 		}
 	}()
 
-	l := load.Load{
-		Callers: r.clients, Keys: r.keys, Warmup: r.warmup, Duration: r.duration, Zipf: r.zipf, PerSecond: r.rate,
-		Unknown: func(err error) bool { return errors.Is(err, client.ErrOutcomeUnknown) },
+	l := load.Workload{
+		Concurrency: r.clients, Keys: r.keys, Warmup: r.warmup, Duration: r.duration, Zipf: r.zipf, PerSecond: r.rate,
+		IsOutcomeUnknown: func(err error) bool { return errors.Is(err, client.ErrOutcomeUnknown) },
 	}
 
 	// These operations run locally and are so fast that timing each one would distort the result.
 	if name == "limit-lease" || name == "flag-eval" || r.cached > 0 {
-		l.Sample = 64
+		l.SampleEvery = 64
 	}
 
 	measured := l.Run(ctx, do)
@@ -238,9 +238,9 @@ func resultTable(name string, r *benchRun, measured load.Result) *cli.Table {
 }
 
 // benchMixed makes each client cycle through the workloads.
-func benchMixed(ctx context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
+func benchMixed(ctx context.Context, cl *client.Client, r *benchRun) (load.OpFunc, func(context.Context) error, error) {
 	r.tasks = newQueueBench(cl, min(r.keys, benchQueues), r.stderr)
-	works := []load.Work{r.tasks.lifecycle}
+	works := []load.OpFunc{r.tasks.lifecycle}
 
 	cleanups := []func(context.Context) error{r.tasks.cleanup}
 	cleanupAll := func(ctx context.Context) (err error) {
@@ -303,7 +303,7 @@ func keyNames(n int) []string {
 	return names
 }
 
-func benchCheck(ctx context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
+func benchCheck(ctx context.Context, cl *client.Client, r *benchRun) (load.OpFunc, func(context.Context) error, error) {
 	resource, cleanup, err := benchPolicy(ctx, cl, r.resource)
 	if err != nil {
 		return nil, nil, err
@@ -320,7 +320,7 @@ func benchCheck(ctx context.Context, cl *client.Client, r *benchRun) (load.Work,
 	}, cleanup, nil
 }
 
-func benchLease(ctx context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
+func benchLease(ctx context.Context, cl *client.Client, r *benchRun) (load.OpFunc, func(context.Context) error, error) {
 	resource, cleanup, err := benchPolicy(ctx, cl, r.resource)
 	if err != nil {
 		return nil, nil, err

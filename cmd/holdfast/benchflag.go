@@ -15,7 +15,7 @@ import (
 const benchProject = "holdfast-bench"
 
 // benchFlagEval evaluates a flag with a rule and a percentage split. The keys of the workload are users.
-func benchFlagEval(ctx context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
+func benchFlagEval(ctx context.Context, cl *client.Client, r *benchRun) (load.OpFunc, func(context.Context) error, error) {
 	f := cl.Flags(benchProject)
 	key := userNames(1)[0]
 	item, err := f.Put(ctx, &flags.PutRequest{Key: key, Definition: `{

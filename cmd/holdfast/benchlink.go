@@ -29,7 +29,7 @@ func eraseLinks(ctx context.Context, cl *client.Client, user string) error {
 }
 
 // benchLinkCreate creates links with random codes. The workload's key selects the target URL.
-func benchLinkCreate(_ context.Context, cl *client.Client, _ *benchRun) (load.Work, func(context.Context) error, error) {
+func benchLinkCreate(_ context.Context, cl *client.Client, _ *benchRun) (load.OpFunc, func(context.Context) error, error) {
 	user, links := userNames(1)[0], cl.Links()
 	return func(ctx context.Context, _, key int) error {
 		_, err := links.Create(ctx, benchLink(user, key))
@@ -38,7 +38,7 @@ func benchLinkCreate(_ context.Context, cl *client.Client, _ *benchRun) (load.Wo
 }
 
 // benchRedirect visits links that it creates first. The clients are spread over the HTTP ports of all nodes.
-func benchRedirect(ctx context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
+func benchRedirect(ctx context.Context, cl *client.Client, r *benchRun) (load.OpFunc, func(context.Context) error, error) {
 	status, err := corepb.NewClusterClient(cl.Conn()).Status(ctx, &corepb.ClusterStatusRequest{})
 	if err != nil {
 		return nil, nil, err

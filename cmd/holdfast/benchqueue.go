@@ -67,7 +67,7 @@ func newQueueBench(cl *client.Client, n int, stderr io.Writer) *queueBench {
 }
 
 // benchQueue runs whole lifecycles of tasks. The keys of the workload are queues.
-func benchQueue(_ context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
+func benchQueue(_ context.Context, cl *client.Client, r *benchRun) (load.OpFunc, func(context.Context) error, error) {
 	r.tasks = newQueueBench(cl, r.keys, r.stderr)
 	return r.tasks.lifecycle, r.tasks.cleanup, nil
 }

@@ -70,7 +70,7 @@ func sessionCleanup(api *sessions.Sessions, users []string, hasSession func(i in
 }
 
 // benchValidate validates sessions that it creates first, one for each user.
-func benchValidate(ctx context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
+func benchValidate(ctx context.Context, cl *client.Client, r *benchRun) (load.OpFunc, func(context.Context) error, error) {
 	users := userNames(r.keys)
 	tokens := make([]string, r.keys)
 	api := cl.Sessions()
@@ -101,7 +101,7 @@ func benchValidate(ctx context.Context, cl *client.Client, r *benchRun) (load.Wo
 }
 
 // benchCreate creates sessions. The keys of the workload are users.
-func benchCreate(_ context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
+func benchCreate(_ context.Context, cl *client.Client, r *benchRun) (load.OpFunc, func(context.Context) error, error) {
 	users := userNames(r.keys)
 	attempted := make([]atomic.Bool, r.keys)
 	api := cl.Sessions()

@@ -109,8 +109,8 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	f.StringSliceVar(&c.origins, "ofrep-origins", nil, "origins of web pages that may evaluate feature flags (CORS), such as https://app.example.com; * for all")
 
 	// These flags affect what a client may do, so they must be the same on all nodes.
-	serve.MustAgree(f, "oidc-issuer", "oidc-audience", "oidc-jwks", "oidc-grant", "oidc-claim", "oidc-person-claim", "oidc-client-id")
-	serve.MustAgree(f, "auth", "anonymous", "trusted-proxies", "ofrep-origins")
+	serve.MarkClusterWide(f, "oidc-issuer", "oidc-audience", "oidc-jwks", "oidc-grant", "oidc-claim", "oidc-person-claim", "oidc-client-id")
+	serve.MarkClusterWide(f, "auth", "anonymous", "trusted-proxies", "ofrep-origins")
 	f.IntVar(&c.shards, "shards", 2, "number of shards of a new cluster; they split as it grows")
 	f.StringVar(&c.raftLog, "raft-log", "pebble", "storage of the Raft logs: pebble (one database for all shards) or boltdb (one file per shard)")
 	f.Uint64Var(&c.trailingEntries, "trailing-entries", 4096, "applied entries to keep in each Raft log, so that a restarted node can catch up without a snapshot")
@@ -142,7 +142,7 @@ func (c *serverConfig) flags(f *pflag.FlagSet) {
 	f.StringSliceVar(&c.join, "join", nil, "gossip addresses of one or more members of the cluster to join")
 	f.DurationVar(&c.checksumInterval, "checksum-interval", 5*time.Minute, "how often the replicas of a shard compare checksums of their state, if it has changed; 0 for never")
 	f.DurationVar(&c.heartbeat, "heartbeat", time.Second, "how long a follower waits for its leader before it starts an election")
-	serve.MustAgree(f, "heartbeat")
+	serve.MarkClusterWide(f, "heartbeat")
 	c.backup.Add(f)
 	c.snapshotRate = 32 << 20
 	f.Var(&c.snapshotRate, "snapshot-rate", "bytes per second for sending snapshots to new or outdated replicas, such as 32MiB; 0 for unlimited")
@@ -166,7 +166,7 @@ func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, 
 	defer func() {
 		c.monitor = monitor.Options{History: true, Settings: sources.settings(cmd.LocalFlags())}
 		for _, s := range c.monitor.Settings {
-			if f := flags.Lookup(s.Name); serve.IsMustAgree(f) {
+			if f := flags.Lookup(s.Name); serve.IsClusterWide(f) {
 				c.sharedSettings = append(c.sharedSettings, node.Setting{Name: s.Name, Value: cmp.Or(canonical(f, s.Value), notSet)})
 			}
 		}

@@ -14,17 +14,17 @@ func TestCountersOnCommandLineAndInSDK(t *testing.T) {
 		line, want string
 		code       int
 	}{
-		{"set stock/lamp 1", "1 true", cli.ExitDone},
-		{"add stock/lamp --delta -1 --min 0", "0 true", cli.ExitDone},
+		{"set stock/lamp 1", "1 true", cli.ExitOK},
+		{"add stock/lamp --delta -1 --min 0", "0 true", cli.ExitOK},
 		{"add stock/lamp --delta -1 --min 0", "0 false", cli.ExitRejected},
 		{"set stock/lamp 5 --if-value 1", "0 false", cli.ExitRejected},
-		{"add -o json stock/desk --delta -9223372036854775808", `"value": "-9223372036854775808"`, cli.ExitDone},
+		{"add -o json stock/desk --delta -9223372036854775808", `"value": "-9223372036854775808"`, cli.ExitOK},
 		{"add stock/desk --delta -1", "does not fit into 64 bits", cli.ExitRejected},
-		{"add attempts --ttl 1h", "1 true 20", cli.ExitDone},
-		{"get attempts", "attempts 1 20", cli.ExitDone},
-		{"list --prefix stock/", "stock/desk -9223372036854775808 stock/lamp 0", cli.ExitDone},
-		{"delete attempts", "true", cli.ExitDone},
-		{"get attempts", "attempts 0", cli.ExitDone},
+		{"add attempts --ttl 1h", "1 true 20", cli.ExitOK},
+		{"get attempts", "attempts 1 20", cli.ExitOK},
+		{"list --prefix stock/", "stock/desk -9223372036854775808 stock/lamp 0", cli.ExitOK},
+		{"delete attempts", "true", cli.ExitOK},
+		{"get attempts", "attempts 0", cli.ExitOK},
 		{"add caf\xe9", "not UTF-8", cli.ExitUsage},
 		{"set stock/lamp many", "not of type int64", cli.ExitUsage},
 	} {

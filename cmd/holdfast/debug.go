@@ -168,7 +168,7 @@ func logTable(c *cli.CLI, log *datadir.StoredLog) error {
 
 			kind, at = entryNames[e.Kind], time.UnixMilli(int64(e.Time)).UTC().Format(time.RFC3339Nano)
 			if e.Kind == fsm.Split {
-				kind = fmt.Sprintf("split: slots %d-%d to shard %d", e.Division.At, e.Division.Whole.Last, e.Division.Child)
+				kind = fmt.Sprintf("split: slots %d-%d to shard %d", e.Split.At, e.Split.Whole.Last, e.Split.Child)
 			}
 			frames, calls = strconv.Itoa(len(e.Frames)), strconv.Itoa(n)
 		}
@@ -187,5 +187,5 @@ func logTable(c *cli.CLI, log *datadir.StoredLog) error {
 
 var entryNames = map[fsm.EntryKind]string{
 	fsm.Commands: "commands", fsm.TermStart: "term start", fsm.Sweep: "sweep", fsm.NoopEntry: "no-op",
-	fsm.Checksum: "checksum", fsm.OldChecksum: "old checksum", fsm.Split: "split", fsm.Skip: "skip", fsm.SetBack: "set back",
+	fsm.Checksum: "checksum", fsm.LegacyChecksum: "old checksum", fsm.Split: "split", fsm.Skip: "skip", fsm.StartRewind: "set back",
 }

@@ -50,7 +50,7 @@ func TestDebugLogPrintsAllEntriesOfStoppedNode(t *testing.T) {
 			})
 
 			out, errs, code := runDebug(t, "log", "--data", dir, "-o", "json")
-			if code != cli.ExitDone {
+			if code != cli.ExitOK {
 				t.Fatalf("exit code %d: %s", code, errs)
 			}
 
@@ -85,7 +85,7 @@ func TestDebugLogPrintsAllEntriesOfStoppedNode(t *testing.T) {
 			if lines.More() || !sawTermStart {
 				t.Errorf("more lines than entries, or no entry that starts a term:\n%s", out)
 			}
-			if out, errs, code := runDebug(t, "log", "--data", dir, "--shard", "0"); code != cli.ExitDone || !strings.Contains(out, "shard 0, applied up to entry ") {
+			if out, errs, code := runDebug(t, "log", "--data", dir, "--shard", "0"); code != cli.ExitOK || !strings.Contains(out, "shard 0, applied up to entry ") {
 				t.Errorf("the catalog: exit code %d, %s%s", code, out, errs)
 			}
 		})

@@ -32,7 +32,7 @@ func startFileWorker(ctx context.Context, c *cli.CLI, cfg *serverConfig, p *proc
 	binary, isRealBinary := ctx.Value(realBinaryKey{}).(string)
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
-	stopWatch := leaderjob.WhenUsed(p.Node, secret.Settings.Name, func() {
+	stopWatch := leaderjob.OnFirstUse(p.Node, secret.Settings.Name, func() {
 		if !isRealBinary || p.NeedsCredentials() || cfg.usesTLS("grpc") || cfg.usesTLS("http") {
 			log.Warn("dev does not start a file worker if TLS or authentication is enabled: run holdfast file worker")
 			return

@@ -22,7 +22,7 @@ func TestEncryptionKeyLifecycle(t *testing.T) {
 		t.Helper()
 		stdout, stderr, stop := shell.Start(t, append(strings.Fields(dev), flags...)...)
 		go discard(stderr)
-		if ready, code := stdout.Scan(), stop(); !ready || code != cli.ExitDone {
+		if ready, code := stdout.Scan(), stop(); !ready || code != cli.ExitOK {
 			t.Fatalf("dev %v: ready %t, exit code %d", flags, ready, code)
 		}
 	}

@@ -75,8 +75,8 @@ func docExample(t *testing.T, page, heading string) (script, output string) {
 
 func TestFirstExampleOfEachPageWorksAsPrinted(t *testing.T) {
 	testenv.Slow(t)
-	testenv.NeedProgram(t, "curl")
-	testenv.NeedProgram(t, "jq")
+	testenv.RequireBinary(t, "curl")
+	testenv.RequireBinary(t, "jq")
 
 	pages := map[string]string{"README.md": "## Use"}
 	for name := range strings.FieldsSeq("rate-limits sessions links flags queues counters notifications files activity metrics autocomplete") {

@@ -29,7 +29,7 @@ func inGroup(id string, commands ...func(*cli.CLI) *cobra.Command) (grouped []fu
 		grouped = append(grouped, func(c *cli.CLI) *cobra.Command {
 			cmd := newCommand(c)
 			cmd.GroupID = id
-			c.Complete(cmd, completionSources())
+			c.RegisterCompletion(cmd, completionSources())
 			return cmd
 		})
 	}
@@ -37,28 +37,28 @@ func inGroup(id string, commands ...func(*cli.CLI) *cobra.Command) (grouped []fu
 }
 
 // completionSources describes which list method supplies the shell completions for each kind of resource name.
-func completionSources() []cli.Names {
-	return []cli.Names{
-		{Below: "policy", Placeholder: "POLICY", Method: "holdfast.v1.Policies/ListPolicies", Field: "name", Flags: []string{"policy", "rate-policy"}},
-		{Below: "link", Placeholder: "CODE", Method: "holdfast.links.v1.Links/Search", Field: "short_code"},
-		{Below: "link domain", Placeholder: "NAME", Method: "holdfast.links.v1.Domains/ListDomains", Field: "name"},
-		{Below: "flag", Placeholder: "KEY", Method: "holdfast.flags.v1.Flags/List", Field: "key", Flags: []string{"flag"}},
-		{Below: "flag segment", Placeholder: "KEY", Method: "holdfast.flags.v1.Flags/ListSegments", Field: "key"},
-		{Below: "queue", Placeholder: "QUEUE", Method: "holdfast.queues.v1.Queues/ListQueues", Field: "queue", Flags: []string{"queue"}},
-		{Below: "queue schedule", Placeholder: "NAME", Method: "holdfast.queues.v1.Schedules/ListSchedules", Field: "name"},
-		{Below: "queue workflow", Placeholder: "ID", Method: "holdfast.queues.v1.Workflows/ListWorkflows", Field: "workflow_id"},
-		{Below: "counter", Placeholder: "KEY", Method: "holdfast.counters.v1.Counters/List", Field: "key"},
-		{Below: "notify", Placeholder: "TEMPLATE", Method: "holdfast.notifications.v1.Notifications/ListTemplates", Field: "template_id"},
-		{Below: "notify provider", Placeholder: "NAME", Method: "holdfast.notifications.v1.Notifications/ListProviders", Field: "name"},
-		{Below: "file", Placeholder: "SPACE", Method: "holdfast.files.v1.Files/ListSpaces", Field: "space"},
-		{Below: "activity", Placeholder: "PROJECT", Method: "holdfast.activity.v1.Activity/ListProjects", Field: "project"},
-		{Below: "metric", Placeholder: "METRIC", Method: "holdfast.metrics.v1.Metrics/ListMetrics", Field: "name"},
-		{Below: "metric database", Placeholder: "NAME", Method: "holdfast.metrics.v1.Metrics/ListDatabases", Flags: []string{"database"}},
-		{Below: "metric rules", Placeholder: "NAME", Method: "holdfast.metrics.v1.Metrics/ListRules", Field: "name"},
-		{Below: "metric class", Placeholder: "NAME", Method: "holdfast.metrics.v1.Metrics/ListClasses", Field: "name"},
-		{Below: "metric receiver", Placeholder: "NAME", Method: "holdfast.metrics.v1.Metrics/ListReceivers", Field: "name"},
-		{Below: "suggest", Placeholder: "INDEX", Method: "holdfast.suggest.v1.Suggest/ListIndexes", Field: "index"},
-		{Below: "key", Placeholder: "NAME", Method: "holdfast.keys.v1.Keys/ListKeys", Field: "name"},
+func completionSources() []cli.NameCompletion {
+	return []cli.NameCompletion{
+		{Parent: "policy", Placeholder: "POLICY", Method: "holdfast.v1.Policies/ListPolicies", Field: "name", Flags: []string{"policy", "rate-policy"}},
+		{Parent: "link", Placeholder: "CODE", Method: "holdfast.links.v1.Links/Search", Field: "short_code"},
+		{Parent: "link domain", Placeholder: "NAME", Method: "holdfast.links.v1.Domains/ListDomains", Field: "name"},
+		{Parent: "flag", Placeholder: "KEY", Method: "holdfast.flags.v1.Flags/List", Field: "key", Flags: []string{"flag"}},
+		{Parent: "flag segment", Placeholder: "KEY", Method: "holdfast.flags.v1.Flags/ListSegments", Field: "key"},
+		{Parent: "queue", Placeholder: "QUEUE", Method: "holdfast.queues.v1.Queues/ListQueues", Field: "queue", Flags: []string{"queue"}},
+		{Parent: "queue schedule", Placeholder: "NAME", Method: "holdfast.queues.v1.Schedules/ListSchedules", Field: "name"},
+		{Parent: "queue workflow", Placeholder: "ID", Method: "holdfast.queues.v1.Workflows/ListWorkflows", Field: "workflow_id"},
+		{Parent: "counter", Placeholder: "KEY", Method: "holdfast.counters.v1.Counters/List", Field: "key"},
+		{Parent: "notify", Placeholder: "TEMPLATE", Method: "holdfast.notifications.v1.Notifications/ListTemplates", Field: "template_id"},
+		{Parent: "notify provider", Placeholder: "NAME", Method: "holdfast.notifications.v1.Notifications/ListProviders", Field: "name"},
+		{Parent: "file", Placeholder: "SPACE", Method: "holdfast.files.v1.Files/ListSpaces", Field: "space"},
+		{Parent: "activity", Placeholder: "PROJECT", Method: "holdfast.activity.v1.Activity/ListProjects", Field: "project"},
+		{Parent: "metric", Placeholder: "METRIC", Method: "holdfast.metrics.v1.Metrics/ListMetrics", Field: "name"},
+		{Parent: "metric database", Placeholder: "NAME", Method: "holdfast.metrics.v1.Metrics/ListDatabases", Flags: []string{"database"}},
+		{Parent: "metric rules", Placeholder: "NAME", Method: "holdfast.metrics.v1.Metrics/ListRules", Field: "name"},
+		{Parent: "metric class", Placeholder: "NAME", Method: "holdfast.metrics.v1.Metrics/ListClasses", Field: "name"},
+		{Parent: "metric receiver", Placeholder: "NAME", Method: "holdfast.metrics.v1.Metrics/ListReceivers", Field: "name"},
+		{Parent: "suggest", Placeholder: "INDEX", Method: "holdfast.suggest.v1.Suggest/ListIndexes", Field: "index"},
+		{Parent: "key", Placeholder: "NAME", Method: "holdfast.keys.v1.Keys/ListKeys", Field: "name"},
 	}
 }
 

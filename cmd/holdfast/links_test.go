@@ -43,7 +43,7 @@ func TestDevServesOnlyLinksOnPublicListener(t *testing.T) {
 		t.Errorf("a link to the listener: got %q, want an error", errs)
 	}
 
-	if _, errs, code := shell.RunAt(t.Context(), addr, "link", "create", "https://example.com/", "--alias", "docs"); code != cli.ExitDone {
+	if _, errs, code := shell.RunAt(t.Context(), addr, "link", "create", "https://example.com/", "--alias", "docs"); code != cli.ExitOK {
 		t.Fatal(errs)
 	}
 

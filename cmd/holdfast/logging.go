@@ -90,7 +90,7 @@ func (c *serverConfig) logExitError(logger *slog.Logger, err error) error {
 	if err == nil || c.logFormat != "json" {
 		return err
 	}
-	logger.Error("node stopped with an error", "error", cli.WithoutSecrets(err.Error()))
+	logger.Error("node stopped with an error", "error", cli.RedactSecrets(err.Error()))
 	return &cli.ExitError{Code: cli.ExitCode(err), Err: err, Logged: true}
 }
 

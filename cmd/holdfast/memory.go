@@ -117,7 +117,7 @@ type memoryShares struct {
 // Set implements pflag.Value.
 func (s *memoryShares) Set(text string) error {
 	stateNames := make(map[string]string) // the names of the state machines, by area
-	for _, t := range all.Types.Data() {
+	for _, t := range all.Types.DataTypes() {
 		stateNames[string(t.Area)] = t.State.Name
 	}
 
@@ -125,7 +125,7 @@ func (s *memoryShares) Set(text string) error {
 	for _, pair := range strings.FieldsFunc(text, func(r rune) bool { return r == ',' }) {
 		name, number, _ := strings.Cut(strings.TrimSpace(pair), "=")
 		if stateNames[name] == "" {
-			return fmt.Errorf("unknown data type %q: use %s", name, serve.Enumerate(all.Types.DataAreas(), "or"))
+			return fmt.Errorf("unknown data type %q: use %s", name, serve.JoinWords(all.Types.DataAreas(), "or"))
 		}
 
 		weight, err := strconv.Atoi(number)

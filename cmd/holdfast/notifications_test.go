@@ -20,7 +20,7 @@ func TestNotificationsOnCommandLine(t *testing.T) {
 	expect := func(line, want string, wantCode int) {
 		t.Helper()
 		got, code := run(line)
-		for begin := time.Now(); !strings.Contains(got, want) && code == cli.ExitDone && time.Since(begin) < time.Minute; got, code = run(line) {
+		for begin := time.Now(); !strings.Contains(got, want) && code == cli.ExitOK && time.Since(begin) < time.Minute; got, code = run(line) {
 			time.Sleep(20 * time.Millisecond)
 		}
 
@@ -29,12 +29,12 @@ func TestNotificationsOnCommandLine(t *testing.T) {
 		}
 	}
 	expect(`template put parcels --channel in_app --channel sms --title Hello,{{.name}} --body {{.name`, "content[0].body:1", cli.ExitUsage)
-	expect(`template put parcels --channel in_app --channel sms --title Hello,{{.name}} --body {{.order.size}}`, "sms has no provider", cli.ExitDone)
+	expect(`template put parcels --channel in_app --channel sms --title Hello,{{.name}} --body {{.order.size}}`, "sms has no provider", cli.ExitOK)
 	file := filepath.Join(t.TempDir(), "template.json")
 	noError(t, os.WriteFile(file, []byte(shell.Must(t, "notify", "template", "get", "parcels", "-o", "json")), 0o600))
-	expect("template put copy --file "+file, "copy", cli.ExitDone)
-	expect("template list --category general", `copy general`, cli.ExitDone)
-	expect("profile put ann --email ann@example.com --attribute plan=pro", "ann@example.com", cli.ExitDone)
+	expect("template put copy --file "+file, "copy", cli.ExitOK)
+	expect("template list --category general", `copy general`, cli.ExitOK)
+	expect("profile put ann --email ann@example.com --attribute plan=pro", "ann@example.com", cli.ExitOK)
 
 	expect("send parcels --user ann --var name=Ann", `no variable "order"`, cli.ExitUsage)
 	expect("send parcels --var name=Ann", "exactly one of", cli.ExitUsage)
@@ -43,16 +43,16 @@ func TestNotificationsOnCommandLine(t *testing.T) {
 	}
 	const variables = ` --var name=Ann --var order:={"size":2}`
 	noError(t, json.Unmarshal([]byte(shell.Must(t, strings.Fields("notify send parcels -o json --where plan=pro"+variables)...)), &job))
-	expect("status "+job.ID, "completed 1 in_app 0 1 1", cli.ExitDone)
-	expect("inbox ann", "false Hello,Ann 2", cli.ExitDone)
-	expect("log ann", "parcels sms skipped no_address", cli.ExitDone)
-	expect("template stats parcels", "in_app 1 0", cli.ExitDone)
+	expect("status "+job.ID, "completed 1 in_app 0 1 1", cli.ExitOK)
+	expect("inbox ann", "false Hello,Ann 2", cli.ExitOK)
+	expect("log ann", "parcels sms skipped no_address", cli.ExitOK)
+	expect("template stats parcels", "in_app 1 0", cli.ExitOK)
 
 	noError(t, json.Unmarshal([]byte(shell.Must(t, strings.Fields("notify send parcels -o json --user ann --cron @yearly"+variables)...)), &job))
-	expect("jobs", job.ID+" parcels pending @yearly", cli.ExitDone)
-	expect("cancel "+job.ID, "cancelled", cli.ExitDone)
-	expect("provider put hook --kind webhook --url https://example.com/hook", "whsec_", cli.ExitDone)
-	expect("provider delete hook", "done", cli.ExitDone)
-	expect("erase ann", "done", cli.ExitDone)
+	expect("jobs", job.ID+" parcels pending @yearly", cli.ExitOK)
+	expect("cancel "+job.ID, "cancelled", cli.ExitOK)
+	expect("provider put hook --kind webhook --url https://example.com/hook", "whsec_", cli.ExitOK)
+	expect("provider delete hook", "done", cli.ExitOK)
+	expect("erase ann", "done", cli.ExitOK)
 	expect("profile get ann", "no profile", cli.ExitRejected)
 }

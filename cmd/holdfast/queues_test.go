@@ -109,7 +109,7 @@ func TestQueueCronStoresSchedule(t *testing.T) {
 func TestQueueCronDryRunNeedsNoCluster(t *testing.T) {
 	out, errs, code := shell.RunAt(t.Context(), "127.0.0.1:1", "queue", "cron", "x", "--schedule", "30 2 * * *", "--zone", "Europe/Berlin",
 		"--after", "2026-03-28T12:00:00+01:00", "--next", "2", "--dry-run", "-o", "json")
-	if want := `["2026-03-29T03:00:00+02:00","2026-03-30T02:30:00+02:00"]`; code != cli.ExitDone || strings.Join(strings.Fields(out), "") != want {
+	if want := `["2026-03-29T03:00:00+02:00","2026-03-30T02:30:00+02:00"]`; code != cli.ExitOK || strings.Join(strings.Fields(out), "") != want {
 		t.Errorf("got exit code %d and %s%s, want %s", code, out, errs, want)
 	}
 
@@ -136,7 +136,7 @@ func TestFilteredListPaginatesUntilPageIsFull(t *testing.T) {
 func TestWarningsGoToStandardError(t *testing.T) {
 	wantQueueOutput(t, "enqueue warned")
 	out, errs, code := shell.Run(t, "queue", "pause", "warned", "--type", "größe", "-o", "json")
-	if want := `warning: queue "warned" has no tasks of the type "größe"`; code != cli.ExitDone || !json.Valid([]byte(out)) || !strings.Contains(errs, want) {
+	if want := `warning: queue "warned" has no tasks of the type "größe"`; code != cli.ExitOK || !json.Valid([]byte(out)) || !strings.Contains(errs, want) {
 		t.Errorf("got exit code %d and %s%s, want %s", code, out, errs, want)
 	}
 	wantQueueOutput(t, "resume warned --type größe")

@@ -110,7 +110,7 @@ func TestIdleConnectionsDoNotBlockRequests(t *testing.T) {
 			}
 		}
 
-		if _, errs, code := shell.RunAt(t.Context(), s.grpc, "cluster", "nodes"); code != cli.ExitDone {
+		if _, errs, code := shell.RunAt(t.Context(), s.grpc, "cluster", "nodes"); code != cli.ExitOK {
 			t.Errorf("%s: over gRPC: %s", name, errs)
 		}
 

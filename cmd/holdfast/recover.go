@@ -53,7 +53,7 @@ See docs/operations/recovery.md.`,
 			}
 
 			cfg.Encryption.Ring = source.loadOffline
-			cfg.Types, cfg.CatalogTypes = serve.States(all.Types)
+			cfg.Types, cfg.CatalogTypes = serve.StateMachines(all.Types)
 			cfg.SettingOwners = all.Types.SettingOwners()
 			localReport, err := node.Report(cmd.Context(), cfg)
 			if err != nil {
@@ -141,12 +141,12 @@ func planTable(p *recovery.Plan) *cli.Table {
 		}
 
 		switch g.Loss {
-		case recovery.Recent:
+		case recovery.LossRecent:
 			loss = "writes since " + g.LastTime.Format("2006-01-02 15:04:05 MST")
-		case recovery.Everything:
+		case recovery.LossAll:
 			voters = "0"
 			loss = "EVERYTHING: it starts empty"
-		case recovery.Nothing:
+		case recovery.LossNone:
 		}
 		t.Add(name, voters, g.Name, fmt.Sprint(g.LastIndex), loss)
 	}
@@ -154,8 +154,8 @@ func planTable(p *recovery.Plan) *cli.Table {
 	t.Add()
 	t.Add("Survivors: " + strings.Join(p.Survivors, ", "))
 	t.Add("Removed for good: " + strings.Join(p.Removed, ", "))
-	if p.EndsLevel != 0 {
-		t.Add(fmt.Sprintf("This makes the upgrade final: the feature level rises from %d to %d. To keep the option to roll back, recover with the old version.", p.EndsLevel, fsm.Level))
+	if p.PreviousLevel != 0 {
+		t.Add(fmt.Sprintf("This makes the upgrade final: the feature level rises from %d to %d. To keep the option to roll back, recover with the old version.", p.PreviousLevel, fsm.Level))
 	}
 	return t
 }

@@ -54,7 +54,7 @@ func TestRecoverEncryptedDirectoryWithBoltLogs(t *testing.T) {
 	command := withoutKeys + " --encryption-keys " + ring.file
 	wantError := func(line, want string) {
 		t.Helper()
-		if _, stderr, code := shell.Run(t, strings.Fields(line)...); code == cli.ExitDone || !strings.Contains(stderr, want) {
+		if _, stderr, code := shell.Run(t, strings.Fields(line)...); code == cli.ExitOK || !strings.Contains(stderr, want) {
 			t.Errorf("%s: got code %d and %q, want %q", line, code, stderr, want)
 		}
 	}

@@ -138,7 +138,7 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, dev devFlags, lo
 	for i := range nodes {
 		procCfg := cfg.process(logger)
 		procCfg.Node.Name = fmt.Sprintf("n%d", i+1)
-		procCfg.Node.Unnamed = false
+		procCfg.Node.NameIsDefault = false
 		procCfg.Nodes = nodes
 		procCfg.Node.Timing = devTiming
 		procCfg.Keys = keys
@@ -270,7 +270,7 @@ func stopAll(running []*process.Process) error {
 	defer cancel()
 
 	for _, p := range running {
-		p.CloseForeign(ctx) // close third-party protocol listeners while the shards still have a quorum
+		p.CloseThirdPartyServers(ctx) // close third-party protocol listeners while the shards still have a quorum
 	}
 
 	var errs []error
@@ -463,7 +463,7 @@ func (c *serverConfig) process(logger *slog.Logger) process.Config {
 		Monitor: c.monitor,
 		TLS:     c.tlsConfig(), Limits: c.tls.limits, Auth: c.auth, Anonymous: c.anonymous, PeerAdvertise: c.peerAdvertise,
 		Node: node.Config{
-			Name: c.name, Unnamed: !c.given("name"), Zone: c.zone, Dir: c.data, Gossip: c.gossip, Bootstrap: c.bootstrap, Join: c.join, Founder: c.founder == c.name,
+			Name: c.name, NameIsDefault: !c.given("name"), Zone: c.zone, Dir: c.data, Gossip: c.gossip, Bootstrap: c.bootstrap, Join: c.join, MayBootstrap: c.founder == c.name,
 			Shards: uint32(c.shards), Replicas: c.replicas, BoltLog: c.raftLog == "boltdb", Encryption: c.encryption(), Version: buildVersion().Version,
 			TrailingEntries: c.trailingEntries, SnapshotRate: int(c.snapshotRate), Memory: c.nodeMemory(),
 			MemoryWeights: c.memoryShares.weights, Timing: c.timing(), Logger: logger, CPUTime: threadTime, HoldUpgrade: c.holdUpgrade,

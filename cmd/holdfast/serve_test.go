@@ -58,7 +58,7 @@ func TestStartWithoutSessionKeysWarnsOnce(t *testing.T) {
 		if !stdout.Scan() || !strings.Contains(stdout.Text(), "ready") {
 			t.Fatalf("%s: the first line is %q, want the ready line", name, stdout.Text())
 		}
-		if code := stop(); code != cli.ExitDone {
+		if code := stop(); code != cli.ExitOK {
 			t.Errorf("%s: exit code %d", name, code)
 		}
 		if n := <-warned; n != tt.warns {
@@ -76,7 +76,7 @@ func TestDevAdjustsReplicasOfExistingData(t *testing.T) {
 		code       int
 	}{
 		{"start --peer 127.0.0.1:0 --gossip 127.0.0.1:0 --bootstrap", "0s", cli.ExitRejected},
-		{"dev", "10s", cli.ExitDone},
+		{"dev", "10s", cli.ExitOK},
 	} {
 		stdout, stderr, stop := shell.Start(t, append(strings.Fields(tt.line), "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data", data)...)
 		go discard(stderr)
@@ -90,7 +90,7 @@ func TestDevAdjustsReplicasOfExistingData(t *testing.T) {
 			t.Errorf("%s: exit code %d, want %d\n%s%s", tt.line, code, tt.code, out, errs)
 		}
 
-		if code := stop(); code != cli.ExitDone {
+		if code := stop(); code != cli.ExitOK {
 			t.Errorf("%s ended with exit code %d", tt.line, code)
 		}
 	}

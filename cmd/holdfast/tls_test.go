@@ -91,7 +91,7 @@ func (c *tlsCluster) runAsAdmin(line string) string {
 	c.t.Helper()
 	out, errs, code := shell.RunAt(c.t.Context(), c.nodes[0]["grpc"],
 		c.args(line+" --tls-ca DIR/ca.crt --tls-cert DIR/clients/admin/client.crt --tls-key DIR/clients/admin/client.key")...)
-	if code != cli.ExitDone {
+	if code != cli.ExitOK {
 		c.t.Fatalf("%s: exit code %d\n%s%s", line, code, out, errs)
 	}
 	return out

@@ -148,7 +148,7 @@ func (c *serverConfig) checkTLS() error {
 
 // usesTLS reports whether a listener for clients uses TLS.
 func (c *serverConfig) usesTLS(listener string) bool {
-	return (&process.Config{TLS: c.tlsConfig(), Listeners: c.listeners()}).Secures(listener)
+	return (&process.Config{TLS: c.tlsConfig(), Listeners: c.listeners()}).UsesTLS(listener)
 }
 
 func (c *serverConfig) checkSecured(flag, addr, advice string) error {
@@ -172,7 +172,7 @@ func (c *serverConfig) checkPublic(l serve.Listener) error {
 // API key. If other machines can reach it, it must require client certificates, unless --NAME-open is set.
 func (c *serverConfig) checkForeign(l serve.Listener) error {
 	verifiesClients := c.usesTLS(l.Name) && c.tlsConfig().ClientCA != ""
-	if l.Foreign != nil && exposed(l.Addr) && !l.Foreign.Open && !verifiesClients {
+	if l.ThirdParty != nil && exposed(l.Addr) && !l.ThirdParty.AllowRemote && !verifiesClients {
 		return cli.UsageErrorf("--%[1]s %[2]s would lend its key to everyone who reaches it: "+
 			"use TLS with client certificates (--tls-dir or --tls-client-ca), or add --%[1]s-open if a firewall protects the port", l.Name, l.Addr)
 	}
@@ -193,7 +193,7 @@ func (t *tlsFlags) warn(log *slog.Logger, listeners []serve.Listener) {
 	}
 
 	for _, l := range listeners {
-		if l.Foreign != nil && l.Foreign.Open {
+		if l.ThirdParty != nil && l.ThirdParty.AllowRemote {
 			log.Warn("everyone who reaches a port can use its key", "flag", "--"+l.Name+"-open")
 		}
 	}

@@ -71,8 +71,8 @@ func trashKey(o *state.Object) string {
 	return string(append(binary.BigEndian.AppendUint64(nil, uint64(o.Since)), o.Blob...))
 }
 
-// BlocksOf returns the number of blocks in a blob of size bytes.
-func BlocksOf(size uint32) uint32 { return (size + BlockSize - 1) / BlockSize }
+// BlockCount returns the number of blocks in a blob of size bytes.
+func BlockCount(size uint32) uint32 { return (size + BlockSize - 1) / BlockSize }
 
 // SlotOf returns the slot encoded in the first two bytes of an id.
 func SlotOf(id []byte) uint16 {
@@ -103,17 +103,17 @@ func UsedBy(t *fsm.Type) bool {
 }
 
 // Touches returns the slot of a request of this package, or false for any other request.
-func Touches(request any) (fsm.Slots, bool) {
+func Touches(request any) (fsm.SlotRange, bool) {
 	req, ok := request.(interface{ GetBlob() []byte })
 	if !ok {
-		return fsm.Slots{}, false
+		return fsm.SlotRange{}, false
 	}
 	return fsm.OneSlot(SlotOf(req.GetBlob())), true
 }
 
 // write stores the next block of a blob. The first write also carries the record, and stages the blob. It is idempotent.
 func write(tx *fsm.Tx, req *state.Write) (*state.Nothing, error) {
-	r, err := records.Borrow(tx, string(req.Blob))
+	r, err := records.GetNoCopy(tx, string(req.Blob))
 	if err != nil {
 		return nil, err
 	}
@@ -133,27 +133,27 @@ func write(tx *fsm.Tx, req *state.Write) (*state.Nothing, error) {
 	if req.Index == r.Blocks && !r.InBucket {
 		tx.Set(blockKey(req.Blob, req.Index), req.Data)
 		r.Blocks++
-		records.Keep(tx, string(req.Blob), r)
+		records.PutNoCopy(tx, string(req.Blob), r)
 	}
 	return &state.Nothing{}, nil
 }
 
 // isConsistent validates a record's checksum and block counts. Both writes and restores use it.
 func isConsistent(r *state.Record) bool {
-	blocks := BlocksOf(r.Size)
+	blocks := BlockCount(r.Size)
 	return len(r.Checksums) == int(blocks) && r.Blocks <= blocks
 }
 
 // expire stores a record, and schedules its deletion after the given delay.
 func expire(tx *fsm.Tx, id []byte, r *state.Record, after fsm.Millis) {
 	r.Until = int64(tx.Now()) + after
-	records.Keep(tx, string(id), r)
+	records.PutNoCopy(tx, string(id), r)
 	tx.ExpireAt(append([]byte{records.Prefix}, id...), fsm.Time(r.Until))
 }
 
 // CanKeep reports whether a blob is staged, is complete, and has the given size.
 func CanKeep(tx *fsm.Tx, id []byte, size int64) (bool, error) {
-	r, err := records.Borrow(tx, string(id))
+	r, err := records.GetNoCopy(tx, string(id))
 	return canKeep(r, size), err
 }
 
@@ -161,13 +161,13 @@ func canKeep(r *state.Record, size int64) bool {
 	if r == nil {
 		return false
 	}
-	complete := r.InBucket || r.Blocks == BlocksOf(r.Size)
+	complete := r.InBucket || r.Blocks == BlockCount(r.Size)
 	return complete && r.Phase == state.Record_STAGED && int64(r.Size) == size
 }
 
 // Keep commits a staged blob, so that it lasts until Drop is called. If CanKeep is false, it returns false and changes nothing.
 func Keep(tx *fsm.Tx, id []byte, size int64) (kept bool, _ error) {
-	r, err := records.Borrow(tx, string(id))
+	r, err := records.GetNoCopy(tx, string(id))
 	if err != nil || !canKeep(r, size) {
 		return false, err
 	}
@@ -175,7 +175,7 @@ func Keep(tx *fsm.Tx, id []byte, size int64) (kept bool, _ error) {
 	r.Phase = state.Record_KEPT
 	r.Until = 0
 	r.WasKept = true
-	records.Keep(tx, string(id), r)
+	records.PutNoCopy(tx, string(id), r)
 	return true, nil
 }
 
@@ -185,7 +185,7 @@ func Drop(tx *fsm.Tx, id []byte) error { return DropFor(tx, id, "") }
 // DropFor drops a blob like Drop, and charges it to account as a pending deletion. The owner must already have added the blob's size to
 // account with AddPending. The size is subtracted when the content is physically deleted.
 func DropFor(tx *fsm.Tx, id []byte, account string) error {
-	r, err := records.Borrow(tx, string(id))
+	r, err := records.GetNoCopy(tx, string(id))
 	if r.GetPhase() == state.Record_KEPT {
 		r.Phase = state.Record_DROPPED
 		r.Account = account
@@ -196,7 +196,7 @@ func DropFor(tx *fsm.Tx, id []byte, account string) error {
 
 // Discard schedules a staged blob for immediate deletion. The owner calls it instead of Keep. It ignores blobs in other phases.
 func Discard(tx *fsm.Tx, id []byte) error {
-	r, err := records.Borrow(tx, string(id))
+	r, err := records.GetNoCopy(tx, string(id))
 	if r != nil && r.Phase == state.Record_STAGED {
 		r.Phase = state.Record_DROPPED
 		expire(tx, id, r, 0)
@@ -207,7 +207,7 @@ func Discard(tx *fsm.Tx, id []byte) error {
 // Sweep implements fsm.Type.Sweep.
 func Sweep(tx *fsm.Tx, key []byte) error {
 	id := key[1:]
-	r, err := records.Borrow(tx, string(id))
+	r, err := records.GetNoCopy(tx, string(id))
 	// Every change of Until adds its own entry to the expiry index, so an early call need not reschedule.
 	if err != nil || r.GetUntil() == 0 || r.Until > int64(tx.Now()) {
 		return err
@@ -223,7 +223,7 @@ func Sweep(tx *fsm.Tx, key []byte) error {
 		if r.WasKept {
 			object.Since = int64(tx.Now())
 		}
-		trash.Keep(tx, trashKey(object), discarded(r))
+		trash.PutNoCopy(tx, trashKey(object), discarded(r))
 		tx.Emit([]byte(TrashEvent))
 	}
 	return nil
@@ -231,7 +231,7 @@ func Sweep(tx *fsm.Tx, key []byte) error {
 
 // forget removes an object from the trash after the leader has deleted it from the bucket.
 func forget(tx *fsm.Tx, req *state.Object) (*state.Nothing, error) {
-	object, err := trash.Borrow(tx, trashKey(req))
+	object, err := trash.GetNoCopy(tx, trashKey(req))
 	if err != nil {
 		return nil, err
 	}
@@ -242,7 +242,7 @@ func forget(tx *fsm.Tx, req *state.Object) (*state.Nothing, error) {
 
 // read returns a blob's record and the requested blocks. A blob in the bucket has no blocks in the shard.
 func read(v *fsm.View, req *state.Read) (*state.Blocks, error) {
-	r, err := records.Borrow(v, string(req.Blob))
+	r, err := records.GetNoCopy(v, string(req.Blob))
 	if err != nil {
 		return nil, err
 	}

@@ -15,14 +15,14 @@ func lastResult(t *testing.T, level int, calls ...fsm.Call) fsm.Result {
 	t.Helper()
 	registry, err := fsm.New(fsm.Type{
 		ID: testType, Name: "test", Ops: Ops(), Sweep: Sweep,
-		Slot:    func(key, _ []byte) (uint16, bool) { return RowSlot(key), true },
-		Touches: func(_ uint8, request any) (fsm.Slots, bool) { return Touches(request) },
-		Load:    func(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error { return Load(tx, key, value) },
+		Slot:      func(key, _ []byte) (uint16, bool) { return RowSlot(key), true },
+		CallSlots: func(_ uint8, request any) (fsm.SlotRange, bool) { return Touches(request) },
+		Load:      func(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error { return Load(tx, key, value) },
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	m, err := fsm.Open(registry, fsmtest.NewMemory())
+	m, err := fsm.Open(registry, fsmtest.NewMemoryStore())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -38,7 +38,7 @@ func lastResult(t *testing.T, level int, calls ...fsm.Call) fsm.Result {
 func TestWriteAndRestoreValidateRecordsByFeatureLevel(t *testing.T) {
 	const current, older = fsm.IsolationLevel, fsm.IsolationLevel - 1
 	ofSize := func(size uint32) *state.Record {
-		return &state.Record{Size: size, Checksums: make([]uint32, BlocksOf(size)), InBucket: true}
+		return &state.Record{Size: size, Checksums: make([]uint32, BlockCount(size)), InBucket: true}
 	}
 
 	for name, test := range map[string]struct {

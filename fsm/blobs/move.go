@@ -30,7 +30,7 @@ func RowSlot(key []byte) uint16 {
 	return SlotOf(key[1:])
 }
 
-// Sweeps implements fsm.Type.Sweeps.
+// Sweeps implements fsm.Type.CanSweep.
 func Sweeps(key []byte) bool { return Owns(key) && key[0] == records.Prefix }
 
 // Load implements fsm.Type.Load.
@@ -38,7 +38,7 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 	switch key[0] {
 	case blockPrefix:
 		if len(value) == 0 || len(value) > BlockSize {
-			return message.ErrKey
+			return message.ErrUnknownKey
 		}
 		tx.Set(key, value)
 		return nil
@@ -55,10 +55,10 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 	// them too, so that all replicas agree.
 	isTooLarge := r.Size > MaxSize && tx.Level() < fsm.IsolationLevel
 	if isTooLarge || !isConsistent(r) {
-		return message.ErrKey
+		return message.ErrUnknownKey
 	}
 
-	records.Keep(tx, string(key[1:]), r)
+	records.PutNoCopy(tx, string(key[1:]), r)
 	return nil
 }
 
@@ -95,7 +95,7 @@ func ReferenceIn(key, value []byte) (_ Reference, ok bool) {
 
 // Rewind implements fsm.Type.Rewind.
 func Rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
-	return records.Rewind(tx, key, func(record *state.Record) { fsm.Move(r.Deadline, &record.Until) })
+	return records.Rewind(tx, key, func(record *state.Record) { fsm.RewindTimes(r.Deadline, &record.Until) })
 }
 
 // Check verifies the package's invariants: the kept blobs are exactly those in owned, which maps ids to sizes, and the number of

@@ -31,14 +31,14 @@ func AddPending(tx *fsm.Tx, account string, bytes int64) error {
 	if sum += bytes; sum == 0 {
 		pending.Delete(tx, account)
 	} else {
-		pending.Keep(tx, account, &state.PendingBytes{Bytes: sum})
+		pending.PutNoCopy(tx, account, &state.PendingBytes{Bytes: sum})
 	}
 	return nil
 }
 
 // Pending returns this shard's part of an account's pending deletions, in bytes. It can be negative after a split.
 func Pending(r message.Reader, account string) (int64, error) {
-	row, err := pending.Borrow(r, account)
+	row, err := pending.GetNoCopy(r, account)
 	return row.GetBytes(), err
 }
 
@@ -46,7 +46,7 @@ func Pending(r message.Reader, account string) (int64, error) {
 // counted once.
 func LoadPending(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	part, err := pending.Decode(value)
-	if err != nil || !from.Heir {
+	if err != nil || !from.OwnsFirstSlot {
 		return err
 	}
 	return AddPending(tx, string(key[1:]), part.Bytes)

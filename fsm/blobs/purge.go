@@ -40,7 +40,7 @@ func listDropped(v *fsm.View, req *state.ListDropped) (*state.Dropped, error) {
 
 // purge deletes a dropped blob before its grace period ends. It is idempotent.
 func purge(tx *fsm.Tx, req *state.Purge) (*state.Nothing, error) {
-	r, err := records.Borrow(tx, string(req.Blob))
+	r, err := records.GetNoCopy(tx, string(req.Blob))
 	if err != nil {
 		return nil, err
 	}

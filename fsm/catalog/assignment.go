@@ -28,8 +28,8 @@ type Assign struct {
 	ExpectedRank *Rank `json:",omitempty"`
 }
 
-// Of returns the assignment that the command stores for a client.
-func (a *Assign) Of(policy uint32, client string) Assignment {
+// AssignmentFor returns the assignment that the command stores for a client.
+func (a *Assign) AssignmentFor(policy uint32, client string) Assignment {
 	return Assignment{
 		Policy: policy, Client: client, Rate: a.Rate, Priority: a.Priority, From: a.From, To: a.To,
 		Burst: a.Burst, Blocked: a.Blocked, Unlimited: a.Unlimited,
@@ -76,12 +76,12 @@ func assign(tx *fsm.Tx, req *Body[Assign]) (Body[uint32], error) {
 	}
 
 	for _, client := range clients {
-		set(tx, assignmentKey(client, p.Number), req.V.Of(p.Number, client))
-		set(tx, clientKey(p.Number, client), Nothing{})
+		set(tx, assignmentKey(client, p.Number), req.V.AssignmentFor(p.Number, client))
+		set(tx, clientKey(p.Number, client), Empty{})
 		e.recordChange(Change{Client: client})
 	}
 
-	return Body[uint32]{uint32(len(clients))}, e.finish(p.Number, Audit{
+	return Body[uint32]{uint32(len(clients))}, e.finish(p.Number, AuditEntry{
 		Actor: req.V.Actor, Action: "assign", Revision: p.Revision, Detail: summary(clients),
 	})
 }
@@ -116,7 +116,7 @@ func unassign(tx *fsm.Tx, req *Body[Assign]) (Body[uint32], error) {
 		e.removeAssignment(p.Number, client)
 	}
 
-	return Body[uint32]{uint32(len(removed))}, e.finish(p.Number, Audit{
+	return Body[uint32]{uint32(len(removed))}, e.finish(p.Number, AuditEntry{
 		Actor: req.V.Actor, Action: "unassign", Revision: p.Revision, Detail: summary(removed),
 	})
 }
@@ -124,7 +124,7 @@ func unassign(tx *fsm.Tx, req *Body[Assign]) (Body[uint32], error) {
 // assignedAmong returns the given clients that are assigned to a policy.
 func assignedAmong(r kv.Reader, policy uint32, clients []string) (assigned []string, err error) {
 	for _, client := range clients {
-		_, found, err := get[Nothing](r, clientKey(policy, client))
+		_, found, err := get[Empty](r, clientKey(policy, client))
 		if err != nil {
 			return nil, err
 		}
@@ -202,7 +202,7 @@ func ClientsOf(r kv.Reader, policy uint32, from string, limit int) (clients []st
 		lower = append(bytes.Clone(prefix), from+"\x00"...)
 	}
 
-	err = each(r, lower, numberedKey(prefixClients, policy+1), func(key []byte, _ Nothing) bool {
+	err = each(r, lower, numberedKey(prefixClients, policy+1), func(key []byte, _ Empty) bool {
 		if len(clients) == limit {
 			more = true
 			return false

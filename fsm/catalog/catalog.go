@@ -61,7 +61,7 @@ const (
 // Type returns the catalog's data type. kinds names the owner of each kind of Setting, and must be the same on all
 // replicas.
 func Type(kinds ...SettingOwner) fsm.Type {
-	owners := Owners(kinds)
+	owners := SettingOwners(kinds)
 	return fsm.Type{
 		ID:   TypeID,
 		Name: "catalog",
@@ -93,10 +93,10 @@ func Type(kinds ...SettingOwner) fsm.Type {
 			fsm.QueryOp(OpTopology, "topology", topology),
 			fsm.QueryOp(OpEvents, "events", events),
 		},
-		Check:  check,
-		Load:   owners.load,
-		Rewind: rewind,
-		Shared: owners.shared(),
+		Check:        check,
+		Load:         owners.load,
+		Rewind:       rewind,
+		RestoreHooks: owners.shared(),
 	}
 }
 
@@ -210,5 +210,5 @@ func each[T any](r kv.Reader, lower, upper []byte, f func(key []byte, v T) bool)
 	return it.Err()
 }
 
-// Nothing is the body of a request or response without content.
-type Nothing struct{}
+// Empty is the body of a request or response without content.
+type Empty struct{}

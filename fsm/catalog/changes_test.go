@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// A reader that is at most ChangesKept changes behind gets the changes. Otherwise the error says that it is behind.
+// A reader that is at most MaxChanges changes behind gets the changes. Otherwise the error says that it is behind.
 func TestChangesReachBackExactlyChangesKept(t *testing.T) {
 	c := setUp(t, 1)
 	c.OpenOnce = true
@@ -23,12 +23,12 @@ func TestChangesReachBackExactlyChangesKept(t *testing.T) {
 	}
 
 	revision := c.topology().Cluster.Revision
-	if revision <= ChangesKept || revision > ChangesKept+MaxAssign {
+	if revision <= MaxChanges || revision > MaxChanges+MaxAssign {
 		t.Fatalf("the ring wrapped at revision %d", revision)
 	}
 
 	for since, behind := range map[uint64]bool{
-		0: true, revision - ChangesKept - 1: true, revision - ChangesKept: false, revision - 1: false, revision: false,
+		0: true, revision - MaxChanges - 1: true, revision - MaxChanges: false, revision - 1: false, revision: false,
 		revision + 1: true, 1 << 63: true,
 	} {
 		list, newest, err := c.changes(since)
@@ -59,7 +59,7 @@ func TestChangesReportAGapInTheRing(t *testing.T) {
 		c.create(fmt.Sprint(i))
 	}
 
-	withRecord(c, numberedKey(prefixChange, 3), Change{Revision: 3 + ChangesKept})
+	withRecord(c, numberedKey(prefixChange, 3), Change{Revision: 3 + MaxChanges})
 	if _, _, err := c.changes(2); !IsBehind(err) {
 		t.Errorf("across the gap: got error %v, want errBehind", err)
 	}
@@ -91,11 +91,11 @@ func TestUnknownFieldIsAnError(t *testing.T) {
 func TestCheckFindsInconsistentIndexes(t *testing.T) {
 	for name, spoil := range map[string]func(c *cat){
 		"assignment without client": func(c *cat) { withRecord(c, assignmentKey("y", 1), Assignment{Policy: 1, Client: "y"}) },
-		"client without assignment": func(c *cat) { withRecord(c, clientKey(1, "y"), Nothing{}) },
+		"client without assignment": func(c *cat) { withRecord(c, clientKey(1, "y"), Empty{}) },
 		"name without policy":       func(c *cat) { withRecord(c, []byte(prefixName+"b"), uint32(2)) },
 		"assignment and client of different names": func(c *cat) {
 			withRecord(c, assignmentKey("y", 1), Assignment{Policy: 1, Client: "y"})
-			withRecord(c, clientKey(1, "z"), Nothing{})
+			withRecord(c, clientKey(1, "z"), Empty{})
 		},
 		"name of another policy": func(c *cat) {
 			withRecord(c, numberedKey(prefixPolicy, 2), Policy{Number: 2, Name: "b"})
@@ -103,7 +103,7 @@ func TestCheckFindsInconsistentIndexes(t *testing.T) {
 		},
 		"assignment to no policy": func(c *cat) {
 			withRecord(c, assignmentKey("y", 9), Assignment{Policy: 9, Client: "y"})
-			withRecord(c, clientKey(9, "y"), Nothing{})
+			withRecord(c, clientKey(9, "y"), Empty{})
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -53,7 +53,7 @@ func formats() map[string]format {
 
 	plain := samplePolicy("plain")
 	assignment := Assignment{Policy: 12, Client: "a\x01b", Rate: 5, Priority: ptr(int32(0)), From: at, To: at + 1}
-	audit := Audit{At: at, Actor: "me", Action: "update", Revision: 4, Policy: &policy, Detail: "x and 2 more"}
+	audit := AuditEntry{At: at, Actor: "me", Action: "update", Revision: 4, Policy: &policy, Detail: "x and 2 more"}
 
 	sessions := SessionPolicy{
 		Type: "web", Idle: 1_800_000, Absolute: 86_400_000, Refresh: 2_592_000_000, Sessions: 5, Devices: 3, OnLimit: "evict_oldest",
@@ -85,7 +85,7 @@ func formats() map[string]format {
 		"assign_plain":         formatOf(Assign{Policy: "p12", Clients: []string{"a"}}),
 		"page":                 formatOf(Page{Policy: "p12", After: "a", Size: 100}),
 		"page_plain":           formatOf(Page{Size: 1}),
-		"nothing":              formatOf(Nothing{}),
+		"nothing":              formatOf(Empty{}),
 		"cluster":              formatOf(cluster),
 		"node":                 formatOf(node),
 		"node_plain":           formatOf(Node{ID: "n1", State: Removed}),
@@ -102,7 +102,7 @@ func formats() map[string]format {
 		"change_domain":        formatOf(Change{Revision: 2, Domain: "d"}),
 		"change_sessions":      formatOf(Change{Revision: 3, Sessions: "web"}),
 		"audit":                formatOf(audit),
-		"audit_plain":          formatOf(Audit{At: at, Action: "unassign", Revision: 1}),
+		"audit_plain":          formatOf(AuditEntry{At: at, Action: "unassign", Revision: 1}),
 		"domain":               formatOf(Domain{Name: "d", YAML: "domain: d\n"}),
 		"session_policy":       formatOf(sessions),
 		"session_policy_plain": formatOf(SessionPolicy{Type: "api", Absolute: 1, Refresh: 2, OnLimit: "reject"}),
@@ -113,7 +113,7 @@ func formats() map[string]format {
 		"topology":             formatOf(Topology{Cluster: cluster, Nodes: []Node{node}, Shards: []Shard{shard}}),
 		"policies":             formatOf(Policies{[]Policy{policy}, true}),
 		"clients":              formatOf(Clients{[]Assignment{assignment}, true}),
-		"history":              formatOf([]Audit{audit}),
+		"history":              formatOf([]AuditEntry{audit}),
 	}
 }
 

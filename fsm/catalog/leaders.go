@@ -7,7 +7,7 @@ import "github.com/holdfastdb/holdfast/fsm"
 // SetLeaderZone changes Cluster.LeaderZone.
 type SetLeaderZone struct{ Zone, Reason string }
 
-func setLeaderZone(tx *fsm.Tx, req *Body[SetLeaderZone]) (none Body[Nothing], _ error) {
+func setLeaderZone(tx *fsm.Tx, req *Body[SetLeaderZone]) (none Body[Empty], _ error) {
 	c, err := cluster(tx)
 	if err != nil || c.LeaderZone == req.V.Zone {
 		return none, err
@@ -25,7 +25,7 @@ type SetNoLeaders struct {
 	Reason    string
 }
 
-func setNoLeaders(tx *fsm.Tx, req *Body[SetNoLeaders]) (none Body[Nothing], _ error) {
+func setNoLeaders(tx *fsm.Tx, req *Body[SetNoLeaders]) (none Body[Empty], _ error) {
 	c, err := cluster(tx)
 	if err != nil {
 		return none, err
@@ -59,7 +59,7 @@ type PinLeader struct {
 	Reason string
 }
 
-func pinLeader(tx *fsm.Tx, req *Body[PinLeader]) (none Body[Nothing], _ error) {
+func pinLeader(tx *fsm.Tx, req *Body[PinLeader]) (none Body[Empty], _ error) {
 	c, err := cluster(tx)
 	if err != nil {
 		return none, err

@@ -14,7 +14,7 @@ type model struct {
 	topology    Topology
 	policies    map[uint32]Policy
 	assignments map[pair]Assignment
-	history     map[uint32][]Audit // oldest first
+	history     map[uint32][]AuditEntry // oldest first
 	domains     map[string]string
 	sessions    map[string]SessionPolicy
 	changes     []Change // all changes so far
@@ -28,7 +28,7 @@ type pair struct {
 
 func newModel() *model {
 	return &model{
-		policies: make(map[uint32]Policy), assignments: make(map[pair]Assignment), history: make(map[uint32][]Audit),
+		policies: make(map[uint32]Policy), assignments: make(map[pair]Assignment), history: make(map[uint32][]AuditEntry),
 		domains: make(map[string]string), sessions: make(map[string]SessionPolicy),
 	}
 }
@@ -41,7 +41,7 @@ func (m *model) changed(c Change) {
 	m.changes = append(m.changes, c)
 }
 
-func (m *model) audit(number uint32, a Audit) { m.history[number] = append(m.history[number], a) }
+func (m *model) audit(number uint32, a AuditEntry) { m.history[number] = append(m.history[number], a) }
 
 func (m *model) bootstrap(req Bootstrap, now fsm.Time) fsm.Code {
 	if m.bootstrapped() {
@@ -269,7 +269,7 @@ func (m *model) create(req PolicyEdit, now fsm.Time) fsm.Code {
 	p.Updated = now
 	m.policies[p.Number] = p
 	m.changed(Change{Policy: p.Number})
-	m.audit(p.Number, Audit{At: now, Actor: req.Actor, Action: "create", Revision: 1, Policy: &p})
+	m.audit(p.Number, AuditEntry{At: now, Actor: req.Actor, Action: "create", Revision: 1, Policy: &p})
 	return fsm.OK
 }
 
@@ -289,7 +289,7 @@ func (m *model) update(req PolicyEdit, now fsm.Time) fsm.Code {
 	p.Updated = now
 	m.policies[p.Number] = p
 	m.changed(Change{Policy: p.Number})
-	m.audit(p.Number, Audit{At: now, Actor: req.Actor, Action: "update", Revision: p.Revision, Policy: &p})
+	m.audit(p.Number, AuditEntry{At: now, Actor: req.Actor, Action: "update", Revision: p.Revision, Policy: &p})
 	return fsm.OK
 }
 
@@ -307,7 +307,7 @@ func (m *model) delete(req PolicyRef, now fsm.Time) fsm.Code {
 	p := m.policies[n]
 	delete(m.policies, n)
 	m.changed(Change{Policy: n})
-	m.audit(n, Audit{At: now, Actor: req.Actor, Action: "delete", Revision: p.Revision + 1, Policy: &p})
+	m.audit(n, AuditEntry{At: now, Actor: req.Actor, Action: "delete", Revision: p.Revision + 1, Policy: &p})
 	return fsm.OK
 }
 
@@ -348,7 +348,7 @@ func (m *model) assign(req Assign, now fsm.Time, isUnassign bool) (fsm.Code, uin
 	}
 
 	action := map[bool]string{false: "assign", true: "unassign"}[isUnassign]
-	m.audit(n, Audit{At: now, Actor: req.Actor, Action: action, Revision: m.policies[n].Revision, Detail: summary(touched)})
+	m.audit(n, AuditEntry{At: now, Actor: req.Actor, Action: action, Revision: m.policies[n].Revision, Detail: summary(touched)})
 	return fsm.OK, uint32(len(touched))
 }
 
@@ -365,7 +365,7 @@ func (m *model) putDomain(req Domain, now fsm.Time) fsm.Code {
 	}
 
 	m.changed(Change{Domain: req.Name})
-	m.audit(domainNumber, Audit{At: now, Actor: req.Actor, Action: action, Detail: req.Name})
+	m.audit(domainNumber, AuditEntry{At: now, Actor: req.Actor, Action: action, Detail: req.Name})
 	return fsm.OK
 }
 
@@ -382,7 +382,7 @@ func (m *model) putSessionPolicy(req SessionPolicy, now fsm.Time) fsm.Code {
 	req.Revision = old.Revision + 1
 	m.sessions[req.Type] = req
 	m.changed(Change{Sessions: req.Type})
-	m.audit(sessionPolicyNumber, Audit{At: now, Actor: req.Actor, Action: "update", Detail: req.Type})
+	m.audit(sessionPolicyNumber, AuditEntry{At: now, Actor: req.Actor, Action: "update", Detail: req.Type})
 	return fsm.OK
 }
 

@@ -88,7 +88,7 @@ func setCluster(tx *fsm.Tx, req *Body[SetCluster]) (Body[Cluster], error) {
 		c.RepairAfter = req.V.RepairAfter
 	}
 
-	c.AutoSplit = c.AutoSplit.With(req.V.AutoSplit)
+	c.AutoSplit = c.AutoSplit.Merge(req.V.AutoSplit)
 	if c == old {
 		return Body[Cluster]{c}, nil
 	}
@@ -109,14 +109,14 @@ type Event struct {
 	Reason string
 }
 
-// EventsKept is the number of events that the catalog keeps.
-const EventsKept = 1000
+// MaxEvents is the number of events that the catalog keeps.
+const MaxEvents = 1000
 
 // recordEvent stores an event in the ring buffer of events and increments c.Events. The caller must store c.
 func recordEvent(tx *fsm.Tx, c *Cluster, e Event) {
 	c.Events++
 	e.Number, e.At = c.Events, tx.Now()
-	set(tx, numberedKey(prefixEvent, uint32(e.Number%EventsKept)), e)
+	set(tx, numberedKey(prefixEvent, uint32(e.Number%MaxEvents)), e)
 }
 
 // events returns the latest events, newest first.

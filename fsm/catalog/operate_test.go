@@ -85,12 +85,12 @@ func TestReplicaIsReplaced(t *testing.T) {
 
 func TestOnlyTheLatestEventsAreKept(t *testing.T) {
 	c := setUp(t, 1)
-	for i := range EventsKept + 5 {
+	for i := range MaxEvents + 5 {
 		mustApply[Cluster](c, OpSetCluster, SetCluster{Replicas: 3 + 2*(i%2) - 2, Reason: fmt.Sprint("change ", i)})
 	}
 
 	all := query[[]Event](c, OpEvents, Page{Size: MaxPage})
-	if len(all) != EventsKept || all[0].Reason != fmt.Sprint("change ", EventsKept+4) || all[len(all)-1].Number != all[0].Number-EventsKept+1 {
+	if len(all) != MaxEvents || all[0].Reason != fmt.Sprint("change ", MaxEvents+4) || all[len(all)-1].Number != all[0].Number-MaxEvents+1 {
 		t.Errorf("got %d events, from %+v to %+v", len(all), all[0], all[len(all)-1])
 	}
 

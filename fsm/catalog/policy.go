@@ -80,11 +80,11 @@ type Change struct {
 	Sessions string `json:",omitempty"` // session type whose policy changed
 }
 
-// ChangesKept is the size of the ring buffer of changes. A reader that is further behind must reload all records.
-const ChangesKept = 16_384
+// MaxChanges is the size of the ring buffer of changes. A reader that is further behind must reload all records.
+const MaxChanges = 16_384
 
-// HistoryKept is the number of audit entries that are kept for each policy.
-const HistoryKept = 1000
+// MaxAuditEntries is the number of audit entries that are kept for each policy.
+const MaxAuditEntries = 1000
 
 // DomainHistory is passed instead of a policy id to query the audit history that all Envoy domains share. No policy can
 // have this name.
@@ -93,8 +93,8 @@ const DomainHistory = "@domains"
 // domainNumber is the number under which the history of domains is stored. Policy numbers start at 1.
 const domainNumber = 0
 
-// Audit is an entry in the history of a policy, of all domains, or of all session policies.
-type Audit struct {
+// AuditEntry is an entry in the history of a policy, of all domains, or of all session policies.
+type AuditEntry struct {
 	At       fsm.Time
 	Actor    string
 	Action   string // create, update, delete, assign or unassign; for domains import or delete
@@ -119,12 +119,12 @@ func beginEdit(tx *fsm.Tx) (*edit, error) {
 func (e *edit) recordChange(ch Change) {
 	e.cluster.Revision++
 	ch.Revision = e.cluster.Revision
-	set(e.tx, numberedKey(prefixChange, uint32(e.cluster.Revision%ChangesKept)), ch)
+	set(e.tx, numberedKey(prefixChange, uint32(e.cluster.Revision%MaxChanges)), ch)
 }
 
 // finish stores the cluster record and appends the audit entry a to the history of policy n. It drops the oldest entry if
-// the history would exceed HistoryKept.
-func (e *edit) finish(n uint32, a Audit) error {
+// the history would exceed MaxAuditEntries.
+func (e *edit) finish(n uint32, a AuditEntry) error {
 	set(e.tx, []byte(keyCluster), e.cluster)
 	a.At = e.tx.Now()
 	first, last, err := HistoryRange(e.tx, n)
@@ -133,7 +133,7 @@ func (e *edit) finish(n uint32, a Audit) error {
 	}
 
 	set(e.tx, binary.BigEndian.AppendUint32(numberedKey(prefixHistory, n), last+1), a)
-	if first > 0 && last+1-first >= HistoryKept {
+	if first > 0 && last+1-first >= MaxAuditEntries {
 		e.tx.Delete(binary.BigEndian.AppendUint32(numberedKey(prefixHistory, n), first))
 	}
 	return nil
@@ -243,7 +243,7 @@ func createPolicy(tx *fsm.Tx, req *Body[PolicyEdit]) (Body[Policy], error) {
 	p.Number, p.Revision, p.Created, p.Updated = e.cluster.Policies, 1, tx.Now(), tx.Now()
 	set(tx, []byte(prefixName+p.Name), p.Number)
 	e.putPolicy(p)
-	return Body[Policy]{p}, e.finish(p.Number, Audit{Actor: req.V.Actor, Action: "create", Revision: 1, Policy: &p})
+	return Body[Policy]{p}, e.finish(p.Number, AuditEntry{Actor: req.V.Actor, Action: "create", Revision: 1, Policy: &p})
 }
 
 func updatePolicy(tx *fsm.Tx, req *Body[PolicyEdit]) (Body[Policy], error) {
@@ -283,7 +283,7 @@ func updatePolicy(tx *fsm.Tx, req *Body[PolicyEdit]) (Body[Policy], error) {
 	}
 
 	e.putPolicy(p)
-	return Body[Policy]{p}, e.finish(p.Number, Audit{Actor: req.V.Actor, Action: "update", Revision: p.Revision, Policy: &p})
+	return Body[Policy]{p}, e.finish(p.Number, AuditEntry{Actor: req.V.Actor, Action: "update", Revision: p.Revision, Policy: &p})
 }
 
 // PolicyRef identifies a policy by id or name.
@@ -295,29 +295,29 @@ type PolicyRef struct {
 // maxAssignmentsOnDelete is the maximum number of assignments that a policy may have when it is deleted.
 const maxAssignmentsOnDelete = 10_000
 
-func deletePolicy(tx *fsm.Tx, req *Body[PolicyRef]) (Body[Nothing], error) {
+func deletePolicy(tx *fsm.Tx, req *Body[PolicyRef]) (Body[Empty], error) {
 	e, err := beginEdit(tx)
 	if err != nil {
-		return Body[Nothing]{}, err
+		return Body[Empty]{}, err
 	}
 
 	p, err := FindPolicy(tx, req.V.Policy)
 	if err != nil {
-		return Body[Nothing]{}, err
+		return Body[Empty]{}, err
 	}
 
 	clients, more, err := ClientsOf(tx, p.Number, "", maxAssignmentsOnDelete)
 	if err != nil {
-		return Body[Nothing]{}, err
+		return Body[Empty]{}, err
 	}
 	if more {
-		return Body[Nothing]{}, fsm.Errorf(fsm.Conflict, "policy %s has more than %d clients: unassign them first, or set active to false", p.ID(), maxAssignmentsOnDelete)
+		return Body[Empty]{}, fsm.Errorf(fsm.Conflict, "policy %s has more than %d clients: unassign them first, or set active to false", p.ID(), maxAssignmentsOnDelete)
 	}
 	if err := addToTotal(tx, List{}, -1); err != nil {
-		return Body[Nothing]{}, err
+		return Body[Empty]{}, err
 	}
 	if err := addToTotal(tx, List{ClientsOf: p.Number}, -len(clients)); err != nil {
-		return Body[Nothing]{}, err
+		return Body[Empty]{}, err
 	}
 
 	for _, client := range clients {
@@ -327,7 +327,7 @@ func deletePolicy(tx *fsm.Tx, req *Body[PolicyRef]) (Body[Nothing], error) {
 	tx.Delete(numberedKey(prefixPolicy, p.Number))
 	tx.Delete([]byte(prefixName + p.Name))
 	e.recordChange(Change{Policy: p.Number})
-	return Body[Nothing]{}, e.finish(p.Number, Audit{Actor: req.V.Actor, Action: "delete", Revision: p.Revision + 1, Policy: &p})
+	return Body[Empty]{}, e.finish(p.Number, AuditEntry{Actor: req.V.Actor, Action: "delete", Revision: p.Revision + 1, Policy: &p})
 }
 
 // Domain is the configuration of a domain of Envoy's rate limit service, in that service's YAML format. OpPutDomain with
@@ -339,10 +339,10 @@ type Domain struct {
 	Updated fsm.Time `json:",omitempty"` // set by the state machine
 }
 
-func putDomain(tx *fsm.Tx, req *Body[Domain]) (Body[Nothing], error) {
+func putDomain(tx *fsm.Tx, req *Body[Domain]) (Body[Empty], error) {
 	e, err := beginEdit(tx)
 	if err != nil {
-		return Body[Nothing]{}, err
+		return Body[Empty]{}, err
 	}
 
 	_, found, err := get[Domain](tx, []byte(prefixDomain+req.V.Name))
@@ -354,7 +354,7 @@ func putDomain(tx *fsm.Tx, req *Body[Domain]) (Body[Nothing], error) {
 		err = addToTotal(tx, List{Domains: true}, 1)
 	}
 	if err != nil {
-		return Body[Nothing]{}, err
+		return Body[Empty]{}, err
 	}
 
 	action := "import"
@@ -367,7 +367,7 @@ func putDomain(tx *fsm.Tx, req *Body[Domain]) (Body[Nothing], error) {
 	}
 
 	e.recordChange(Change{Domain: req.V.Name})
-	return Body[Nothing]{}, e.finish(domainNumber, Audit{Actor: req.V.Actor, Action: action, Detail: req.V.Name})
+	return Body[Empty]{}, e.finish(domainNumber, AuditEntry{Actor: req.V.Actor, Action: action, Detail: req.V.Name})
 }
 
 // check implements fsm.Type.Check. It verifies that the client index matches the assignments, and that the name index
@@ -378,7 +378,7 @@ func check(r kv.Reader, now fsm.Time) error {
 	indexKeys := 0 // expected number of keys in the client and name indexes
 	err := each(v, []byte(prefixAssignment), prefixEnd([]byte(prefixAssignment)), func(key []byte, a Assignment) bool {
 		indexKeys++
-		_, indexed, err := get[Nothing](v, clientKey(a.Policy, a.Client))
+		_, indexed, err := get[Empty](v, clientKey(a.Policy, a.Client))
 		_, policyExists, err2 := get[Policy](v, numberedKey(prefixPolicy, a.Policy))
 		if violation = errors.Join(err, err2); violation == nil && (!indexed || !policyExists || !bytes.Equal(key, assignmentKey(a.Client, a.Policy))) {
 			violation = fmt.Errorf("catalog: assignment of %+q to %s: key %+q, client listed: %t, policy exists: %t", a.Client, PolicyID(a.Policy), key, indexed, policyExists)

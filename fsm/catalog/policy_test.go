@@ -74,7 +74,7 @@ func TestDeletePolicyRemovesItsAssignments(t *testing.T) {
 	mustReject(c, OpDeletePolicy, PolicyRef{Policy: "p9"}, fsm.NotFound)
 	mustReject(c, OpDeletePolicy, PolicyRef{Policy: "nobody"}, fsm.NotFound)
 	_, before, _ := c.changes(0)
-	mustApply[Nothing](c, OpDeletePolicy, PolicyRef{Policy: "a", Actor: "me"})
+	mustApply[Empty](c, OpDeletePolicy, PolicyRef{Policy: "a", Actor: "me"})
 	equal(t, "remaining assignments of x", c.assignments("x"), []Assignment{{Policy: second.Number, Client: "x"}})
 	equal(t, "remaining assignments of y", c.assignments("y"), []Assignment(nil))
 	list, _, err := c.changes(before)
@@ -89,11 +89,11 @@ func TestDeletePolicyRemovesItsAssignments(t *testing.T) {
 	mustReject(c, OpAssign, Assign{Policy: "p1", Clients: []string{"x"}}, fsm.NotFound)
 
 	// The history of a deleted policy is kept, and its number is not reused.
-	audit := query[[]Audit](c, OpHistory, PolicyRef{Policy: first.ID()})
+	audit := query[[]AuditEntry](c, OpHistory, PolicyRef{Policy: first.ID()})
 	equal(t, "latest entry", audit[0].Action+" by "+audit[0].Actor, "delete by me")
 	equal(t, "revision of the deletion", audit[0].Revision, 2)
 	equal(t, "lines", len(audit), 3)
-	mustApply[Nothing](c, OpDeletePolicy, PolicyRef{Policy: "p2"})
+	mustApply[Empty](c, OpDeletePolicy, PolicyRef{Policy: "p2"})
 	equal(t, "number of the next", c.create("a").Number, 3)
 	if r := c.Query(Call(OpHistory, PolicyRef{Policy: "b"})); r.Code != fsm.NotFound {
 		t.Errorf("history by the name of a deleted policy: got %v, want NotFound", r.Code)
@@ -110,7 +110,7 @@ func TestPolicyWithTooManyClientsCannotBeDeleted(t *testing.T) {
 	c.assignMany("a", clients)
 	mustReject(c, OpDeletePolicy, PolicyRef{Policy: "a"}, fsm.Conflict)
 	mustApply[uint32](c, OpUnassign, Assign{Policy: "a", Clients: clients[:1]})
-	mustApply[Nothing](c, OpDeletePolicy, PolicyRef{Policy: "a"})
+	mustApply[Empty](c, OpDeletePolicy, PolicyRef{Policy: "a"})
 	equal(t, "the last one's", c.assignments(clients[maxAssignmentsOnDelete]), []Assignment(nil))
 	c.Check()
 }
@@ -121,19 +121,19 @@ func TestPolicyHistoryKeepsTheLatestEntries(t *testing.T) {
 	p := c.create("a")
 	other := c.create("b")
 
-	for i := range HistoryKept + 50 {
+	for i := range MaxAuditEntries + 50 {
 		p.Rate = uint32(i + 1)
 		mustApply[Policy](c, OpUpdatePolicy, PolicyEdit{Policy: p, Actor: "tester"})
-		if i == HistoryKept-2 { // plus the creation
-			equal(t, "the oldest when full", auditHistory(c, "a")[HistoryKept-1].Action, "create")
+		if i == MaxAuditEntries-2 { // plus the creation
+			equal(t, "the oldest when full", auditHistory(c, "a")[MaxAuditEntries-1].Action, "create")
 		}
 	}
 
 	audit := auditHistory(c, "a")
-	equal(t, "lines", len(audit), HistoryKept)
+	equal(t, "lines", len(audit), MaxAuditEntries)
 
 	for i := range audit {
-		if want := uint32(HistoryKept + 51 - i); audit[i].Revision != want || audit[i].Policy.Rate != want-1 {
+		if want := uint32(MaxAuditEntries + 51 - i); audit[i].Revision != want || audit[i].Policy.Rate != want-1 {
 			t.Fatalf("line %d: %+v", i, audit[i])
 		}
 	}
@@ -141,9 +141,9 @@ func TestPolicyHistoryKeepsTheLatestEntries(t *testing.T) {
 	equal(t, "lines of the other", len(auditHistory(c, other.ID())), 1)
 }
 
-func auditHistory(c *cat, policy string) []Audit {
+func auditHistory(c *cat, policy string) []AuditEntry {
 	c.T.Helper()
-	return query[[]Audit](c, OpHistory, PolicyRef{Policy: policy})
+	return query[[]AuditEntry](c, OpHistory, PolicyRef{Policy: policy})
 }
 
 // oddClients are ids that are prefixes of others or contain bytes with a meaning in keys.
@@ -224,19 +224,19 @@ func TestAssignmentPriorityOverridesPolicyPriority(t *testing.T) {
 
 func TestDomainsAndTheirHistory(t *testing.T) {
 	c := setUp(t, 1)
-	equal(t, "entries in an empty history", len(query[[]Audit](c, OpHistory, PolicyRef{Policy: DomainHistory})), 0)
-	mustApply[Nothing](c, OpPutDomain, Domain{Name: "b", YAML: "1"})
-	mustApply[Nothing](c, OpPutDomain, Domain{Name: "a", YAML: "2"})
-	mustApply[Nothing](c, OpPutDomain, Domain{Name: "b", YAML: "3", Actor: "alice", Updated: 7})
+	equal(t, "entries in an empty history", len(query[[]AuditEntry](c, OpHistory, PolicyRef{Policy: DomainHistory})), 0)
+	mustApply[Empty](c, OpPutDomain, Domain{Name: "b", YAML: "1"})
+	mustApply[Empty](c, OpPutDomain, Domain{Name: "a", YAML: "2"})
+	mustApply[Empty](c, OpPutDomain, Domain{Name: "b", YAML: "3", Actor: "alice", Updated: 7})
 
 	a := Domain{Name: "a", YAML: "2", Updated: c.Now}
 	equal(t, "domains", read(c, allDomains), []Domain{a, {Name: "b", YAML: "3", Actor: "alice", Updated: c.Now}})
-	mustApply[Nothing](c, OpPutDomain, Domain{Name: "b", Actor: "bob"})
-	mustApply[Nothing](c, OpPutDomain, Domain{Name: "never"})
+	mustApply[Empty](c, OpPutDomain, Domain{Name: "b", Actor: "bob"})
+	mustApply[Empty](c, OpPutDomain, Domain{Name: "never"})
 	equal(t, "domains", read(c, allDomains), []Domain{a})
 
 	var lines []string
-	for _, a := range query[[]Audit](c, OpHistory, PolicyRef{Policy: DomainHistory}) {
+	for _, a := range query[[]AuditEntry](c, OpHistory, PolicyRef{Policy: DomainHistory}) {
 		lines = append(lines, fmt.Sprintf("%s %s by %q", a.Action, a.Detail, a.Actor))
 	}
 

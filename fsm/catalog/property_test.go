@@ -201,7 +201,7 @@ func (s *steps) policy() string { return draw(s, "policy", "a", "b", "ab", "p1",
 func (s *steps) delete(*rapid.T) {
 	req := PolicyRef{Policy: s.policy(), Actor: "me"}
 	r := s.c.Do(Call(OpDeletePolicy, req))
-	checkResult[Nothing](s, r, s.m.delete(req, s.c.Now))
+	checkResult[Empty](s, r, s.m.delete(req, s.c.Now))
 }
 
 var fewClients = []string{"a", "a\x01", "ab", Everyone, "a\x00", "\xc3\xa9"}
@@ -225,7 +225,7 @@ func (s *steps) assign(*rapid.T) {
 func (s *steps) putDomain(*rapid.T) {
 	req := Domain{Name: draw(s, "domain", "d", "e", "dd"), YAML: draw(s, "yaml", "", "1", "2")}
 	r := s.c.Do(Call(OpPutDomain, req))
-	checkResult[Nothing](s, r, s.m.putDomain(req, s.c.Now))
+	checkResult[Empty](s, r, s.m.putDomain(req, s.c.Now))
 }
 
 func (s *steps) putSessionPolicy(*rapid.T) {
@@ -313,7 +313,7 @@ func (s *steps) check(*rapid.T) {
 			name = SessionPolicyHistory
 		}
 
-		audit := query[[]Audit](s.c, OpHistory, PolicyRef{Policy: name})
+		audit := query[[]AuditEntry](s.c, OpHistory, PolicyRef{Policy: name})
 		slices.Reverse(audit)
 		s.equal("history", audit, wantAudit)
 

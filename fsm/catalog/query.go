@@ -23,12 +23,12 @@ func Changes(r kv.Reader, since uint64) (changes []Change, revision uint64, err 
 	if err != nil || !found {
 		return nil, since, err
 	}
-	if c.Revision-since > ChangesKept || since > c.Revision {
+	if c.Revision-since > MaxChanges || since > c.Revision {
 		return nil, c.Revision, errBehind
 	}
 
 	for rev := since + 1; rev <= c.Revision; rev++ {
-		ch, found, err := get[Change](r, numberedKey(prefixChange, uint32(rev%ChangesKept)))
+		ch, found, err := get[Change](r, numberedKey(prefixChange, uint32(rev%MaxChanges)))
 		if err != nil {
 			return nil, since, err
 		}
@@ -163,26 +163,26 @@ func historyNumber(v *fsm.View, policy string) (uint32, error) {
 }
 
 // history returns the audit entries of a policy, newest first.
-func history(v *fsm.View, req *Body[PolicyRef]) (Body[[]Audit], error) {
+func history(v *fsm.View, req *Body[PolicyRef]) (Body[[]AuditEntry], error) {
 	n, err := historyNumber(v, req.V.Policy)
 	if err != nil {
-		return Body[[]Audit]{}, err
+		return Body[[]AuditEntry]{}, err
 	}
 
-	var list []Audit
-	if err := each(v, numberedKey(prefixHistory, n), numberedKey(prefixHistory, n+1), func(_ []byte, a Audit) bool {
+	var list []AuditEntry
+	if err := each(v, numberedKey(prefixHistory, n), numberedKey(prefixHistory, n+1), func(_ []byte, a AuditEntry) bool {
 		list = append(list, a)
 		return true
 	}); err != nil {
-		return Body[[]Audit]{}, err
+		return Body[[]AuditEntry]{}, err
 	}
 
 	if len(list) == 0 && n != domainNumber && n != sessionPolicyNumber {
-		return Body[[]Audit]{}, fsm.Errorf(fsm.NotFound, "no policy %+q", req.V.Policy)
+		return Body[[]AuditEntry]{}, fsm.Errorf(fsm.NotFound, "no policy %+q", req.V.Policy)
 	}
 
 	slices.Reverse(list)
-	return Body[[]Audit]{list}, nil
+	return Body[[]AuditEntry]{list}, nil
 }
 
 // View restricts r, a view of group 0, to the catalog's keys. The readers in this package, such as ReadTopology, take the

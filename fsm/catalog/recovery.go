@@ -28,7 +28,7 @@ type Recover struct {
 // highest epoch, and shards key their counters by policy number.
 const skippedEpochs, skippedPolicies = 1 << 20, 1 << 16
 
-func recoverCluster(tx *fsm.Tx, req *Body[Recover]) (none Body[Nothing], _ error) {
+func recoverCluster(tx *fsm.Tx, req *Body[Recover]) (none Body[Empty], _ error) {
 	t, _, err := ReadTopology(tx, nil)
 	if err != nil {
 		return none, err

@@ -14,7 +14,7 @@ func TestARecoveryRaisesTheFeatureLevel(t *testing.T) {
 		catalog.Call(catalog.OpBootstrap, catalog.Bootstrap{ClusterID: "old", Shards: 1, Replicas: 1, Node: catalog.Node{ID: "a", Level: fsm.Level - 1}}),
 		catalog.Call(catalog.OpRecover, catalog.Recover{
 			ClusterID: "new", Survivors: []string{"a"},
-			Shards: []catalog.Shard{{ID: 1, Last: catalog.Slots - 1, Replicas: []catalog.Replica{{Node: "a", Gen: 2, Role: catalog.Voter}}}},
+			Shards: []catalog.Shard{{ID: 1, Last: catalog.NumSlots - 1, Replicas: []catalog.Replica{{Node: "a", Gen: 2, Role: catalog.Voter}}}},
 		}),
 	} {
 		if r := s.Do(call); r.Err() != nil {

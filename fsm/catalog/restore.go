@@ -22,11 +22,11 @@ type SettingOwner struct {
 	TypeID uint8
 }
 
-// Owners lists all kinds of settings. A backup that contains an unlisted kind cannot be restored.
-type Owners []SettingOwner
+// SettingOwners lists all kinds of settings. A backup that contains an unlisted kind cannot be restored.
+type SettingOwners []SettingOwner
 
 // typeOf returns the id of the data type that owns a kind of setting, or 0 if the kind is unknown.
-func (owners Owners) typeOf(kind string) uint8 {
+func (owners SettingOwners) typeOf(kind string) uint8 {
 	for _, o := range owners {
 		if o.Kind == kind {
 			return o.TypeID
@@ -35,14 +35,14 @@ func (owners Owners) typeOf(kind string) uint8 {
 	return 0
 }
 
-func span(prefix string) fsm.Span {
-	return fsm.Span{Lower: prefix, Upper: string(prefixEnd([]byte(prefix)))}
+func span(prefix string) fsm.KeyRange {
+	return fsm.KeyRange{Lower: prefix, Upper: string(prefixEnd([]byte(prefix)))}
 }
 
 // shared tells fsm which key ranges of the catalog belong to each data type, for restores.
-func (owners Owners) shared() *fsm.Shared {
+func (owners SettingOwners) shared() *fsm.RestoreHooks {
 	sessionHistory := string(numberedKey(prefixHistory, sessionPolicyNumber))
-	spans := map[uint8][]fsm.Span{
+	spans := map[uint8][]fsm.KeyRange{
 		limitsID: {
 			span(prefixAssignment), span(prefixClients), span(prefixDomain), {Lower: prefixHistory, Upper: sessionHistory},
 			span(prefixTotal), span(prefixName), span(prefixPolicy),
@@ -55,13 +55,13 @@ func (owners Owners) shared() *fsm.Shared {
 			spans[o.TypeID] = append(spans[o.TypeID], span(string(settingKey(o.Kind, ""))))
 		}
 	}
-	return &fsm.Shared{Spans: spans, Begin: checkNoSplit, Commit: owners.bumpRevisions}
+	return &fsm.RestoreHooks{KeyRanges: spans, Begin: checkNoSplit, Commit: owners.bumpRevisions}
 }
 
 // fencedBy wraps a command so that it is rejected while the data type typeID is being restored.
 func fencedBy[Q, R any](typeID uint8, apply func(*fsm.Tx, *Q) (R, error)) func(*fsm.Tx, *Q) (R, error) {
 	return func(tx *fsm.Tx, req *Q) (none R, _ error) {
-		if err := tx.Fence(typeID); err != nil {
+		if err := tx.CheckFence(typeID); err != nil {
 			return none, err
 		}
 		return apply(tx, req)
@@ -76,7 +76,7 @@ func SettingKind(key []byte) (kind string, ok bool) {
 }
 
 // RestoredWith returns the data type with which a record is restored, or 0 if it describes the cluster itself.
-func (owners Owners) RestoredWith(key []byte) uint8 {
+func (owners SettingOwners) RestoredWith(key []byte) uint8 {
 	switch string(key[:min(len(key), 1)]) {
 	case prefixSetting:
 		kind, _ := SettingKind(key)
@@ -107,7 +107,7 @@ func decodesAs[T any](value []byte, checks ...func(T) bool) bool {
 }
 
 // load implements fsm.Type.Load. It validates and stores one record from a backup.
-func (owners Owners) load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
+func (owners SettingOwners) load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	if string(key) == keyCluster {
 		return loadCluster(tx, value)
 	}
@@ -115,7 +115,7 @@ func (owners Owners) load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	// Fence returns an error for exactly the data types that are being restored. Records of other types must not be
 	// loaded.
 	owner := owners.RestoredWith(key)
-	if owner == 0 || tx.Fence(owner) == nil {
+	if owner == 0 || tx.CheckFence(owner) == nil {
 		return fsm.ErrCorrupt
 	}
 
@@ -124,11 +124,11 @@ func (owners Owners) load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	case prefixAssignment:
 		valid = decodesAs(value, func(a Assignment) bool { return bytes.Equal(key, assignmentKey(a.Client, a.Policy)) })
 	case prefixClients:
-		valid = len(key) >= 5 && decodesAs[Nothing](value)
+		valid = len(key) >= 5 && decodesAs[Empty](value)
 	case prefixDomain:
 		valid = decodesAs[Domain](value)
 	case prefixHistory:
-		valid = len(key) == 9 && decodesAs[Audit](value)
+		valid = len(key) == 9 && decodesAs[AuditEntry](value)
 	case prefixTotal, prefixName:
 		valid = decodesAs[uint32](value)
 	case prefixPolicy:
@@ -170,13 +170,13 @@ func loadCluster(tx *fsm.Tx, value []byte) error {
 	if err != nil {
 		return err
 	}
-	if tx.Fence(limitsID) != nil {
+	if tx.CheckFence(limitsID) != nil {
 		c.Policies = max(c.Policies, source.Policies)
 	}
-	if tx.Fence(sessionsID) != nil {
+	if tx.CheckFence(sessionsID) != nil {
 		c.RestoredSessions = true
 	}
-	if tx.Fence(auditID) != nil {
+	if tx.CheckFence(auditID) != nil {
 		c.AuditOrigin = cmp.Or(source.AuditOrigin, source.ID)
 	}
 
@@ -186,18 +186,18 @@ func loadCluster(tx *fsm.Tx, value []byte) error {
 }
 
 // bumpRevisions increments the revisions at the end of a restore, so that nodes reload the restored records.
-func (owners Owners) bumpRevisions(tx *fsm.Tx) error {
+func (owners SettingOwners) bumpRevisions(tx *fsm.Tx) error {
 	c, err := cluster(tx)
 	if err != nil {
 		return err
 	}
 
 	// Jump past the whole ring buffer of changes, which forces every reader to do a full reload.
-	c.Revision += ChangesKept + 1
+	c.Revision += MaxChanges + 1
 	set(tx, []byte(keyCluster), c)
 
 	for _, o := range owners {
-		if tx.Fence(o.TypeID) == nil {
+		if tx.CheckFence(o.TypeID) == nil {
 			continue
 		}
 

@@ -56,7 +56,7 @@ func putSessionPolicy(tx *fsm.Tx, req *Body[SessionPolicy]) (Body[SessionPolicy]
 	req.V.Revision = old.Revision + 1
 	set(tx, key, req.V)
 	e.recordChange(Change{Sessions: req.V.Type})
-	return Body[SessionPolicy]{req.V}, e.finish(sessionPolicyNumber, Audit{Actor: req.V.Actor, Action: "update", Detail: req.V.Type})
+	return Body[SessionPolicy]{req.V}, e.finish(sessionPolicyNumber, AuditEntry{Actor: req.V.Actor, Action: "update", Detail: req.V.Type})
 }
 
 // SessionPolicies returns all stored session policies, ordered by type. r is a view of the catalog's keys.

@@ -38,7 +38,7 @@ func TestSessionPolicyChangesOnlyFromTheGivenRevision(t *testing.T) {
 	stored := make(map[string]SessionPolicy)
 
 	var feed []Change
-	var history []Audit // newest first
+	var history []AuditEntry // newest first
 	for i, step := range steps {
 		c.Now += 5
 		req := sampleSessions(step.policy)
@@ -54,7 +54,7 @@ func TestSessionPolicyChangesOnlyFromTheGivenRevision(t *testing.T) {
 			equal(t, step.name, got, req)
 			stored[step.policy] = req
 			feed = append(feed, Change{Revision: uint64(len(feed) + 1), Sessions: step.policy})
-			history = append([]Audit{{At: c.Now, Actor: req.Actor, Action: "update", Detail: step.policy}}, history...)
+			history = append([]AuditEntry{{At: c.Now, Actor: req.Actor, Action: "update", Detail: step.policy}}, history...)
 		}
 
 		list, revision, err := c.changes(0)
@@ -76,7 +76,7 @@ func TestSessionPoliciesHaveTheirOwnHistory(t *testing.T) {
 	c := setUp(t, 1)
 	equal(t, "entries in an empty history", len(auditHistory(c, SessionPolicyHistory)), 0)
 	p := c.create("web") // a rate-limit policy of the same name
-	mustApply[Nothing](c, OpPutDomain, Domain{Name: "web", YAML: "1"})
+	mustApply[Empty](c, OpPutDomain, Domain{Name: "web", YAML: "1"})
 	equal(t, "entries of others", len(auditHistory(c, SessionPolicyHistory)), 0)
 	mustApply[SessionPolicy](c, OpPutSessionPolicy, sampleSessions("web"))
 

@@ -43,10 +43,10 @@ type settingKind struct {
 
 func settingKey(kind, name string) []byte { return []byte(prefixSetting + kind + "\x00" + name) }
 
-func (owners Owners) editSetting(tx *fsm.Tx, body *Body[SettingEdit]) (none Body[Setting], err error) {
+func (owners SettingOwners) editSetting(tx *fsm.Tx, body *Body[SettingEdit]) (none Body[Setting], err error) {
 	req := &body.V
 	if owner := owners.typeOf(req.Kind); owner != TypeID { // API keys must stay revocable during a restore
-		if err := tx.Fence(owner); err != nil {
+		if err := tx.CheckFence(owner); err != nil {
 			return none, err
 		}
 	}

@@ -12,12 +12,12 @@ import (
 // cat is a catalog under test.
 type cat struct{ *catalogtest.Shard }
 
-func newCat(t catalogtest.Failer) *cat { return &cat{catalogtest.New(t, Type())} }
+func newCat(t catalogtest.TB) *cat { return &cat{catalogtest.New(t, Type())} }
 
 var firstNode = Node{ID: "n1", Name: "one", GRPC: "h1:1", HTTP: "h1:2", Peer: "h1:3", Gossip: "h1:4", Zone: "z1"}
 
 // setUp creates a cluster with the given number of shards on node n1.
-func setUp(t catalogtest.Failer, shards uint32) *cat {
+func setUp(t catalogtest.TB, shards uint32) *cat {
 	c := newCat(t)
 	mustApply[Cluster](c, OpBootstrap, Bootstrap{ClusterID: "c1", Shards: shards, Replicas: 3, Node: firstNode})
 	return c
@@ -78,7 +78,7 @@ func read[A any](c *cat, f func(kv.Reader) (A, error)) A {
 	return a
 }
 
-func (c *cat) topology() Topology { c.T.Helper(); return query[Topology](c, OpTopology, Nothing{}) }
+func (c *cat) topology() Topology { c.T.Helper(); return query[Topology](c, OpTopology, Empty{}) }
 
 func (c *cat) assignments(client string) []Assignment {
 	c.T.Helper()

@@ -16,10 +16,10 @@ type Split struct {
 }
 
 // Slots returns the shard's slots.
-func (s *Shard) Slots() fsm.Slots { return fsm.Slots{First: s.First, Last: s.Last} }
+func (s *Shard) Slots() fsm.SlotRange { return fsm.SlotRange{First: s.First, Last: s.Last} }
 
-// Middle returns the first slot of the shard's upper half.
-func (s *Shard) Middle() uint16 { return s.First + (s.Last-s.First)/2 + 1 }
+// MiddleSlot returns the first slot of the shard's upper half.
+func (s *Shard) MiddleSlot() uint16 { return s.First + (s.Last-s.First)/2 + 1 }
 
 // Halves returns the two shards that result from a split.
 func (s *Shard) Halves(split Split) (parent, child Shard) {
@@ -31,8 +31,8 @@ func (s *Shard) Halves(split Split) (parent, child Shard) {
 	return parent, child
 }
 
-// MaySplit returns the reason why the shard cannot begin a split now, or nil.
-func (s *Shard) MaySplit() error {
+// CheckSplit returns the reason why the shard cannot begin a split now, or nil.
+func (s *Shard) CheckSplit() error {
 	switch {
 	case s.Split != nil:
 		return fsm.Errorf(fsm.Conflict, "shard %d is being split already", s.ID)
@@ -59,7 +59,7 @@ func beginSplit(tx *fsm.Tx, req *Body[BeginSplit]) (none Body[Shard], _ error) {
 		return none, err
 	}
 
-	if err := s.MaySplit(); err != nil {
+	if err := s.CheckSplit(); err != nil {
 		return none, err
 	}
 	if tx.Restoring() {
@@ -81,7 +81,7 @@ func beginSplit(tx *fsm.Tx, req *Body[BeginSplit]) (none Body[Shard], _ error) {
 		return none, fsm.Errorf(fsm.Exhausted, "a cluster has at most %d shards", MaxShards)
 	}
 
-	s.Split = &Split{Child: highest + 1, At: s.Middle()}
+	s.Split = &Split{Child: highest + 1, At: s.MiddleSlot()}
 	return putShard(tx, s, Event{What: "split begun", Reason: req.V.Reason})
 }
 
@@ -140,13 +140,15 @@ const (
 	defaultSplitAfterMillis = 10 * 60 * 1000
 )
 
-// Size returns the size threshold for a split in bytes, or 0 if splitting by size is disabled.
-func (a AutoSplit) Size() uint64 { return uint64(max(cmp.Or(a.Bytes, defaultSplitBytes), 0)) }
+// SizeThreshold returns the size threshold for a split in bytes, or 0 if splitting by size is disabled.
+func (a AutoSplit) SizeThreshold() uint64 { return uint64(max(cmp.Or(a.Bytes, defaultSplitBytes), 0)) }
 
-// Busy returns how long a shard must be busy before it splits, or 0 if splitting by load is disabled.
-func (a AutoSplit) Busy() fsm.Millis { return max(cmp.Or(a.After, defaultSplitAfterMillis), 0) }
+// BusyThreshold returns how long a shard must be busy before it splits, or 0 if splitting by load is disabled.
+func (a AutoSplit) BusyThreshold() fsm.Millis {
+	return max(cmp.Or(a.After, defaultSplitAfterMillis), 0)
+}
 
-// With returns a copy of a in which the non-zero fields of change replace the existing values.
-func (a AutoSplit) With(change AutoSplit) AutoSplit {
+// Merge returns a copy of a in which the non-zero fields of change replace the existing values.
+func (a AutoSplit) Merge(change AutoSplit) AutoSplit {
 	return AutoSplit{cmp.Or(change.Bytes, a.Bytes), cmp.Or(change.After, a.After)}
 }

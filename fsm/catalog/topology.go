@@ -116,15 +116,15 @@ type Shard struct {
 	Leader string `json:",omitempty"`
 }
 
-// Slots is the number of hash slots.
-const Slots = 1 << 16
+// NumSlots is the number of hash slots.
+const NumSlots = 1 << 16
 
 // MaxShards is the maximum number of shards in a cluster.
 const MaxShards = 1024
 
 // SplitSlots divides all slots evenly among n shards and returns the range of shard i, counted from 0.
 func SplitSlots(i, n uint32) (first, last uint16) {
-	return uint16(uint64(i) * Slots / uint64(n)), uint16(uint64(i+1)*Slots/uint64(n) - 1)
+	return uint16(uint64(i) * NumSlots / uint64(n)), uint16(uint64(i+1)*NumSlots/uint64(n) - 1)
 }
 
 // Bootstrap creates a cluster with one node, which has all shards.
@@ -436,7 +436,7 @@ func readRecords[T any](r kv.Reader, prefix string, old []T, oldRows [][]byte) (
 	return records, rows, it.Err()
 }
 
-func topology(v *fsm.View, _ *Body[Nothing]) (Body[Topology], error) {
+func topology(v *fsm.View, _ *Body[Empty]) (Body[Topology], error) {
 	t, _, err := ReadTopology(v, nil)
 	return Body[Topology]{t}, err
 }

@@ -74,13 +74,13 @@ func TestSplitSlotsCoversAllSlotsEvenly(t *testing.T) {
 		next := 0
 		for i := range n {
 			first, last := SplitSlots(i, n)
-			if size := int(last) - int(first) + 1; int(first) != next || size < Slots/int(n) || size > Slots/int(n)+1 {
+			if size := int(last) - int(first) + 1; int(first) != next || size < NumSlots/int(n) || size > NumSlots/int(n)+1 {
 				t.Fatalf("shard %d of %d has slots %d to %d, the previous shard ends at %d", i, n, first, last, next-1)
 			}
 			next = int(last) + 1
 		}
 
-		if next != Slots {
+		if next != NumSlots {
 			t.Fatalf("%d shards end at slot %d", n, next)
 		}
 	}

@@ -69,6 +69,6 @@ func addToTotal(tx *fsm.Tx, l List, delta int) error {
 }
 
 // storeTotal stores the total of a list that has none. Only nodes that run commit b01553cd propose this command.
-func storeTotal(tx *fsm.Tx, req *Body[List]) (Body[Nothing], error) {
-	return Body[Nothing]{}, addToTotal(tx, req.V, 0)
+func storeTotal(tx *fsm.Tx, req *Body[List]) (Body[Empty], error) {
+	return Body[Empty]{}, addToTotal(tx, req.V, 0)
 }

@@ -64,9 +64,9 @@ func GoldenFile(t *testing.T, name, text string) {
 	}
 }
 
-// Truncated checks that Decode returns ErrCorrupt for every truncated encoding and for trailing bytes. A truncated
+// CheckTruncated checks that Decode returns ErrCorrupt for every truncated encoding and for trailing bytes. A truncated
 // encoding may be valid if only an optional part at the end is missing.
-func Truncated[E Encoder](t *testing.T, codecs map[string]Codec[E]) {
+func CheckTruncated[E Encoder](t *testing.T, codecs map[string]Codec[E]) {
 	for kind, c := range codecs {
 		for name, sample := range c.Samples {
 			whole := sample.Append(nil)

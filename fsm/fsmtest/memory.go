@@ -10,25 +10,25 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// Memory is the store of one shard, kept in a map. It is slow to iterate but simple.
-type Memory struct {
+// MemoryStore is the store of one shard, kept in a map. It is slow to iterate but simple.
+type MemoryStore struct {
 	Keys map[string][]byte
 	// Child is the store that the last Split made.
-	Child *Memory
+	Child *MemoryStore
 }
 
-// NewMemory returns an empty store.
-func NewMemory() *Memory { return &Memory{Keys: make(map[string][]byte)} }
+// NewMemoryStore returns an empty store.
+func NewMemoryStore() *MemoryStore { return &MemoryStore{Keys: make(map[string][]byte)} }
 
 // NewBatch implements fsm.Store.
-func (s *Memory) NewBatch() kv.Batch { return &batch{store: s, changes: make(map[string][]byte)} }
+func (s *MemoryStore) NewBatch() kv.Batch { return &batch{store: s, changes: make(map[string][]byte)} }
 
 // View implements fsm.Store.
-func (s *Memory) View() kv.View { return &batch{store: s.Clone()} }
+func (s *MemoryStore) View() kv.View { return &batch{store: s.Clone()} }
 
 // Split implements fsm.Splitter.
-func (s *Memory) Split(split kv.Split) error {
-	s.Child = NewMemory()
+func (s *MemoryStore) Split(split kv.Split) error {
+	s.Child = NewMemoryStore()
 	for key, value := range s.Keys {
 		stays, inherited, moves := split.Divide(split.At, []byte(key), value)
 		if moves {
@@ -50,14 +50,16 @@ func (s *Memory) Split(split kv.Split) error {
 }
 
 // Clone returns a copy of the store.
-func (s *Memory) Clone() *Memory { return &Memory{Keys: maps.Clone(s.Keys)} }
+func (s *MemoryStore) Clone() *MemoryStore { return &MemoryStore{Keys: maps.Clone(s.Keys)} }
 
 // Equal reports whether both stores have the same keys with the same values.
-func (s *Memory) Equal(other *Memory) bool { return maps.EqualFunc(s.Keys, other.Keys, bytes.Equal) }
+func (s *MemoryStore) Equal(other *MemoryStore) bool {
+	return maps.EqualFunc(s.Keys, other.Keys, bytes.Equal)
+}
 
 // batch collects changes until Commit; a nil value means that the key is deleted.
 type batch struct {
-	store     *Memory
+	store     *MemoryStore
 	before    *batch // previous batch, which may not be committed yet, or nil
 	changes   map[string][]byte
 	committed bool

@@ -10,39 +10,39 @@ import (
 // maxListedBytes is the response size at which a shard stops adding rows to a Listed.
 const maxListedBytes = 1 << 20
 
-// Range is the request of a Listing. It selects the first Limit rows with keys in [Lower, Upper).
-type Range struct {
+// ListRequest is the request of a Listing. It selects the first Limit rows with keys in [Lower, Upper).
+type ListRequest struct {
 	Lower, Upper string
 	Limit        int
 }
 
 // Append appends the encoding.
-func (r Range) Append(dst []byte) []byte {
+func (r ListRequest) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(dst, uint64(r.Limit))
 	return appendText(appendText(dst, r.Lower), r.Upper)
 }
 
 // Decode decodes what Append encoded.
-func (r *Range) Decode(b []byte) error {
+func (r *ListRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	r.Limit = int(d.Uint32())
 	r.Lower = decodeText(&d)
 	r.Upper = decodeText(&d)
-	return d.End("range of keys")
+	return d.Finish("range of keys")
 }
 
-// Listed is the response of a Listing.
-type Listed struct {
-	Rows []ListedRow
+// ListResponse is the response of a Listing.
+type ListResponse struct {
+	Rows []ListRow
 	// More is true if the range has further rows in this shard.
 	More bool
 }
 
-// ListedRow is a key, without the prefix of its table, and the encoded row.
-type ListedRow struct{ Key, Value string }
+// ListRow is a key, without the prefix of its table, and the encoded row.
+type ListRow struct{ Key, Value string }
 
 // Append appends the encoding.
-func (l Listed) Append(dst []byte) []byte {
+func (l ListResponse) Append(dst []byte) []byte {
 	more := byte(0)
 	if l.More {
 		more = 1
@@ -56,16 +56,16 @@ func (l Listed) Append(dst []byte) []byte {
 }
 
 // Decode decodes what Append encoded.
-func (l *Listed) Decode(b []byte) error {
+func (l *ListResponse) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	l.More = d.Byte() == 1
 
-	l.Rows = make([]ListedRow, d.Count(2))
+	l.Rows = make([]ListRow, d.Count(2))
 	for i := range l.Rows {
 		l.Rows[i].Key = decodeText(&d)
 		l.Rows[i].Value = decodeText(&d)
 	}
-	return d.End("listed rows")
+	return d.Finish("listed rows")
 }
 
 func appendText(dst []byte, text string) []byte {
@@ -74,10 +74,10 @@ func appendText(dst []byte, text string) []byte {
 
 func decodeText(d *wire.Decoder) string { return string(d.Bytes(d.Count(1))) }
 
-// Listing declares the query with which serve.List reads a table in all shards. It skips expired rows.
-func Listing[T any, P Of[T]](number uint8, name string, t Table[T, P]) fsm.Op {
-	return fsm.QueryOp(number, name, func(v *fsm.View, req *Range) (Listed, error) {
-		var resp Listed
+// ListQuery declares the query with which serve.List reads a table in all shards. It skips expired rows.
+func ListQuery[T any, P Pointer[T]](number uint8, name string, t Table[T, P]) fsm.Op {
+	return fsm.QueryOp(number, name, func(v *fsm.View, req *ListRequest) (ListResponse, error) {
+		var resp ListResponse
 		size := 0
 		err := t.each(v, t.key(req.Lower), t.key(req.Upper), func(k string, m P) bool {
 			if len(resp.Rows) == req.Limit || size >= maxListedBytes {
@@ -86,7 +86,7 @@ func Listing[T any, P Of[T]](number uint8, name string, t Table[T, P]) fsm.Op {
 			}
 
 			value := body[T, P]{m}.Append(nil)
-			resp.Rows = append(resp.Rows, ListedRow{k, string(value)})
+			resp.Rows = append(resp.Rows, ListRow{k, string(value)})
 			size += len(k) + len(value)
 			return true
 		})

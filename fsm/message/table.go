@@ -11,10 +11,10 @@ import (
 )
 
 // Table stores rows of one message type under keys that begin with Prefix.
-type Table[T any, P Of[T]] struct {
+type Table[T any, P Pointer[T]] struct {
 	Prefix byte
-	// Until returns the time when a row expires, or 0 if it does not. It is nil if no row of the table expires.
-	Until func(P) fsm.Time
+	// ExpiresAt returns the time when a row expires, or 0 if it does not. It is nil if no row of the table expires.
+	ExpiresAt func(P) fsm.Time
 }
 
 // Reader is a *fsm.Tx or a *fsm.View.
@@ -51,10 +51,10 @@ func (t Table[T, P]) Get(r Reader, k string) (P, error) {
 }
 
 func (t Table[T, P]) until(m P) fsm.Time {
-	if t.Until == nil {
+	if t.ExpiresAt == nil {
 		return 0
 	}
-	return t.Until(m)
+	return t.ExpiresAt(m)
 }
 
 // Put stores a copy of m and schedules its expiry.
@@ -77,9 +77,9 @@ func (t Table[T, P]) Put(tx *fsm.Tx, k string, m P) {
 	}
 }
 
-// Borrow returns the row with key k without copying it, or nil if there is none. Unlike Get, it also returns an expired
+// GetNoCopy returns the row with key k without copying it, or nil if there is none. Unlike Get, it also returns an expired
 // row. A command that modifies the row must pass it to Keep, and a query must not modify it.
-func (t Table[T, P]) Borrow(r Reader, k string) (P, error) {
+func (t Table[T, P]) GetNoCopy(r Reader, k string) (P, error) {
 	row, err := ReadRow(r, t.key(k), decode[T, P])
 	if err != nil || row == nil {
 		return nil, err
@@ -99,9 +99,9 @@ func (t Table[T, P]) Preload(r Reader, keys []string) error {
 	return r.Preload(full, decode[T, P])
 }
 
-// Keep stores m under key k. Unlike Put, it neither copies m nor schedules an expiry. The command may keep modifying m
+// PutNoCopy stores m under key k. Unlike Put, it neither copies m nor schedules an expiry. The command may keep modifying m
 // until it returns or iterates over rows.
-func (t Table[T, P]) Keep(tx *fsm.Tx, k string, m P) { tx.PutRow(t.key(k), body[T, P]{m}) }
+func (t Table[T, P]) PutNoCopy(tx *fsm.Tx, k string, m P) { tx.PutRow(t.key(k), body[T, P]{m}) }
 
 // Delete deletes a row.
 func (t Table[T, P]) Delete(tx *fsm.Tx, k string) { tx.DeleteRow(t.key(k)) }
@@ -130,10 +130,10 @@ func (t Table[T, P]) Rewind(tx *fsm.Tx, key []byte, move func(P)) error {
 		return nil
 	}
 
-	m, err := t.Borrow(tx, string(key[1:]))
+	m, err := t.GetNoCopy(tx, string(key[1:]))
 	if m != nil {
 		move(m)
-		t.Keep(tx, string(key[1:]), m)
+		t.PutNoCopy(tx, string(key[1:]), m)
 	}
 	return err
 }
@@ -187,7 +187,7 @@ func (t Table[T, P]) Slot(key, _ []byte) (slot uint16, ok bool) {
 // fsm.Type.Load.
 func (t Table[T, P]) Restore(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	if len(key) == 0 || key[0] != t.Prefix {
-		return ErrKey
+		return ErrUnknownKey
 	}
 	return t.Load(tx, key, value)
 }
@@ -206,5 +206,5 @@ func LoadRow(tx *fsm.Tx, key, value []byte, decode func([]byte) (fsm.Row, error)
 	return err
 }
 
-// ErrKey is the error of fsm.Type.Load for a key that the data type never stores.
-var ErrKey = fmt.Errorf("%w: unknown form of key", fsm.ErrCorrupt)
+// ErrUnknownKey is the error of fsm.Type.Load for a key that the data type never stores.
+var ErrUnknownKey = fmt.Errorf("%w: unknown form of key", fsm.ErrCorrupt)

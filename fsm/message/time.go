@@ -21,9 +21,9 @@ func Millis(seconds float64) fsm.Millis {
 	return max(1, fsm.Millis(float64(seconds*1000)+0.5))
 }
 
-// Moved adjusts a stored Timestamp after a rewind of shard time. method is a method of fsm.Rewind, such as Deadline. t may
+// RewindTimestamp adjusts a stored Timestamp after a rewind of shard time. method is a method of fsm.Rewind, such as Deadline. t may
 // be nil.
-func Moved(method func(fsm.Time) fsm.Time, t *timestamppb.Timestamp) *timestamppb.Timestamp {
+func RewindTimestamp(method func(fsm.Time) fsm.Time, t *timestamppb.Timestamp) *timestamppb.Timestamp {
 	old := fsm.Time(t.GetSeconds()*1000 + int64(t.GetNanos())/1e6)
 	if moved := method(old); moved != old {
 		return Timestamp(moved)

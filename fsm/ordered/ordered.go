@@ -102,7 +102,7 @@ func decodePage(b []byte) (fsm.Row, error) {
 			p.children[i] = d.Uvarint()
 		}
 	}
-	return p, d.End("page of an ordered set")
+	return p, d.Finish("page of an ordered set")
 }
 
 func (s Set) key(number uint64) []byte {

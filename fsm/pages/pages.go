@@ -61,12 +61,12 @@ func Op() fsm.Op { return message.Scan(OpRead, "read_pages", read) }
 
 // Head returns the head of a partition, which the caller must not change, or nil if it never had a page.
 func Head(r message.Reader, partition []byte) (*state.Head, error) {
-	return heads.Borrow(r, string(partition))
+	return heads.GetNoCopy(r, string(partition))
 }
 
 // Append adds a page to the end of a partition. data must not be empty.
 func Append(tx *fsm.Tx, partition, data []byte) error {
-	head, err := heads.Borrow(tx, string(partition))
+	head, err := heads.GetNoCopy(tx, string(partition))
 	if err != nil {
 		return err
 	}
@@ -78,7 +78,7 @@ func Append(tx *fsm.Tx, partition, data []byte) error {
 	number := max(head.Next, tx.Recoveries()*fsm.RecoveryStride)
 	tx.Set(pageKey(partition, number), data)
 	head.Next = number + 1
-	heads.Keep(tx, string(partition), head)
+	heads.PutNoCopy(tx, string(partition), head)
 	return nil
 }
 
@@ -87,7 +87,7 @@ const trimStep = 256
 
 // Trim deletes up to trimStep pages with numbers less than below, and reports whether all such pages are gone.
 func Trim(tx *fsm.Tx, partition []byte, below uint64) (done bool, _ error) {
-	head, err := heads.Borrow(tx, string(partition))
+	head, err := heads.GetNoCopy(tx, string(partition))
 	if err != nil || head == nil || below <= head.First {
 		return true, err
 	}
@@ -117,7 +117,7 @@ func Trim(tx *fsm.Tx, partition []byte, below uint64) (done bool, _ error) {
 		head.First = numbers[len(numbers)-1] + 1
 	}
 
-	heads.Keep(tx, string(partition), head)
+	heads.PutNoCopy(tx, string(partition), head)
 	return done, nil
 }
 
@@ -166,7 +166,7 @@ func Owns(key []byte) bool {
 func Load(tx *fsm.Tx, key, value []byte) error {
 	if key[0] == pagePrefix {
 		if len(value) == 0 {
-			return message.ErrKey
+			return message.ErrUnknownKey
 		}
 		tx.Set(key, value)
 		return nil
@@ -177,11 +177,11 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 		return err
 	}
 	if head.First > head.Next {
-		return message.ErrKey
+		return message.ErrUnknownKey
 	}
 
 	// Start a new era, because the source cluster may have used the following numbers for different pages.
 	head.Era = max(head.Era+1, uint64(tx.Now()))
-	heads.Keep(tx, string(key[1:]), head)
+	heads.PutNoCopy(tx, string(key[1:]), head)
 	return nil
 }

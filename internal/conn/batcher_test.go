@@ -124,11 +124,11 @@ func TestFrameNumbersAreConsecutiveAndUnique(t *testing.T) {
 	}
 	running.Wait()
 
-	if len(numbers) != callers*each || f.Effects() != callers*each {
-		t.Errorf("%d responses and %d effects for %d calls", len(numbers), f.Effects(), callers*each)
+	if len(numbers) != callers*each || f.ExecutedCount() != callers*each {
+		t.Errorf("%d responses and %d effects for %d calls", len(numbers), f.ExecutedCount(), callers*each)
 	}
 
-	frames := f.Log()
+	frames := f.ReceivedFrames()
 	numbered := make(map[uint64]bool)
 	for _, req := range frames {
 		if numbered[req.Seq] || req.Seq == 0 || req.Seq > uint64(len(frames)) {
@@ -160,7 +160,7 @@ func TestFramesAreNumberedPerShardExceptQueries(t *testing.T) {
 	}
 
 	next := map[uint32]uint64{1: 1, 2: 1}
-	for _, req := range f.Log() {
+	for _, req := range f.ReceivedFrames() {
 		want := uint64(0)
 		if !req.Query {
 			want = next[req.Shard]
@@ -185,7 +185,7 @@ func TestClientsHaveDifferentIDs(t *testing.T) {
 		}
 	}
 
-	if log := f.Log(); len(log) != 2 || bytes.Equal(log[0].Client, log[1].Client) {
+	if log := f.ReceivedFrames(); len(log) != 2 || bytes.Equal(log[0].Client, log[1].Client) {
 		t.Errorf("two clients have the same id:\n%s", f.Describe())
 	}
 }
@@ -193,7 +193,7 @@ func TestClientsHaveDifferentIDs(t *testing.T) {
 // holdFrames makes node n1 wait before it executes frames, until the returned function is called.
 func holdFrames(f *fake.Cluster) (release func()) {
 	gate := make(chan struct{})
-	f.On("n1", func(req *pb.FrameRequest) fake.Reaction {
+	f.SetReaction("n1", func(req *pb.FrameRequest) fake.Reaction {
 		<-gate
 		return f.Execute(req)
 	})
@@ -207,7 +207,7 @@ func TestCallsDuringAFrameShareTheNextFrame(t *testing.T) {
 	defer release()
 
 	calls := []*asyncCall{startCheck(t.Context(), c, requestForShard(1))}
-	f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
+	f.Await("the first frame", func() bool { return len(f.ReceivedFrames()) == 1 })
 
 	for range largeFrame - 1 {
 		calls = append(calls, startCheck(t.Context(), c, requestForShard(1)))
@@ -220,7 +220,7 @@ func TestCallsDuringAFrameShareTheNextFrame(t *testing.T) {
 		}
 	}
 
-	if log := f.Log(); len(log) != 2 || len(log[1].Ops) != largeFrame-1 {
+	if log := f.ReceivedFrames(); len(log) != 2 || len(log[1].Ops) != largeFrame-1 {
 		t.Errorf("want the calls in the second frame:\n%s", f.Describe())
 	}
 }
@@ -241,17 +241,17 @@ func startLarge(t *testing.T, c *client.Client) []*asyncCall {
 func TestLargeFramesDoNotWaitForThePreviousFrame(t *testing.T) {
 	f := fake.New(t, "n1")
 	c := connect(f, 0)
-	f.On("n1", fake.Always(fake.NoResponse))
+	f.SetReaction("n1", fake.Always(fake.NoResponse))
 
 	first := startCheck(t.Context(), c, requestForShard(1))
-	f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
+	f.Await("the first frame", func() bool { return len(f.ReceivedFrames()) == 1 })
 
 	sent := []*asyncCall{first}
 	const maxFramesInFlight = 6
 	for n := 2; n <= maxFramesInFlight; n++ {
 		sent = append(sent, startLarge(t, c)...)
-		f.Await("another frame", func() bool { return len(f.Log()) == n })
-		if log := f.Log(); len(log[n-1].Ops) != largeFrame {
+		f.Await("another frame", func() bool { return len(f.ReceivedFrames()) == n })
+		if log := f.ReceivedFrames(); len(log[n-1].Ops) != largeFrame {
 			t.Errorf("want %d calls in frame %d:\n%s", largeFrame, n, f.Describe())
 		}
 	}
@@ -279,7 +279,7 @@ func TestLargeFramesUseOnlyHalfOfTheWindow(t *testing.T) {
 		f := fake.New(t, "n1")
 		c := connect(f, 0)
 
-		f.On("n1", func(req *pb.FrameRequest) fake.Reaction {
+		f.SetReaction("n1", func(req *pb.FrameRequest) fake.Reaction {
 			if req.Seq == 1 {
 				return fake.NoResponse
 			}
@@ -306,12 +306,12 @@ func TestLargeFramesUseOnlyHalfOfTheWindow(t *testing.T) {
 
 		time.Sleep(100 * time.Millisecond)
 		const half = 8 // half of the window
-		if n := len(f.Log()); n != half {
+		if n := len(f.ReceivedFrames()); n != half {
 			t.Errorf("%d frames were sent at once, want %d", n, half)
 		}
 
 		time.Sleep(5 * time.Second)
-		if n := len(f.Log()); n <= half {
+		if n := len(f.ReceivedFrames()); n <= half {
 			t.Errorf("still %d frames after 5 seconds, want more", n)
 		}
 
@@ -338,7 +338,7 @@ func TestAFrameHasAtMost512Operations(t *testing.T) {
 		}
 	}
 
-	for _, req := range f.Log() {
+	for _, req := range f.ReceivedFrames() {
 		if len(req.Ops) > 512 {
 			t.Errorf("a frame of %d operations", len(req.Ops))
 		}
@@ -367,7 +367,7 @@ func TestLargeRequestsAreSplitIntoSeveralFrames(t *testing.T) {
 		}
 	}
 
-	for _, req := range f.Log() {
+	for _, req := range f.ReceivedFrames() {
 		if size := proto.Size(req.FrameRequest); size > 256<<10 {
 			t.Errorf("a frame of %d bytes with %d operations", size, len(req.Ops))
 		}
@@ -382,13 +382,13 @@ func TestErrorCodesBecomeErrorsOfTheSDK(t *testing.T) {
 	} {
 		t.Run(code.String(), func(t *testing.T) {
 			f := fake.New(t, "n1")
-			f.On("n1", fake.Always(fake.Reaction{Responses: []*pb.FrameResponse{{Results: []*pb.OpResult{{Code: uint32(code), Message: "the reason"}}}}}))
+			f.SetReaction("n1", fake.Always(fake.Reaction{Responses: []*pb.FrameResponse{{Results: []*pb.OpResult{{Code: uint32(code), Message: "the reason"}}}}}))
 			_, err := connect(f, 0).Limits().Check(t.Context(), requestForShard(1))
 			if err == nil || (want != nil && !errors.Is(err, want)) || !bytes.Contains([]byte(err.Error()), []byte("the reason")) {
 				t.Errorf("got %v, want %v", err, want)
 			}
 
-			if n := len(f.Log()); n != 1 {
+			if n := len(f.ReceivedFrames()); n != 1 {
 				t.Errorf("an operation with a result was sent %d times", n)
 			}
 		})
@@ -398,12 +398,12 @@ func TestErrorCodesBecomeErrorsOfTheSDK(t *testing.T) {
 func TestInvalidResponsesFailTheCall(t *testing.T) {
 	for name, response := range map[string]*pb.FrameResponse{
 		"no results":   {},
-		"too many":     {Results: []*pb.OpResult{fake.Checked(t, 1), fake.Checked(t, 2)}},
+		"too many":     {Results: []*pb.OpResult{fake.AllowedResult(t, 1), fake.AllowedResult(t, 2)}},
 		"not a result": {Results: []*pb.OpResult{{Response: []byte{0xff}}}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := fake.New(t, "n1")
-			f.On("n1", f.First(fake.Always(fake.Reaction{Responses: []*pb.FrameResponse{response}})))
+			f.SetReaction("n1", f.ReactFirst(fake.Always(fake.Reaction{Responses: []*pb.FrameResponse{response}})))
 
 			c := connect(f, 0)
 			if d, err := c.Limits().Check(t.Context(), requestForShard(1)); err == nil {
@@ -424,15 +424,15 @@ func TestResponsesMayArriveInAnyOrder(t *testing.T) {
 
 	// The node responds to both frames after it has received the second one. It sends a response with an unknown id, then
 	// the second response, then the first response twice.
-	f.On("n1", f.First(
+	f.SetReaction("n1", f.ReactFirst(
 		func(req *pb.FrameRequest) fake.Reaction {
-			one = &pb.FrameResponse{Id: req.Id, Results: []*pb.OpResult{fake.Checked(t, 11)}}
+			one = &pb.FrameResponse{Id: req.Id, Results: []*pb.OpResult{fake.AllowedResult(t, 11)}}
 			return fake.NoResponse
 		},
 		func(req *pb.FrameRequest) fake.Reaction {
 			two = &pb.FrameResponse{Id: req.Id}
 			for range req.Ops {
-				two.Results = append(two.Results, fake.Checked(t, 22))
+				two.Results = append(two.Results, fake.AllowedResult(t, 22))
 			}
 			again := proto.Clone(one).(*pb.FrameResponse)
 			return fake.Reaction{Responses: []*pb.FrameResponse{{Id: 1 << 40}, two, one, again}}
@@ -440,7 +440,7 @@ func TestResponsesMayArriveInAnyOrder(t *testing.T) {
 	))
 
 	first := startCheck(t.Context(), c, requestForShard(1))
-	f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
+	f.Await("the first frame", func() bool { return len(f.ReceivedFrames()) == 1 })
 	rest := startLarge(t, c)
 	if d, err := first.wait(t); err != nil || d.Remaining != 11 {
 		t.Errorf("the first call got %+v, %v", d, err)
@@ -463,7 +463,7 @@ func TestOperationsThatWouldMissTheirDeadlineAreNotSent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		const took, callTimeout = 100 * time.Millisecond, 300 * time.Millisecond
-		f.On("n1", func(req *pb.FrameRequest) fake.Reaction {
+		f.SetReaction("n1", func(req *pb.FrameRequest) fake.Reaction {
 			time.Sleep(took)
 			return f.Execute(req)
 		})
@@ -477,7 +477,7 @@ func TestOperationsThatWouldMissTheirDeadlineAreNotSent(t *testing.T) {
 
 		release := holdFrames(f)
 		first := startCheck(t.Context(), c, requestForShard(1))
-		f.Await("a frame under way", func() bool { return len(f.Log()) == 31 })
+		f.Await("a frame under way", func() bool { return len(f.ReceivedFrames()) == 31 })
 
 		short, cancel := context.WithTimeout(t.Context(), callTimeout)
 		defer cancel()
@@ -500,7 +500,7 @@ func TestOperationsThatWouldMissTheirDeadlineAreNotSent(t *testing.T) {
 			}
 		}
 
-		if n := f.Effects(); n != 32 {
+		if n := f.ExecutedCount(); n != 32 {
 			t.Errorf("%d operations were executed, want 32", n)
 		}
 	})

@@ -137,7 +137,7 @@ func Dial(ctx context.Context, cfg Config) (*Conn, error) {
 
 	if err := c.waitForCluster(ctx, cfg.DialTimeout); err != nil {
 		// AllowOffline tolerates an unreachable cluster, but not a rejected credential.
-		if !cfg.AllowOffline || Denied(err) {
+		if !cfg.AllowOffline || IsAuthError(err) {
 			_ = c.Close()
 			return nil, err
 		}
@@ -170,7 +170,7 @@ func (c *Conn) waitForCluster(ctx context.Context, limit time.Duration) error {
 		}
 
 		// Waiting does not fix a rejected credential, or a TLS mismatch with the only configured node.
-		if Denied(err) {
+		if IsAuthError(err) {
 			return err
 		}
 		if limit >= 0 && len(c.cfg.Addrs) == 1 && errors.Is(err, ErrHandshake) {

@@ -29,7 +29,7 @@ func TestDialNeedsAnAddress(t *testing.T) {
 
 func TestResponsesMayExceed4MiB(t *testing.T) {
 	f := fake.New(t, "n1")
-	f.On("n1", func(*corepb.FrameRequest) fake.Reaction {
+	f.SetReaction("n1", func(*corepb.FrameRequest) fake.Reaction {
 		b, err := proto.Marshal(&limitspb.CheckResponse{Allowed: true, PolicyApplied: strings.Repeat("x", 5<<20)})
 		if err != nil {
 			t.Error(err)
@@ -44,7 +44,7 @@ func TestResponsesMayExceed4MiB(t *testing.T) {
 
 func TestDialTriesAllAddressesAndDiscoversOtherNodes(t *testing.T) {
 	f := fake.New(t, "n1", "n2")
-	f.Lead(1, "n1")
+	f.SetLeader(1, "n1")
 	c, err := client.Dial(t.Context(), client.Config{Addrs: []string{"nowhere", "n2"}, Dial: f.Dial})
 	if err != nil {
 		t.Fatal(err)
@@ -54,7 +54,7 @@ func TestDialTriesAllAddressesAndDiscoversOtherNodes(t *testing.T) {
 	if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
 		t.Fatal(err)
 	}
-	if log := f.Log(); len(log) != 1 || log[0].Node != "n1" {
+	if log := f.ReceivedFrames(); len(log) != 1 || log[0].Node != "n1" {
 		t.Errorf("the frame did not go to the leader n1, which is only in the cluster map:\n%s", f.Describe())
 	}
 }
@@ -202,7 +202,7 @@ func goroutineLeakCheck(t *testing.T) (assertNoLeak func()) {
 func TestCloseEndsAllGoroutinesAndFailsPendingCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1", "n2")
-		f.Lead(2, "n2")
+		f.SetLeader(2, "n2")
 		assertNoLeak := goroutineLeakCheck(t)
 
 		c := connect(f, 0)
@@ -215,14 +215,14 @@ func TestCloseEndsAllGoroutinesAndFailsPendingCalls(t *testing.T) {
 			}
 		}
 
-		f.On("n1", fake.Always(fake.NoResponse))
-		f.On("n2", fake.Always(fake.CloseStream)) // most of the time, its frame is between two attempts
-		base := len(f.Log())
+		f.SetReaction("n1", fake.Always(fake.NoResponse))
+		f.SetReaction("n2", fake.Always(fake.CloseStream)) // most of the time, its frame is between two attempts
+		base := len(f.ReceivedFrames())
 		first := startCheck(t.Context(), c, requestForShard(1))
-		f.Await("the first frame", func() bool { return len(f.Log()) == base+1 })
+		f.Await("the first frame", func() bool { return len(f.ReceivedFrames()) == base+1 })
 
 		retried := startCheck(t.Context(), c, requestForShard(2))
-		f.Await("a retry", func() bool { return len(f.Log()) >= base+3 })
+		f.Await("a retry", func() bool { return len(f.ReceivedFrames()) >= base+3 })
 		waits := startCheck(t.Context(), c, requestForShard(1)) // not sent, because the first frame is in flight
 
 		began := time.Now()
@@ -249,7 +249,7 @@ func TestCloseEndsAllGoroutinesAndFailsPendingCalls(t *testing.T) {
 
 func TestCloseEndsTheSearchForALeader(t *testing.T) {
 	f := fake.New(t, "n1")
-	f.Lead(1, "")
+	f.SetLeader(1, "")
 	assertNoLeak := goroutineLeakCheck(t)
 	c := connect(f, 0)
 	s := startCheck(t.Context(), c, requestForShard(1))
@@ -273,7 +273,7 @@ func TestCallsAfterCloseFail(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	f.On("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: reserved}}}}}))
+	f.SetReaction("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: reserved}}}}}))
 	c := connect(f, 0)
 	r, err := c.Limits().Reserve(t.Context(), requestForShard(1), 0)
 	if err != nil {
@@ -286,7 +286,7 @@ func TestCallsAfterCloseFail(t *testing.T) {
 		}
 	}
 
-	base := len(f.Log())
+	base := len(f.ReceivedFrames())
 	l := c.Limits()
 	req := requestForShard(1)
 	for name, do := range map[string]func() error{
@@ -313,7 +313,7 @@ func TestCallsAfterCloseFail(t *testing.T) {
 		}
 	}
 
-	if n := len(f.Log()); n != base {
+	if n := len(f.ReceivedFrames()); n != base {
 		t.Errorf("%d frames were sent after Close", n-base)
 	}
 }

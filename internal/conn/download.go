@@ -59,7 +59,7 @@ func (d *download) Read(p []byte) (int, error) {
 		n, err := d.body.Read(p)
 		d.offset += int64(n)
 		if n > 0 {
-			d.transfer.Progress()
+			d.transfer.RecordProgress()
 		}
 
 		if errors.Is(err, io.EOF) {

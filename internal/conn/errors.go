@@ -51,13 +51,13 @@ type RejectedError struct {
 func (e *RejectedError) Error() string { return e.kind.Error() + ": " + e.message }
 func (e *RejectedError) Unwrap() error { return e.kind }
 
-// Denied reports whether err is an ErrUnauthenticated or an ErrPermission.
-func Denied(err error) bool {
+// IsAuthError reports whether err is an ErrUnauthenticated or an ErrPermission.
+func IsAuthError(err error) bool {
 	return errors.Is(err, ErrUnauthenticated) || errors.Is(err, ErrPermission)
 }
 
-// Denial converts a gRPC error to an ErrUnauthenticated or an ErrPermission. It returns nil for any other error.
-func Denial(err error) error {
+// AsAuthError converts a gRPC error to an ErrUnauthenticated or an ErrPermission. It returns nil for any other error.
+func AsAuthError(err error) error {
 	s := status.Convert(err)
 	reason := ""
 	for _, d := range s.Details() {

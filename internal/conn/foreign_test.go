@@ -47,8 +47,8 @@ func startTwoClusters(t *testing.T, members ...string) *twoClusters {
 func (c *twoClusters) expectWrite(t *testing.T, own, foreign int) {
 	t.Helper()
 	_, err := c.sdk.Limits().Check(t.Context(), requestForShard(1))
-	if c.own.Effects() != own || c.foreign.Effects() != foreign {
-		t.Errorf("the own cluster has %d writes and the foreign one %d, want %d and %d; error: %v", c.own.Effects(), c.foreign.Effects(), own, foreign, err)
+	if c.own.ExecutedCount() != own || c.foreign.ExecutedCount() != foreign {
+		t.Errorf("the own cluster has %d writes and the foreign one %d, want %d and %d; error: %v", c.own.ExecutedCount(), c.foreign.ExecutedCount(), own, foreign, err)
 	}
 }
 
@@ -85,8 +85,8 @@ func TestAClientStaysWithItsClusterWhileAnyMemberResponds(t *testing.T) {
 	for i, survivor := range members {
 		synctest.Test(t, func(t *testing.T) {
 			c := startTwoClusters(t, members...)
-			c.own.Lead(1, survivor)
-			c.own.Lead(2, survivor)
+			c.own.SetLeader(1, survivor)
+			c.own.SetLeader(2, survivor)
 
 			for _, name := range slices.Concat(members[:i], members[i+1:]) {
 				c.own.Nodes[name].Stop()

@@ -161,7 +161,7 @@ func (f *frame) attempt() {
 func (f *frame) handleResponse(resp *pb.FrameResponse, err error) {
 	f.batcher.conn.noteShardCount(resp.GetShards())
 	switch {
-	case Denied(err):
+	case IsAuthError(err):
 		f.handleDenied(err)
 	case errors.Is(err, errNotSent):
 		f.retry(err, 0)

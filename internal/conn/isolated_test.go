@@ -56,7 +56,7 @@ func TestTheMapOfAnIsolatedNodeIsIgnored(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := isolated(t, believedLeader, false)
-				f.On("n1", fake.Reject(corepb.FrameError_REASON_NOT_LEADER, ""))
+				f.SetReaction("n1", fake.Reject(corepb.FrameError_REASON_NOT_LEADER, ""))
 
 				f.Mu.Lock()
 				f.Nodes["n1"].Slow = 10 * time.Millisecond // so its map arrives last
@@ -131,10 +131,10 @@ func TestClientsDiscoverNewNodes(t *testing.T) {
 
 		f.Add("n2")
 		time.Sleep(20 * time.Second)
-		f.Lead(1, "n2")
-		f.Lead(2, "n2")
+		f.SetLeader(1, "n2")
+		f.SetLeader(2, "n2")
 
-		f.On("n1", fake.Always(fake.Crash))
+		f.SetReaction("n1", fake.Always(fake.Crash))
 		if err := check(); err != nil {
 			t.Errorf("after the configured node has failed: %v", err)
 		}
@@ -146,7 +146,7 @@ func TestTheNewLeaderIsFoundAlthoughAnIsolatedNodeRespondsMuchSooner(t *testing.
 		for _, delay := range []time.Duration{60 * time.Millisecond, 300 * time.Millisecond, 1500 * time.Millisecond} {
 			synctest.Test(t, func(t *testing.T) {
 				f := isolated(t, believedLeader, true)
-				f.On("n1", fake.Always(fake.NoResponse))
+				f.SetReaction("n1", fake.Always(fake.NoResponse))
 				slowDown(f, delay, "n2", "n3")
 
 				c := connect(f, 0)

@@ -16,7 +16,7 @@ import (
 func TestCallsToASilentNodeEndAfterTheTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		f.On("n1", fake.Always(fake.NoResponse))
+		f.SetReaction("n1", fake.Always(fake.NoResponse))
 
 		c := connect(f, 300*time.Millisecond)
 		for name, tt := range map[string]struct {
@@ -33,12 +33,12 @@ func TestCallsToASilentNodeEndAfterTheTimeout(t *testing.T) {
 		}
 
 		// The batcher continues, and acknowledges the first frame, because no caller waits for it any more.
-		f.On("n1", f.Execute)
+		f.SetReaction("n1", f.Execute)
 		if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
 			t.Fatal(err)
 		}
 
-		if log := f.Log(); log[len(log)-1].Seq != 2 || log[len(log)-1].AckUpTo != 1 {
+		if log := f.ReceivedFrames(); log[len(log)-1].Seq != 2 || log[len(log)-1].AckUpTo != 1 {
 			t.Errorf("frames:\n%s", f.Describe())
 		}
 	})
@@ -48,10 +48,10 @@ func TestCallsToASilentNodeEndAfterTheTimeout(t *testing.T) {
 func TestALateResponseDoesNotBlockLaterCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		f.On("n1", f.First(fake.Always(fake.NoResponse)))
+		f.SetReaction("n1", f.ReactFirst(fake.Always(fake.NoResponse)))
 		c := connect(f, 0)
 		late := startCheck(t.Context(), c, requestForShard(1))
-		f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
+		f.Await("the first frame", func() bool { return len(f.ReceivedFrames()) == 1 })
 
 		began := time.Now()
 		for range 3 {
@@ -75,7 +75,7 @@ func TestALateResponseDoesNotBlockLaterCalls(t *testing.T) {
 func TestRetriesRespectRetryAfter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		f.On("n1", f.First(func(*pb.FrameRequest) fake.Reaction {
+		f.SetReaction("n1", f.ReactFirst(func(*pb.FrameRequest) fake.Reaction {
 			resp := fake.Rejection(pb.FrameError_REASON_OVERLOADED, "")
 			resp.Responses[0].Error.RetryAfterMs = 400
 			return resp
@@ -114,13 +114,13 @@ func TestFrameUsesLatestCallerDeadline(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			log := f.Log()
+			log := f.ReceivedFrames()
 			if got := time.Duration(log[len(log)-1].TimeoutMs) * time.Millisecond; got > tt.want || got < tt.want*3/4 {
 				t.Errorf("%s: the frame has a timeout of %v, want %v", tt.name, got, tt.want)
 			}
 		}
 
-		f.On("n1", fake.Always(fake.Rejection(pb.FrameError_REASON_OVERLOADED, "")))
+		f.SetReaction("n1", fake.Always(fake.Rejection(pb.FrameError_REASON_OVERLOADED, "")))
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
 
@@ -129,9 +129,9 @@ func TestFrameUsesLatestCallerDeadline(t *testing.T) {
 		}
 
 		time.Sleep(time.Second) // the last attempt may still arrive
-		sent := len(f.Log())
+		sent := len(f.ReceivedFrames())
 		time.Sleep(time.Second) // the pause between retries is at most 250 ms
-		if n := len(f.Log()); n != sent {
+		if n := len(f.ReceivedFrames()); n != sent {
 			t.Errorf("%d retries after the caller's deadline", n-sent)
 		}
 	})
@@ -143,7 +143,7 @@ func TestFramesGoToTheNewLeaderIfTheOldOneIsSilent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, query := range []bool{false, true} {
 			f := fake.New(t, "n1", "n2")
-			f.On("n1", fake.Always(fake.NoResponse))
+			f.SetReaction("n1", fake.Always(fake.NoResponse))
 			c := connect(f, 0)
 			begin := time.Now()
 
@@ -154,20 +154,20 @@ func TestFramesGoToTheNewLeaderIfTheOldOneIsSilent(t *testing.T) {
 				return c.Limits().Check(t.Context(), requestForShard(1))
 			})
 
-			f.Await("a frame at the old leader", func() bool { return len(f.Log()) == 1 })
+			f.Await("a frame at the old leader", func() bool { return len(f.ReceivedFrames()) == 1 })
 			asked := f.MapRequests()
 			f.Await("a request for the cluster map", func() bool { return f.MapRequests() > asked })
-			if n := len(f.Log()); n != 1 {
+			if n := len(f.ReceivedFrames()); n != 1 {
 				t.Errorf("without a new leader, the frame was sent %d times, want once", n)
 			}
 
-			f.Lead(1, "n2")
-			f.Lead(2, "n2")
+			f.SetLeader(1, "n2")
+			f.SetLeader(2, "n2")
 			if _, err := call.wait(t); err != nil {
 				t.Fatal(err)
 			}
 
-			log := f.Log()
+			log := f.ReceivedFrames()
 			if len(log) != 2 || log[1].Node != "n2" || sameFrame(log[0], log[1]) != nil {
 				t.Errorf("want the same frame at the new leader:\n%s", f.Describe())
 			}
@@ -183,7 +183,7 @@ func TestFramesGoToTheNewLeaderIfTheOldOneIsSilent(t *testing.T) {
 func TestCallersWithShortDeadlinesReachTheNewLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1", "n2")
-		f.On("n1", fake.Always(fake.NoResponse))
+		f.SetReaction("n1", fake.Always(fake.NoResponse))
 
 		c := connect(f, 0)
 		try := func() error {
@@ -196,8 +196,8 @@ func TestCallersWithShortDeadlinesReachTheNewLeader(t *testing.T) {
 			t.Fatalf("silent leader: got %v, want ErrOutcomeUnknown", err)
 		}
 
-		f.Lead(1, "n2")
-		f.Lead(2, "n2")
+		f.SetLeader(1, "n2")
+		f.SetLeader(2, "n2")
 
 		for begin := time.Now(); try() != nil; {
 			if time.Since(begin) > 5*time.Second {
@@ -215,7 +215,7 @@ func TestAnElectionDoesNotCauseLaterCallsToBeDropped(t *testing.T) {
 		c := connect(f, 0)
 
 		begin := time.Now()
-		f.On("n1", func(req *pb.FrameRequest) fake.Reaction {
+		f.SetReaction("n1", func(req *pb.FrameRequest) fake.Reaction {
 			if time.Since(begin) < 3*time.Second {
 				return fake.Rejection(pb.FrameError_REASON_NOT_LEADER, "")
 			}
@@ -226,14 +226,14 @@ func TestAnElectionDoesNotCauseLaterCallsToBeDropped(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		f.On("n1", f.First(func(req *pb.FrameRequest) fake.Reaction {
+		f.SetReaction("n1", f.ReactFirst(func(req *pb.FrameRequest) fake.Reaction {
 			time.Sleep(400 * time.Millisecond)
 			return f.Execute(req)
 		}))
 
-		before := len(f.Log())
+		before := len(f.ReceivedFrames())
 		one := startCheck(t.Context(), c, requestForShard(1))
-		f.Await("the slow frame", func() bool { return len(f.Log()) > before })
+		f.Await("the slow frame", func() bool { return len(f.ReceivedFrames()) > before })
 
 		ctx, cancel := context.WithTimeout(t.Context(), 700*time.Millisecond)
 		defer cancel()
@@ -251,12 +251,12 @@ func TestALateResponseOfTheOldLeaderIsIgnored(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1", "n2")
 		late := make(chan struct{})
-		f.On("n1", func(*pb.FrameRequest) fake.Reaction {
+		f.SetReaction("n1", func(*pb.FrameRequest) fake.Reaction {
 			<-late
 			return fake.Rejection(pb.FrameError_REASON_INVALID, "")
 		})
 
-		f.On("n2", func(req *pb.FrameRequest) fake.Reaction {
+		f.SetReaction("n2", func(req *pb.FrameRequest) fake.Reaction {
 			close(late)
 			time.Sleep(50 * time.Millisecond) // so that the response of n1 arrives first
 			return f.Execute(req)
@@ -264,10 +264,10 @@ func TestALateResponseOfTheOldLeaderIsIgnored(t *testing.T) {
 
 		c := connect(f, 0)
 		call := startCheck(t.Context(), c, requestForShard(1))
-		f.Await("a frame at the old leader", func() bool { return len(f.Log()) == 1 })
-		f.Lead(1, "n2")
+		f.Await("a frame at the old leader", func() bool { return len(f.ReceivedFrames()) == 1 })
+		f.SetLeader(1, "n2")
 
-		f.Lead(2, "n2")
+		f.SetLeader(2, "n2")
 		if d, err := call.wait(t); err != nil || !d.Allowed {
 			t.Errorf("%+v, %v", d, err)
 		}
@@ -277,7 +277,7 @@ func TestALateResponseOfTheOldLeaderIsIgnored(t *testing.T) {
 func TestCallsEndAfterTheTimeoutWithoutANewLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		f.On("n1", fake.Always(fake.NoResponse))
+		f.SetReaction("n1", fake.Always(fake.NoResponse))
 		begin := time.Now()
 		_, err := connect(f, time.Second).Limits().Check(t.Context(), requestForShard(1))
 		if !errors.Is(err, client.ErrOutcomeUnknown) || time.Since(begin) > 4*time.Second {

@@ -15,8 +15,8 @@ var errOffline = fmt.Errorf("%w: no node has responded since the client was crea
 
 func offlineRoutes() *routes { return &routes{shards: []*pb.ShardInfo{{Shard: noShard}}} }
 
-// Offline returns an ErrUnavailable if no node has responded yet, which is only possible with Config.AllowOffline.
-func (c *Conn) Offline() error {
+// CheckOnline returns an ErrUnavailable if no node has responded yet, which is only possible with Config.AllowOffline.
+func (c *Conn) CheckOnline() error {
 	if c.routes.Load().shards[0].Shard == noShard {
 		return errOffline
 	}

@@ -21,8 +21,8 @@ const firstQuery = 64
 
 func (o Op) query() bool { return o.Number >= firstQuery }
 
-// Routed is a request with a routing key. Requests with the same key go to the same shard.
-type Routed interface {
+// RoutedRequest is a request with a routing key. Requests with the same key go to the same shard.
+type RoutedRequest interface {
 	proto.Message
 	RoutingKey() string
 }
@@ -37,7 +37,7 @@ type Message[R any] interface {
 // errors are as for Conn.Execute.
 //
 //	link, err := conn.Do[links.Link](ctx, c, conn.Op{Type: 6, Number: 64}, &links.ResolveRequest{ShortCode: "x"})
-func Do[R any, P Message[R]](ctx context.Context, c *Conn, op Op, req Routed) (*R, error) {
+func Do[R any, P Message[R]](ctx context.Context, c *Conn, op Op, req RoutedRequest) (*R, error) {
 	resp := new(R)
 	if err := c.ExecuteInto(ctx, c.ShardOf(req.RoutingKey()), op, req, P(resp)); err != nil {
 		return nil, err

@@ -40,7 +40,7 @@ func TestDoSendsTheRequestToTheShardOfItsRoutingKey(t *testing.T) {
 				t.Fatalf("%+v: %v, %v", op, resp, err)
 			}
 
-			log := f.Log()
+			log := f.ReceivedFrames()
 			frame := log[len(log)-1]
 			if frame.Shard != shard || len(frame.Ops) != 1 || frame.Ops[0].Type != op.Type || frame.Ops[0].Method != op.Number {
 				t.Errorf("%+v on shard %d: the node received %v", op, shard, frame.FrameRequest)
@@ -59,21 +59,21 @@ func TestDoSendsTheRequestToTheShardOfItsRoutingKey(t *testing.T) {
 
 func TestDoExecutesACommandOnceIfTheResponseIsLost(t *testing.T) {
 	f := fake.New(t, "n1")
-	f.On("n1", f.First(func(req *corepb.FrameRequest) fake.Reaction {
+	f.SetReaction("n1", f.ReactFirst(func(req *corepb.FrameRequest) fake.Reaction {
 		f.Execute(req)
 		return fake.CloseStream
 	}))
 
 	req := routed{&limitspb.CheckRequest{ClientId: requestForShard(1).Client}}
 	resp, err := conn.Do[limitspb.CheckResponse](t.Context(), dial(t, f), conn.Op{Type: 9, Number: 1}, req)
-	if err != nil || resp.RemainingQuota != 1 || f.Effects() != 1 {
-		t.Errorf("got %v, %v after %d executions, want the result of a single one", resp, err, f.Effects())
+	if err != nil || resp.RemainingQuota != 1 || f.ExecutedCount() != 1 {
+		t.Errorf("got %v, %v after %d executions, want the result of a single one", resp, err, f.ExecutedCount())
 	}
 }
 
 func TestDoReturnsTheErrorOfTheOperation(t *testing.T) {
 	f := fake.New(t, "n1")
-	f.On("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Code: uint32(codes.Aborted), Message: "taken"}}}}}))
+	f.SetReaction("n1", fake.Always(fake.Reaction{Responses: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Code: uint32(codes.Aborted), Message: "taken"}}}}}))
 	resp, err := conn.Do[limitspb.CheckResponse](t.Context(), dial(t, f), conn.Op{Type: 9, Number: 1}, routed{&limitspb.CheckRequest{}})
 	if resp != nil || !errors.Is(err, conn.ErrConflict) {
 		t.Errorf("got %v, %v, want an ErrConflict", resp, err)

@@ -104,7 +104,7 @@ func (c *Conn) refreshSoon() {
 // refreshLoop refreshes the cluster map when it is older than maxMapAge or refreshSoon was called, until the Conn is closed. If
 // the client started offline, it first waits for the cluster.
 func (c *Conn) refreshLoop(ctx context.Context) {
-	for c.Offline() != nil && c.waitForCluster(ctx, -1) != nil {
+	for c.CheckOnline() != nil && c.waitForCluster(ctx, -1) != nil {
 		if sleep.For(ctx, maxMapAge) != nil { // the credential was rejected, but may be rotated
 			return
 		}
@@ -147,9 +147,9 @@ func (c *Conn) fetchMaps(ctx context.Context, addrs []string) (maps []*pb.Cluste
 		case res := <-results:
 			awaited = slices.DeleteFunc(awaited, func(addr string) bool { return addr == res.addr })
 			if res.err != nil {
-				if Denied(res.err) {
+				if IsAuthError(res.err) {
 					fetchErr = res.err
-				} else if !Denied(fetchErr) {
+				} else if !IsAuthError(fetchErr) {
 					fetchErr = fmt.Errorf("%w; %w", fetchErr, res.err)
 				}
 				continue
@@ -164,7 +164,7 @@ func (c *Conn) fetchMaps(ctx context.Context, addrs []string) (maps []*pb.Cluste
 		case <-grace:
 			return maps, fetchErr
 		case <-ctx.Done():
-			if !Denied(fetchErr) {
+			if !IsAuthError(fetchErr) {
 				fetchErr = fmt.Errorf("%w; waiting for %v: %w", fetchErr, awaited, ctx.Err())
 			}
 			return maps, fetchErr
@@ -193,7 +193,7 @@ func (c *Conn) fetchFromNode(ctx context.Context, addr string) mapResult {
 
 	before := c.ClusterID()
 	m, err := c.callClusterMap(ctx, addr)
-	switch denial := Denial(err); {
+	switch denial := AsAuthError(err); {
 	case denial != nil:
 		err = denial
 	case err != nil:

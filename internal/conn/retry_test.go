@@ -20,17 +20,17 @@ func TestAFrameIsExecutedOnceIfItsResponseIsLost(t *testing.T) {
 		return fake.CloseStream
 	}
 
-	f.On("n1", f.First(executeAndCut, executeAndCut))
+	f.SetReaction("n1", f.ReactFirst(executeAndCut, executeAndCut))
 	c := connect(f, 0)
 	d, err := c.Limits().Check(t.Context(), requestForShard(1))
 	if err != nil || !d.Allowed || d.Remaining != 1 {
 		t.Fatalf("got %+v, %v, want the result of the first attempt", d, err)
 	}
-	if f.Effects() != 1 {
-		t.Errorf("executed %d times, want once", f.Effects())
+	if f.ExecutedCount() != 1 {
+		t.Errorf("executed %d times, want once", f.ExecutedCount())
 	}
 
-	log := f.Log()
+	log := f.ReceivedFrames()
 	if len(log) != 3 {
 		t.Fatalf("want three attempts:\n%s", f.Describe())
 	}
@@ -45,7 +45,7 @@ func TestAFrameIsExecutedOnceIfItsResponseIsLost(t *testing.T) {
 	if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
 		t.Fatal(err)
 	}
-	if req := f.Log()[3]; req.Seq != 2 || req.AckUpTo != 1 {
+	if req := f.ReceivedFrames()[3]; req.Seq != 2 || req.AckUpTo != 1 {
 		t.Errorf("the next frame has number %d and acknowledges %d", req.Seq, req.AckUpTo)
 	}
 }
@@ -61,8 +61,8 @@ func TestEveryCallerOfARetriedFrameGetsItsOwnResult(t *testing.T) {
 		calls = append(calls, startCheck(t.Context(), c, requestForShard(1)))
 	}
 
-	f.Await("a frame", func() bool { return len(f.Log()) > 0 })
-	f.On("n1", f.First(func(req *pb.FrameRequest) fake.Reaction {
+	f.Await("a frame", func() bool { return len(f.ReceivedFrames()) > 0 })
+	f.SetReaction("n1", f.ReactFirst(func(req *pb.FrameRequest) fake.Reaction {
 		f.Execute(req)
 		return fake.CloseStream
 	}))
@@ -77,8 +77,8 @@ func TestEveryCallerOfARetriedFrameGetsItsOwnResult(t *testing.T) {
 		got[d.Remaining] = true
 	}
 
-	if f.Effects() != 50 {
-		t.Errorf("%d operations were executed, want 50", f.Effects())
+	if f.ExecutedCount() != 50 {
+		t.Errorf("%d operations were executed, want 50", f.ExecutedCount())
 	}
 }
 
@@ -86,7 +86,7 @@ func TestEveryCallerOfARetriedFrameGetsItsOwnResult(t *testing.T) {
 // client stops retrying.
 func TestRetriesKeepTheDeadlineFromTheFirstNode(t *testing.T) {
 	f := fake.New(t, "n1")
-	f.On("n1", f.First(func(*pb.FrameRequest) fake.Reaction {
+	f.SetReaction("n1", f.ReactFirst(func(*pb.FrameRequest) fake.Reaction {
 		resp := fake.Rejection(pb.FrameError_REASON_UNKNOWN_OUTCOME, "")
 		resp.Responses[0].DeadlineMs = 123_456
 		return resp
@@ -96,7 +96,7 @@ func TestRetriesKeepTheDeadlineFromTheFirstNode(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	log := f.Log()
+	log := f.ReceivedFrames()
 	if len(log) != 3 || log[0].DeadlineMs != 0 || log[1].DeadlineMs != 123_456 || log[2].DeadlineMs != 123_456 {
 		t.Errorf("deadlines of %d attempts: %v", len(log), log)
 	}
@@ -112,13 +112,13 @@ func TestTemporaryErrorsAreRetriedWithTheSameNumber(t *testing.T) {
 	} {
 		t.Run(reason.String(), func(t *testing.T) {
 			f := fake.New(t, "n1")
-			f.On("n1", f.First(fake.Reject(reason, ""), fake.Reject(reason, "")))
+			f.SetReaction("n1", f.ReactFirst(fake.Reject(reason, ""), fake.Reject(reason, "")))
 			d, err := connect(f, 0).Limits().Check(t.Context(), requestForShard(1))
 			if err != nil || d.Remaining != 1 {
 				t.Fatalf("%+v, %v", d, err)
 			}
 
-			log := f.Log()
+			log := f.ReceivedFrames()
 			if len(log) != 3 {
 				t.Fatalf("want three attempts:\n%s", f.Describe())
 			}
@@ -140,13 +140,13 @@ func TestPermanentErrorsAreNotRetried(t *testing.T) {
 	} {
 		t.Run(reason.String(), func(t *testing.T) {
 			f := fake.New(t, "n1")
-			f.On("n1", fake.Reject(reason, ""))
+			f.SetReaction("n1", fake.Reject(reason, ""))
 			_, err := connect(f, 0).Limits().Check(t.Context(), requestForShard(1))
 			if !errors.Is(err, want) {
 				t.Errorf("got %v, want %v", err, want)
 			}
 
-			if n := len(f.Log()); n != 1 {
+			if n := len(f.ReceivedFrames()); n != 1 {
 				t.Errorf("sent %d times, want once", n)
 			}
 		})
@@ -156,7 +156,7 @@ func TestPermanentErrorsAreNotRetried(t *testing.T) {
 func TestOverloadEndsInErrUnavailableAfterTheTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		f.On("n1", fake.Reject(pb.FrameError_REASON_OVERLOADED, ""))
+		f.SetReaction("n1", fake.Reject(pb.FrameError_REASON_OVERLOADED, ""))
 		began := time.Now()
 		_, err := connect(f, 300*time.Millisecond).Limits().Check(t.Context(), requestForShard(1))
 		if !errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrOutcomeUnknown) {
@@ -166,7 +166,7 @@ func TestOverloadEndsInErrUnavailableAfterTheTimeout(t *testing.T) {
 		if took := time.Since(began); took < 300*time.Millisecond {
 			t.Errorf("gave up after %v", took)
 		}
-		if n := len(f.Log()); n < 2 || n > 100 {
+		if n := len(f.ReceivedFrames()); n < 2 || n > 100 {
 			t.Errorf("%d attempts in 300 ms, want 2 to 100", n)
 		}
 	})
@@ -174,7 +174,7 @@ func TestOverloadEndsInErrUnavailableAfterTheTimeout(t *testing.T) {
 
 func TestLeaderHintsAreUsedForLaterFrames(t *testing.T) {
 	f := fake.New(t, "n1", "n2")
-	f.On("n1", fake.Reject(pb.FrameError_REASON_NOT_LEADER, "n2"))
+	f.SetReaction("n1", fake.Reject(pb.FrameError_REASON_NOT_LEADER, "n2"))
 
 	c := connect(f, 0)
 	for range 3 {
@@ -183,7 +183,7 @@ func TestLeaderHintsAreUsedForLaterFrames(t *testing.T) {
 		}
 	}
 
-	log := f.Log()
+	log := f.ReceivedFrames()
 	if len(log) != 4 || log[0].Node != "n1" || log[1].Node != "n2" || log[2].Node != "n2" || log[3].Node != "n2" {
 		t.Fatalf("want one frame to n1 and then all to n2:\n%s", f.Describe())
 	}
@@ -196,7 +196,7 @@ func TestLeaderHintsAreUsedForLaterFrames(t *testing.T) {
 	if _, err := c.Limits().Check(t.Context(), requestForShard(2)); err != nil {
 		t.Fatal(err)
 	}
-	if req := f.Log()[4]; req.Node != "n1" || req.Shard != 2 {
+	if req := f.ReceivedFrames()[4]; req.Node != "n1" || req.Shard != 2 {
 		t.Errorf("the first frame for shard %d went to %s", req.Shard, req.Node)
 	}
 }
@@ -206,12 +206,12 @@ func TestLeaderHintsMayNameNodesOutsideTheMap(t *testing.T) {
 	c := connect(f, 0)
 	f.Add("n2")
 
-	f.On("n1", fake.Reject(pb.FrameError_REASON_NOT_LEADER, "n2"))
+	f.SetReaction("n1", fake.Reject(pb.FrameError_REASON_NOT_LEADER, "n2"))
 	if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
 		t.Fatal(err)
 	}
 
-	if log := f.Log(); len(log) != 2 || log[1].Node != "n2" {
+	if log := f.ReceivedFrames(); len(log) != 2 || log[1].Node != "n2" {
 		t.Errorf("frames:\n%s", f.Describe())
 	}
 }
@@ -224,8 +224,8 @@ func TestNotLeaderWithoutAHintRefreshesTheMap(t *testing.T) {
 	}
 
 	f.Add("n2") // joins after the client has connected
-	f.Lead(1, "n2")
-	f.On("n1", fake.Reject(pb.FrameError_REASON_NOT_LEADER, ""))
+	f.SetLeader(1, "n2")
+	f.SetReaction("n1", fake.Reject(pb.FrameError_REASON_NOT_LEADER, ""))
 
 	for range 2 {
 		if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
@@ -233,7 +233,7 @@ func TestNotLeaderWithoutAHintRefreshesTheMap(t *testing.T) {
 		}
 	}
 
-	log := f.Log()
+	log := f.ReceivedFrames()
 	if len(log) != 4 || log[1].Node != "n1" || log[2].Node != "n2" || log[3].Node != "n2" {
 		t.Fatalf("want one frame to n1 after the change and then all to n2:\n%s", f.Describe())
 	}
@@ -245,16 +245,16 @@ func TestNotLeaderWithoutAHintRefreshesTheMap(t *testing.T) {
 
 func TestCallsWaitForALeader(t *testing.T) {
 	f := fake.New(t, "n1")
-	f.Lead(1, "")
+	f.SetLeader(1, "")
 	c := connect(f, 0)
 	s := startCheck(t.Context(), c, requestForShard(1))
 
 	f.Await("the client looks for a leader", func() bool { return f.MapRequests() >= 3 })
-	if n := len(f.Log()); n != 0 {
+	if n := len(f.ReceivedFrames()); n != 0 {
 		t.Errorf("%d frames were sent without a leader", n)
 	}
 
-	f.Lead(1, "n1")
+	f.SetLeader(1, "n1")
 	if _, err := s.wait(t); err != nil {
 		t.Fatal(err)
 	}
@@ -264,18 +264,18 @@ func TestAFrameIsExecutedOnceIfTheLeaderDies(t *testing.T) {
 	f := fake.New(t, "n1", "n2")
 	c := connect(f, 0)
 
-	f.On("n1", func(req *pb.FrameRequest) fake.Reaction {
+	f.SetReaction("n1", func(req *pb.FrameRequest) fake.Reaction {
 		f.Execute(req) // replicated before the node dies, so the new leader has the result
-		f.Lead(1, "n2")
+		f.SetLeader(1, "n2")
 		return fake.Crash
 	})
 
 	d, err := c.Limits().Check(t.Context(), requestForShard(1))
-	if err != nil || d.Remaining != 1 || f.Effects() != 1 {
-		t.Fatalf("%+v, %v, %d effects", d, err, f.Effects())
+	if err != nil || d.Remaining != 1 || f.ExecutedCount() != 1 {
+		t.Fatalf("%+v, %v, %d effects", d, err, f.ExecutedCount())
 	}
 
-	log := f.Log()
+	log := f.ReceivedFrames()
 	if len(log) != 2 || log[1].Node != "n2" {
 		t.Fatalf("frames:\n%s", f.Describe())
 	}
@@ -288,14 +288,14 @@ func TestAFrameIsExecutedOnceIfTheLeaderDies(t *testing.T) {
 func TestACommandSentToADyingNodeHasAnUnknownOutcome(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		f.On("n1", fake.Always(fake.Crash))
+		f.SetReaction("n1", fake.Always(fake.Crash))
 		c := connect(f, 500*time.Millisecond)
 		_, err := start(func() (limits.Decision, error) { return c.Limits().Check(t.Context(), requestForShard(1)) }).wait(t)
 		if !errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrUnavailable) {
 			t.Errorf("got %v", err)
 		}
 
-		if n := len(f.Log()); n != 1 {
+		if n := len(f.ReceivedFrames()); n != 1 {
 			t.Errorf("%d frames", n)
 		}
 	})
@@ -313,7 +313,7 @@ func TestACommandThatWasNeverSentIsUnavailable(t *testing.T) {
 			t.Errorf("got %v", err)
 		}
 
-		if n := len(f.Log()); n != 0 {
+		if n := len(f.ReceivedFrames()); n != 0 {
 			t.Errorf("%d frames", n)
 		}
 	})
@@ -323,7 +323,7 @@ func TestACommandThatWasNeverSentIsUnavailable(t *testing.T) {
 func TestQueriesNeverHaveAnUnknownOutcome(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		f.On("n1", fake.Always(fake.Crash))
+		f.SetReaction("n1", fake.Always(fake.Crash))
 		c := connect(f, 500*time.Millisecond)
 		_, err := start(func() (limits.Decision, error) { return c.Limits().Peek(t.Context(), requestForShard(1)) }).wait(t)
 		if !errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrOutcomeUnknown) {
@@ -357,18 +357,18 @@ func TestCallsEndWithTheirContext(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := fake.New(t, "n1")
-				f.On("n1", fake.Always(fake.NoResponse))
+				f.SetReaction("n1", fake.Always(fake.NoResponse))
 				c := connect(f, 0)
 
 				// The first command is sent and may be executed. The second one waits in the queue. The query has no effect
 				// anyway.
 				ctx := &manualContext{Context: t.Context(), done: make(chan struct{}), err: ended}
 				first := startCheck(ctx, c, requestForShard(1))
-				f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
+				f.Await("the first frame", func() bool { return len(f.ReceivedFrames()) == 1 })
 
 				second := startCheck(ctx, c, requestForShard(1))
 				query := start(func() (limits.Decision, error) { return c.Limits().Peek(ctx, requestForShard(1)) })
-				f.Await("the query", func() bool { return len(f.Log()) == 2 })
+				f.Await("the query", func() bool { return len(f.ReceivedFrames()) == 2 })
 				close(ctx.done)
 
 				began := time.Now()
@@ -399,7 +399,7 @@ func TestCanceledCallsInTheQueueAreNotSent(t *testing.T) {
 	defer release()
 
 	calls := []*asyncCall{startCheck(t.Context(), c, requestForShard(1))}
-	f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
+	f.Await("the first frame", func() bool { return len(f.ReceivedFrames()) == 1 })
 	ctx, cancel := context.WithCancel(t.Context())
 	canceled := startCheck(ctx, c, limits.Request{Client: requestForShard(1).Client, Resource: "left"})
 	calls = append(calls, startCheck(t.Context(), c, requestForShard(1)))
@@ -416,7 +416,7 @@ func TestCanceledCallsInTheQueueAreNotSent(t *testing.T) {
 		}
 	}
 
-	if f.Effects() != 2 {
-		t.Errorf("%d operations were executed, want 2:\n%s", f.Effects(), f.Describe())
+	if f.ExecutedCount() != 2 {
+		t.Errorf("%d operations were executed, want 2:\n%s", f.ExecutedCount(), f.Describe())
 	}
 }

@@ -45,7 +45,7 @@ func showSplit(f *fake.Cluster, parent, child uint32) {
 func TestForwardedResponseLeadsToTheNewShard(t *testing.T) {
 	withConn(t, func(t *testing.T, f *fake.Cluster, c *conn.Conn) {
 		showSplit(f, 1, 3)
-		f.On("n1", func(*corepb.FrameRequest) fake.Reaction {
+		f.SetReaction("n1", func(*corepb.FrameRequest) fake.Reaction {
 			result := &corepb.OpResult{Forwarded: &corepb.Forwarded{Shard: 3, Index: 9, ShardTimeMs: 90, Position: 2}}
 			return fake.Reaction{Responses: []*corepb.FrameResponse{{Shards: 3, Index: 5, ShardTimeMs: 50, Results: []*corepb.OpResult{result}}}}
 		})

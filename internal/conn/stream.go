@@ -97,7 +97,7 @@ func (s *stream) run(conn *grpc.ClientConn, explain func(error) error) {
 		err = context.DeadlineExceeded
 	}
 	if err != nil {
-		s.end(cmp.Or(Denial(err), fmt.Errorf("%w: %w", errNotSent, explain(err))))
+		s.end(cmp.Or(AsAuthError(err), fmt.Errorf("%w: %w", errNotSent, explain(err))))
 		return
 	}
 
@@ -129,7 +129,7 @@ func (s *stream) run(conn *grpc.ClientConn, explain func(error) error) {
 // any frame, so a rejection without headers proves that no frame was executed. A rejection after the headers counts as a broken
 // stream: the frames are retried on a new stream, which carries the current token.
 func streamError(st grpc.ClientStream, err error) error {
-	if denial := Denial(err); denial != nil || status.Code(err) == codes.ResourceExhausted {
+	if denial := AsAuthError(err); denial != nil || status.Code(err) == codes.ResourceExhausted {
 		if header, _ := st.Header(); header == nil {
 			return cmp.Or(denial, fmt.Errorf("%w: %w", errNotSent, err))
 		}

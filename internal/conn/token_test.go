@@ -80,7 +80,7 @@ func TestFramesWhenTheKeyStopsBeingValid(t *testing.T) {
 					k.accepted.Store("new")
 				}
 
-				k.On("a", k.First(func(req *pb.FrameRequest) fake.Reaction {
+				k.SetReaction("a", k.ReactFirst(func(req *pb.FrameRequest) fake.Reaction {
 					k.Execute(req)
 					k.accepted.Store("new")
 					if test.replaced {
@@ -91,8 +91,8 @@ func TestFramesWhenTheKeyStopsBeingValid(t *testing.T) {
 
 				_, err = c.Limits().Check(t.Context(), limits.Request{Client: "alice"})
 				if (err != nil) != test.denied || errors.Is(err, client.ErrUnauthenticated) != test.denied ||
-					errors.Is(err, client.ErrOutcomeUnknown) != test.unknown || k.Effects() != test.effects {
-					t.Errorf("got %v and %d effects, want %+v", err, k.Effects(), test)
+					errors.Is(err, client.ErrOutcomeUnknown) != test.unknown || k.ExecutedCount() != test.effects {
+					t.Errorf("got %v and %d effects, want %+v", err, k.ExecutedCount(), test)
 				}
 			})
 		})
@@ -130,8 +130,8 @@ func TestAPIKeyIsNotSentInPlaintextToDiscoveredNodes(t *testing.T) {
 		defer c.Close()
 
 		_, err = c.Limits().Check(t.Context(), limits.Request{Client: "alice"})
-		if err == nil || !strings.Contains(err.Error(), "plain text") || len(f.Log()) > 0 {
-			t.Errorf("got %v and %d frames, want a rejection to send the key", err, len(f.Log()))
+		if err == nil || !strings.Contains(err.Error(), "plain text") || len(f.ReceivedFrames()) > 0 {
+			t.Errorf("got %v and %d frames, want a rejection to send the key", err, len(f.ReceivedFrames()))
 		}
 	})
 }

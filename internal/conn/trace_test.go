@@ -18,7 +18,7 @@ func TestTraceOfAnUnknownOutcomeIdentifiesTheFrame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "a")
 		c := connect(f, time.Second)
-		f.On("a", fake.Always(fake.NoResponse))
+		f.SetReaction("a", fake.Always(fake.NoResponse))
 
 		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 		defer cancel()
@@ -29,7 +29,7 @@ func TestTraceOfAnUnknownOutcomeIdentifiesTheFrame(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		sent := f.Log()[0]
+		sent := f.ReceivedFrames()[0]
 		if trace.Client != [16]byte(sent.Client) || trace.Seq != sent.Seq || trace.Shard != sent.Shard || trace.Index != 0 || !trace.Time.IsZero() {
 			t.Errorf("got %+v for frame %d on shard %d", trace, sent.Seq, sent.Shard)
 		}
@@ -40,11 +40,11 @@ func TestTraceOfAnUnsentOperationIsZero(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "a")
 		c := connect(f, time.Second)
-		f.On("a", func(*pb.FrameRequest) fake.Reaction { return fake.NoResponse })
+		f.SetReaction("a", func(*pb.FrameRequest) fake.Reaction { return fake.NoResponse })
 
 		blocked, stop := context.WithCancel(t.Context())
 		first := startCheck(blocked, c, requestForShard(1)) // the next call waits for its response
-		f.Await("a frame", func() bool { return len(f.Log()) == 1 })
+		f.Await("a frame", func() bool { return len(f.ReceivedFrames()) == 1 })
 
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 		defer cancel()

@@ -232,8 +232,8 @@ func (t *Transfer) request(ctx context.Context, method, path string, header http
 	return req, nil
 }
 
-// Progress records that bytes were transferred, which resets the retry timeout and forgets earlier failures.
-func (t *Transfer) Progress() {
+// RecordProgress records that bytes were transferred, which resets the retry timeout and forgets earlier failures.
+func (t *Transfer) RecordProgress() {
 	t.failingSince = time.Time{}
 	t.failed = nil
 	t.sawStall = false

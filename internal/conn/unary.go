@@ -16,52 +16,52 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// Effect describes the side effects of a call, which determine whether Call may retry it and whether it may hedge it, that is,
+// RetryPolicy describes the side effects of a call, which determine whether Call may retry it and whether it may hedge it, that is,
 // send it to a second node while the first has not responded.
-type Effect uint8
+type RetryPolicy uint8
 
 // The effects of a call.
 const (
-	NotIdempotent Effect = iota // never retried once it may have been executed
-	Idempotent                  // retried, but not hedged
+	NotIdempotent RetryPolicy = iota // never retried once it may have been executed
+	Idempotent                       // retried, but not hedged
 	// ReadOnly is for calls that change nothing. A slow call is hedged if its node fails a health check.
 	ReadOnly
-	// QuickRead is for cheap calls that change nothing. A slow call is always hedged.
-	QuickRead
-	// Keyed is for writes that nodes deduplicate by idempotency key. Call generates the key. A slow call is always hedged.
-	Keyed
-	// Lasting is for idempotent writes that no later write reverses, so that even a delayed duplicate is harmless. A slow call is
+	// CheapRead is for cheap calls that change nothing. A slow call is always hedged.
+	CheapRead
+	// Deduplicated is for writes that nodes deduplicate by idempotency key. Call generates the key. A slow call is always hedged.
+	Deduplicated
+	// ReplaySafe is for idempotent writes that no later write reverses, so that even a delayed duplicate is harmless. A slow call is
 	// always hedged.
-	Lasting
-	// ExpensiveLasting is like Lasting, but a slow call is hedged only if its node fails a health check.
-	ExpensiveLasting
+	ReplaySafe
+	// ExpensiveReplaySafe is like Lasting, but a slow call is hedged only if its node fails a health check.
+	ExpensiveReplaySafe
 )
 
-func (e Effect) writes() bool { return e != ReadOnly && e != QuickRead }
+func (e RetryPolicy) writes() bool { return e != ReadOnly && e != CheapRead }
 
 // Call makes a unary gRPC call, for operations that do not belong to a single shard and so cannot use frames. method must be a
 // method of a generated client that was created on c. Call retries only if the failed attempt had no effect or effect says that
 // a second execution is harmless. It gives up after Config.Timeout, with ErrOutcomeUnknown if a write may have been executed.
-func Call[Q, R any](ctx context.Context, c *Conn, effect Effect, method func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (R, error) {
+func Call[Q, R any](ctx context.Context, c *Conn, effect RetryPolicy, method func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (R, error) {
 	return LongCall(ctx, c, 0, effect, method, req)
 }
 
 // LongCall is like Call, for a method that may legitimately take up to wait. Attempts start only within Config.Timeout, but may
 // run until Config.Timeout plus wait has passed.
-func LongCall[Q, R any](ctx context.Context, c *Conn, wait time.Duration, effect Effect, method func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (resp R, err error) {
+func LongCall[Q, R any](ctx context.Context, c *Conn, wait time.Duration, effect RetryPolicy, method func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (resp R, err error) {
 	if c == nil {
 		return resp, fmt.Errorf("%w: a test double has no cluster; use package holdfasttest", ErrUnavailable)
 	}
-	if effect == Keyed {
+	if effect == Deduplicated {
 		ctx = WithHeader(ctx, "idempotency-key", rand.Text())
 	}
 
 	send := func(ctx context.Context) (R, error) { return method(ctx, req) }
 	err = c.retry(ctx, wait, effect, func(ctx context.Context) (err error) {
 		switch effect {
-		case QuickRead, Keyed, Lasting:
+		case CheapRead, Deduplicated, ReplaySafe:
 			resp, err = hedge(ctx, c, effect, awaitDelay, send)
-		case ReadOnly, ExpensiveLasting:
+		case ReadOnly, ExpensiveReplaySafe:
 			resp, err = hedge(ctx, c, effect, c.awaitUnhealthy, send)
 		case NotIdempotent, Idempotent: // not hedged: a delayed copy could undo a later write
 			resp, err = send(ctx)
@@ -83,7 +83,7 @@ func WithHeader(ctx context.Context, name, value string) context.Context {
 }
 
 // retry runs call with exponential backoff until it succeeds, fails in a way that effect does not allow to retry, or times out.
-func (c *Conn) retry(ctx context.Context, wait time.Duration, effect Effect, call func(context.Context) error) error {
+func (c *Conn) retry(ctx context.Context, wait time.Duration, effect RetryPolicy, call func(context.Context) error) error {
 	attemptCtx, cancel := context.WithTimeout(ctx, c.cfg.Timeout+wait)
 	defer cancel()
 
@@ -100,7 +100,7 @@ func (c *Conn) retry(ctx context.Context, wait time.Duration, effect Effect, cal
 	maybeExecuted := false // an earlier attempt may have had an effect
 	for backoff := 10 * time.Millisecond; ; backoff = min(2*backoff, time.Second) {
 		err, message := unaryError(call(attemptCtx))
-		if maybeExecuted && effect.writes() && Denied(err) {
+		if maybeExecuted && effect.writes() && IsAuthError(err) {
 			return fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
 		}
 
@@ -138,7 +138,7 @@ func unaryError(err error) (_ error, message string) {
 		return err, message
 	}
 
-	if denial := Denial(err); denial != nil {
+	if denial := AsAuthError(err); denial != nil {
 		return denial, message
 	}
 

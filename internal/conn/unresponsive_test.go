@@ -39,14 +39,14 @@ func neverRespond(ctx context.Context) error {
 }
 
 // twoNodes starts n1 and n2, and returns a function that makes a call. The client calls n1 first.
-func twoNodes(t *testing.T, n1, n2 func(context.Context) error) func(conn.Effect) error {
+func twoNodes(t *testing.T, n1, n2 func(context.Context) error) func(conn.RetryPolicy) error {
 	f := fake.New(t, "n1", "n2")
 	f.Mu.Lock()
 	f.Nodes["n1"].Flags, f.Nodes["n2"].Flags = fakeFlagsServer{put: n1}, fakeFlagsServer{put: n2}
 	f.Mu.Unlock()
 
 	c := connect(f, 0).Conn().(*conn.Conn)
-	return func(effect conn.Effect) error {
+	return func(effect conn.RetryPolicy) error {
 		_, err := conn.Call(t.Context(), c, effect, flagspb.NewFlagsClient(c).Put, &flagspb.PutRequest{})
 		return err
 	}
@@ -64,7 +64,7 @@ func TestHedgedCallIsNotSentToUnresponsiveNodeTwice(t *testing.T) {
 		}
 
 		call := twoNodes(t, failsOnce, neverRespond)
-		if err := call(conn.Keyed); err != nil {
+		if err := call(conn.Deduplicated); err != nil {
 			t.Errorf("got %v, want the second response of n1", err)
 		}
 	})
@@ -97,7 +97,7 @@ func TestHedgedCallSkipsSeveralUnresponsiveNodes(t *testing.T) {
 		c := connect(f, 0).Conn().(*conn.Conn)
 		for _, maxDuration := range []time.Duration{8 * time.Second, time.Second} { // the second call remembers all three
 			begin := time.Now()
-			_, err := conn.Call(t.Context(), c, conn.Keyed, flagspb.NewFlagsClient(c).Put, &flagspb.PutRequest{})
+			_, err := conn.Call(t.Context(), c, conn.Deduplicated, flagspb.NewFlagsClient(c).Put, &flagspb.PutRequest{})
 			if took := time.Since(begin); err != nil || took > maxDuration {
 				t.Errorf("got %v after %v, want the response of n4 within %v", err, took, maxDuration)
 			}
@@ -166,8 +166,8 @@ func TestTheNewLeaderIsFoundBehindManyDeadAddresses(t *testing.T) {
 				f := fake.New(t, "n1", "n2", "n3")
 				c := behindDeadAddresses(t, f, failDial, "n1", "n2", "n3")
 				for _, change := range [][2]string{{"n1", "n2"}, {"n2", "n3"}} {
-					f.Lead(1, change[1])
-					f.Lead(2, change[1])
+					f.SetLeader(1, change[1])
+					f.SetLeader(2, change[1])
 					f.Nodes[change[0]].Stop()
 					if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
 						t.Errorf("got %v, want the response of %s", err, change[1])
@@ -185,8 +185,8 @@ func TestTheNewLeaderIsFoundBehindManyDeadAddresses(t *testing.T) {
 				f.Nodes["n2"].Stale, f.Nodes["n3"].Stale = mapWithLeader("n2", 2), mapWithLeader("n1", 1)
 				f.Mu.Unlock()
 
-				f.Lead(1, "n2")
-				f.Lead(2, "n2")
+				f.SetLeader(1, "n2")
+				f.SetLeader(2, "n2")
 				f.Nodes["n1"].Stop()
 				if _, err := c.Limits().Check(t.Context(), requestForShard(1)); err != nil {
 					t.Errorf("got %v, want the response of n2", err)
@@ -210,7 +210,7 @@ func TestAuthErrorOnHedgedWriteDoesNotOverrideFirstAttempt(t *testing.T) {
 
 	for name, c := range cases {
 		synctest.Test(t, func(t *testing.T) {
-			if err := twoNodes(t, c.first, rejects)(conn.Keyed); !errors.Is(err, c.want) {
+			if err := twoNodes(t, c.first, rejects)(conn.Deduplicated); !errors.Is(err, c.want) {
 				t.Errorf("the first node is %s: got %v, want %v", name, err, c.want)
 			}
 		})
@@ -230,7 +230,7 @@ func TestAnExpensiveCallThatSkipsADeadNodeRunsOnce(t *testing.T) {
 		f.Nodes["n1"].Stop()
 		synctest.Wait()
 
-		_, err := conn.Call(t.Context(), c, conn.ExpensiveLasting, flagspb.NewFlagsClient(c).Put, &flagspb.PutRequest{})
+		_, err := conn.Call(t.Context(), c, conn.ExpensiveReplaySafe, flagspb.NewFlagsClient(c).Put, &flagspb.PutRequest{})
 		if err != nil || runs.Load() != 1 {
 			t.Errorf("got %v after %d runs, want one that succeeds", err, runs.Load())
 		}

@@ -12,24 +12,24 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// Work executes one operation. caller is from 0 to Load.Callers-1, and key from 0 to Load.Keys-1.
-type Work func(ctx context.Context, caller, key int) error
+// OpFunc executes one operation. caller is from 0 to Load.Concurrency-1, and key from 0 to Load.Keys-1.
+type OpFunc func(ctx context.Context, caller, key int) error
 
-// Load describes a workload. By default it is a closed loop: each caller, a goroutine, starts its next operation when the
+// Workload describes a workload. By default it is a closed loop: each caller, a goroutine, starts its next operation when the
 // previous one returns.
-type Load struct {
-	Callers, Keys    int
-	Warmup, Duration time.Duration
+type Workload struct {
+	Concurrency, Keys int
+	Warmup, Duration  time.Duration
 	// Zipf is the exponent of a Zipf key distribution. It must be greater than 1, or 0 for a uniform distribution.
 	Zipf float64
 	// PerSecond is the total target rate in ops/s, or 0 for no limit. With a target rate, latency is measured from an operation's
 	// scheduled start, so it includes time spent behind a slow predecessor. This avoids coordinated omission.
 	PerSecond float64
-	// Sample measures the latency of only one in Sample operations. It is for operations that are faster than reading
+	// SampleEvery measures the latency of only one in SampleEvery operations. It is for operations that are faster than reading
 	// the clock.
-	Sample int
-	// Unknown reports whether an error means that the outcome of the operation is unknown.
-	Unknown func(error) bool
+	SampleEvery int
+	// IsOutcomeUnknown reports whether an error means that the outcome of the operation is unknown.
+	IsOutcomeUnknown func(error) bool
 }
 
 // Result is the result of a run. It does not include operations that started during the warm-up.
@@ -42,13 +42,13 @@ type Result struct {
 }
 
 // Run generates the load until Load.Duration has passed or ctx ends.
-func (l Load) Run(ctx context.Context, do Work) Result {
+func (l Workload) Run(ctx context.Context, do OpFunc) Result {
 	begin := time.Now()
-	latencies := make([]histogram, min(l.Callers, maxHistograms))
+	latencies := make([]histogram, min(l.Concurrency, maxHistograms))
 
-	stats := make([]callerStats, l.Callers)
+	stats := make([]callerStats, l.Concurrency)
 	var wg sync.WaitGroup
-	for caller := range l.Callers {
+	for caller := range l.Concurrency {
 		wg.Go(func() { stats[caller] = l.runCaller(ctx, begin, caller, do, &latencies[caller%len(latencies)]) })
 	}
 	wg.Wait()
@@ -87,17 +87,17 @@ type callerStats struct {
 }
 
 // runCaller runs the loop of one caller.
-func (l Load) runCaller(ctx context.Context, begin time.Time, caller int, do Work, h *histogram) (t callerStats) {
+func (l Workload) runCaller(ctx context.Context, begin time.Time, caller int, do OpFunc, h *histogram) (t callerStats) {
 	measureStart := begin.Add(l.Warmup)
 	measureEnd := begin.Add(l.Warmup + l.Duration)
 	nextKey := l.keyGenerator(caller)
 
-	sample := max(l.Sample, 1)
+	sample := max(l.SampleEvery, 1)
 	start := time.Now()
 	for n := 0; ; n++ {
 		switch {
 		case l.PerSecond > 0:
-			start = begin.Add(time.Duration((float64(n*l.Callers) + float64(caller)) / l.PerSecond * float64(time.Second)))
+			start = begin.Add(time.Duration((float64(n*l.Concurrency) + float64(caller)) / l.PerSecond * float64(time.Second)))
 			if sleep.For(ctx, time.Until(start)) != nil {
 				return t
 			}
@@ -123,7 +123,7 @@ func (l Load) runCaller(ctx context.Context, begin time.Time, caller int, do Wor
 				h.add(d)
 				t.max = max(t.max, d)
 			}
-		case l.Unknown != nil && l.Unknown(err):
+		case l.IsOutcomeUnknown != nil && l.IsOutcomeUnknown(err):
 			t.unknown++
 			t.lastErr = err
 		default:
@@ -134,7 +134,7 @@ func (l Load) runCaller(ctx context.Context, begin time.Time, caller int, do Wor
 }
 
 // keyGenerator returns a function that returns the next key.
-func (l Load) keyGenerator(caller int) func() int {
+func (l Workload) keyGenerator(caller int) func() int {
 	keys := max(l.Keys, 1)
 	if l.Zipf > 1 {
 		z := rand.NewZipf(rand.New(rand.NewPCG(uint64(caller), 1)), l.Zipf, 1, uint64(keys-1))

@@ -36,7 +36,7 @@ func TestHistogramQuantilesAreAtMost4PercentTooHigh(t *testing.T) {
 
 func TestRunExcludesWarmupAndReportsErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := Load{Callers: 4, Keys: 10, Warmup: time.Second, Duration: 2 * time.Second}
+		l := Workload{Concurrency: 4, Keys: 10, Warmup: time.Second, Duration: 2 * time.Second}
 		boom := errors.New("boom")
 		r := l.Run(t.Context(), func(_ context.Context, caller, key int) error {
 			time.Sleep(10 * time.Millisecond)
@@ -63,7 +63,7 @@ func TestInterruptedRunReturnsItsResults(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 		defer cancel()
 
-		l := Load{Callers: 1, Keys: 1, Warmup: time.Second, Duration: time.Hour}
+		l := Workload{Concurrency: 1, Keys: 1, Warmup: time.Second, Duration: time.Hour}
 		r := l.Run(ctx, func(ctx context.Context, _, _ int) error { return sleep.For(ctx, 400*time.Millisecond) })
 		if r.Errors != 0 || r.Ops != 4 || r.PerSecond != 2 || r.Duration != 2*time.Second {
 			t.Errorf("got %+v, want 4 operations in 2s and no error", r)
@@ -75,7 +75,7 @@ func TestInterruptedRunReturnsItsResults(t *testing.T) {
 func TestFixedRateLatencyIncludesQueueingDelay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := 0
-		l := Load{Callers: 1, Keys: 1, Duration: 10 * time.Second, PerSecond: 100}
+		l := Workload{Concurrency: 1, Keys: 1, Duration: 10 * time.Second, PerSecond: 100}
 		r := l.Run(t.Context(), func(context.Context, int, int) error {
 			if n++; n == 100 {
 				time.Sleep(time.Second)

@@ -16,9 +16,9 @@ func Slow(t testing.TB) {
 	}
 }
 
-// Missing skips a test whose dependency is not installed, or fails the test if HOLDFAST_REQUIRE_TOOLS is set. CI sets that
+// SkipMissing skips a test whose dependency is not installed, or fails the test if HOLDFAST_REQUIRE_TOOLS is set. CI sets that
 // variable so that a failed installation cannot silently disable a check.
-func Missing(t testing.TB, what string) {
+func SkipMissing(t testing.TB, what string) {
 	t.Helper()
 	if os.Getenv("HOLDFAST_REQUIRE_TOOLS") != "" {
 		t.Fatalf("%s is not installed, and HOLDFAST_REQUIRE_TOOLS is set", what)
@@ -26,10 +26,10 @@ func Missing(t testing.TB, what string) {
 	t.Skipf("%s is not installed", what)
 }
 
-// NeedProgram calls Missing unless a program is in the PATH.
-func NeedProgram(t testing.TB, name string) {
+// RequireBinary calls Missing unless a program is in the PATH.
+func RequireBinary(t testing.TB, name string) {
 	t.Helper()
 	if _, err := exec.LookPath(name); err != nil {
-		Missing(t, name)
+		SkipMissing(t, name)
 	}
 }

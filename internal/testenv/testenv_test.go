@@ -21,7 +21,7 @@ func TestNeedProgramFailsOnlyIfToolsAreRequired(t *testing.T) {
 	for required, want := range map[string]string{"": "skipped", "1": "failed"} {
 		t.Setenv("HOLDFAST_REQUIRE_TOOLS", required)
 		r := &recorder{TB: t}
-		NeedProgram(r, "no-such-program")
+		RequireBinary(r, "no-such-program")
 		if r.ended != want {
 			t.Errorf("HOLDFAST_REQUIRE_TOOLS=%q: the test %q, want %q", required, r.ended, want)
 		}

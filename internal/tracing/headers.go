@@ -22,10 +22,10 @@ const (
 	callerBytes   = traceIDBytes + len(trace.SpanID{})
 )
 
-// Send returns a context whose outgoing metadata propagates the Callers of ctx to another node.
-func (t *Tracer) Send(ctx context.Context) context.Context {
+// Inject returns a context whose outgoing metadata propagates the Callers of ctx to another node.
+func (t *Tracer) Inject(ctx context.Context) context.Context {
 	var b []byte
-	for _, c := range t.Callers(ctx) {
+	for _, c := range t.ParentSpans(ctx) {
 		traceID := c.TraceID()
 		spanID := c.SpanID()
 		b = append(append(b, traceID[:]...), spanID[:]...)
@@ -37,15 +37,15 @@ func (t *Tracer) Send(ctx context.Context) context.Context {
 	return metadata.AppendToOutgoingContext(ctx, callersHeader, string(b))
 }
 
-// Receive returns a context with the callers that another node has sent.
-func (t *Tracer) Receive(ctx context.Context) context.Context {
+// Extract returns a context with the callers that another node has sent.
+func (t *Tracer) Extract(ctx context.Context) context.Context {
 	if t == nil {
 		return ctx
 	}
 
-	var callers Callers
+	var callers ParentSpans
 	for _, value := range metadata.ValueFromIncomingContext(ctx, callersHeader) {
-		for b := []byte(value); len(b) >= callerBytes && len(callers) < MaxCallers; b = b[callerBytes:] {
+		for b := []byte(value); len(b) >= callerBytes && len(callers) < MaxParentSpans; b = b[callerBytes:] {
 			callers = append(callers, trace.NewSpanContext(trace.SpanContextConfig{
 				TraceID: trace.TraceID(b), SpanID: trace.SpanID(b[traceIDBytes:]), TraceFlags: trace.FlagsSampled, Remote: true,
 			}))

@@ -50,7 +50,7 @@ func (t *Tracer) Begin(ctx context.Context, operation string) context.Context {
 	if span.SpanContext().IsSampled() {
 		r.span.Store(&span)
 	}
-	return r.Callers().Context(ctx)
+	return r.ParentSpans().Context(ctx)
 }
 
 // sampledSpan returns the request's span, or nil. Like all methods of Request, it accepts a nil receiver.
@@ -63,10 +63,10 @@ func (r *Request) sampledSpan() trace.Span {
 	return nil
 }
 
-// Callers returns the request's span if it is sampled.
-func (r *Request) Callers() Callers {
+// ParentSpans returns the request's span if it is sampled.
+func (r *Request) ParentSpans() ParentSpans {
 	if span := r.sampledSpan(); span != nil {
-		return Callers{span.SpanContext()}
+		return ParentSpans{span.SpanContext()}
 	}
 	return nil
 }

@@ -15,8 +15,8 @@ import (
 	"go.opentelemetry.io/otel/trace"
 )
 
-// MaxCallers limits the number of Callers in a context and the number of span links of an entry.
-const MaxCallers = 128
+// MaxParentSpans limits the number of Callers in a context and the number of span links of an entry.
+const MaxParentSpans = 128
 
 const (
 	keyShard    = attribute.Key("holdfast.shard")
@@ -36,35 +36,35 @@ func New(requests, steps trace.TracerProvider) *Tracer {
 	return &Tracer{requests.Tracer(scope), steps.Tracer(scope)}
 }
 
-// Callers are the parent spans of a piece of work: one for each sampled request that the work serves.
-type Callers []trace.SpanContext
+// ParentSpans are the parent spans of a piece of work: one for each sampled request that the work serves.
+type ParentSpans []trace.SpanContext
 
 type callersKey struct{}
 
 // Context returns a context for work on behalf of the callers. Without callers, it returns ctx.
-func (c Callers) Context(ctx context.Context) context.Context {
+func (c ParentSpans) Context(ctx context.Context) context.Context {
 	if len(c) == 0 {
 		return ctx
 	}
-	return context.WithValue(ctx, callersKey{}, c[:min(len(c), MaxCallers)])
+	return context.WithValue(ctx, callersKey{}, c[:min(len(c), MaxParentSpans)])
 }
 
-// Callers returns the callers of a context. They must not be changed.
-func (t *Tracer) Callers(ctx context.Context) Callers {
+// ParentSpans returns the callers of a context. They must not be changed.
+func (t *Tracer) ParentSpans(ctx context.Context) ParentSpans {
 	if t == nil {
 		return nil
 	}
-	c, _ := ctx.Value(callersKey{}).(Callers)
+	c, _ := ctx.Value(callersKey{}).(ParentSpans)
 	return c
 }
 
 // Step is a part of the work, with a span for each caller. It is nil if there are no callers.
 type Step []trace.Span
 
-// Step starts a span with the given name and shard under each of the Callers in ctx.
-func (t *Tracer) Step(ctx context.Context, name string, shard uint32) Step {
+// StartStep starts a span with the given name and shard under each of the Callers in ctx.
+func (t *Tracer) StartStep(ctx context.Context, name string, shard uint32) Step {
 	var s Step
-	for _, caller := range t.Callers(ctx) {
+	for _, caller := range t.ParentSpans(ctx) {
 		_, span := t.steps.Start(contextWithParent(caller), name, trace.WithAttributes(keyShard.Int64(int64(shard))))
 		s = append(s, span)
 	}
@@ -77,7 +77,7 @@ func contextWithParent(parent trace.SpanContext) context.Context {
 
 // Context returns a context whose steps are children of this one.
 func (s Step) Context(ctx context.Context) context.Context {
-	var c Callers
+	var c ParentSpans
 	for _, span := range s {
 		c = append(c, span.SpanContext())
 	}
@@ -106,13 +106,13 @@ type Entry struct {
 	Proposed, Committed, Applied time.Time
 }
 
-// Entry records a log entry as a trace of its own. The entry and the spans that wait for it link to each other.
-func (t *Tracer) Entry(e Entry, waiting Step) {
+// RecordEntry records a log entry as a trace of its own. The entry and the spans that wait for it link to each other.
+func (t *Tracer) RecordEntry(e Entry, waiting Step) {
 	if len(waiting) == 0 {
 		return
 	}
 
-	links := make([]trace.Link, min(len(waiting), MaxCallers))
+	links := make([]trace.Link, min(len(waiting), MaxParentSpans))
 	for i := range links {
 		links[i].SpanContext = waiting[i].SpanContext()
 	}

@@ -19,7 +19,7 @@ func newTracer() (*Tracer, *tracetest.SpanRecorder) {
 	return New(provider, provider), spans
 }
 
-func callers(n byte) (c Callers) {
+func callers(n byte) (c ParentSpans) {
 	for i := range n {
 		c = append(c, trace.NewSpanContext(trace.SpanContextConfig{
 			TraceID: trace.TraceID{1, i}, SpanID: trace.SpanID{2, i}, TraceFlags: trace.FlagsSampled, Remote: true,
@@ -32,10 +32,10 @@ func TestWorkWithoutCallersAllocatesNothing(t *testing.T) {
 	on, _ := newTracer()
 	for _, tracer := range []*Tracer{nil, on} {
 		if got := testing.AllocsPerRun(100, func() {
-			ctx := tracer.Begin(tracer.Receive(t.Context()), "x")
-			step := tracer.Step(ctx, "x", 1)
-			tracer.Send(step.Context(ctx))
-			tracer.Entry(Entry{}, step)
+			ctx := tracer.Begin(tracer.Extract(t.Context()), "x")
+			step := tracer.StartStep(ctx, "x", 1)
+			tracer.Inject(step.Context(ctx))
+			tracer.RecordEntry(Entry{}, step)
 			step.End(nil)
 		}); got != 0 {
 			t.Errorf("tracer %v: got %v allocations, want 0", tracer, got)
@@ -46,7 +46,7 @@ func TestWorkWithoutCallersAllocatesNothing(t *testing.T) {
 func TestFailedEntryLinksCallersAndHasNoApplySpan(t *testing.T) {
 	tracer, spans := newTracer()
 	want := callers(3)
-	tracer.Entry(Entry{Proposed: time.Now()}, tracer.Step(want.Context(t.Context()), "propose", 1))
+	tracer.RecordEntry(Entry{Proposed: time.Now()}, tracer.StartStep(want.Context(t.Context()), "propose", 1))
 
 	ended := spans.Ended()
 	if len(ended) != 1 || ended[0].Status().Code != codes.Error || ended[0].Parent().IsValid() {
@@ -60,18 +60,18 @@ func TestFailedEntryLinksCallersAndHasNoApplySpan(t *testing.T) {
 
 func TestSendPropagatesAtMostMaxCallers(t *testing.T) {
 	tracer, _ := newTracer()
-	sent, _ := metadata.FromOutgoingContext(tracer.Send(callers(200).Context(t.Context())))
-	got := tracer.Callers(tracer.Receive(metadata.NewIncomingContext(t.Context(), sent)))
-	if want := callers(MaxCallers); !slices.EqualFunc(got, want, trace.SpanContext.Equal) {
+	sent, _ := metadata.FromOutgoingContext(tracer.Inject(callers(200).Context(t.Context())))
+	got := tracer.ParentSpans(tracer.Extract(metadata.NewIncomingContext(t.Context(), sent)))
+	if want := callers(MaxParentSpans); !slices.EqualFunc(got, want, trace.SpanContext.Equal) {
 		t.Errorf("got %v, want %v", got, want)
 	}
 }
 
 func TestReceiveAcceptsHeaderOfAnySize(t *testing.T) {
 	tracer, _ := newTracer()
-	for size, want := range map[int]int{0: 0, 23: 0, 47: 1, 1 << 20: MaxCallers} {
+	for size, want := range map[int]int{0: 0, 23: 0, 47: 1, 1 << 20: MaxParentSpans} {
 		ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(callersHeader, strings.Repeat("x", size)))
-		if got := len(tracer.Callers(tracer.Receive(ctx))); got != want {
+		if got := len(tracer.ParentSpans(tracer.Extract(ctx))); got != want {
 			t.Errorf("%d bytes: got %d callers, want %d", size, got, want)
 		}
 	}

@@ -15,8 +15,8 @@ type clockOffset struct {
 	AheadMillis int64 `json:"right_time_ahead_ms"`
 }
 
-// KeepClock persists the node's clock offset, which is how far the correct time was ahead of the node's clock.
-func (d *Dir) KeepClock(ahead time.Duration) error {
+// SaveClockOffset persists the node's clock offset, which is how far the correct time was ahead of the node's clock.
+func (d *Dir) SaveClockOffset(ahead time.Duration) error {
 	b, err := json.Marshal(clockOffset{AheadMillis: ahead.Milliseconds()})
 	if err != nil {
 		return err
@@ -24,8 +24,8 @@ func (d *Dir) KeepClock(ahead time.Duration) error {
 	return replaceFile(d.disk, d.options.Path, clockFile, append(b, '\n'))
 }
 
-// KeptClock returns the persisted clock offset. It is 0 if the clock was correct or if no offset is stored.
-func (d *Dir) KeptClock() (ahead time.Duration, err error) {
+// LoadClockOffset returns the persisted clock offset. It is 0 if the clock was correct or if no offset is stored.
+func (d *Dir) LoadClockOffset() (ahead time.Duration, err error) {
 	path := d.path(clockFile)
 	b, err := readFile(d.disk, path)
 	if errors.Is(err, fs.ErrNotExist) {

@@ -14,11 +14,11 @@ func TestClockOffsetSurvivesPowerLoss(t *testing.T) {
 	}
 
 	for _, want := range []time.Duration{time.Hour, -16700 * time.Millisecond, 0} {
-		if err := newDir(Options{Path: "data", FS: disk}).KeepClock(want); err != nil {
+		if err := newDir(Options{Path: "data", FS: disk}).SaveClockOffset(want); err != nil {
 			t.Fatal(err)
 		}
 		afterCut := newDir(Options{Path: "data", FS: disk.CrashClone(vfs.CrashCloneCfg{})})
-		if got, err := afterCut.KeptClock(); got != want || err != nil {
+		if got, err := afterCut.LoadClockOffset(); got != want || err != nil {
 			t.Errorf("%v, %v, want %v", got, err, want)
 		}
 	}

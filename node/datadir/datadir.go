@@ -36,8 +36,8 @@ type Options struct {
 	Encryption Encryption
 	// BoltLog stores the shards' Raft logs in BoltDB files.
 	BoltLog bool
-	// MayBeNew allows a directory that does not belong to a cluster yet.
-	MayBeNew bool
+	// AllowNew allows a directory that does not belong to a cluster yet.
+	AllowNew bool
 	Logger   *slog.Logger
 }
 
@@ -114,7 +114,7 @@ func Open(ctx context.Context, o Options) (*Dir, error) {
 	if err := d.checkParts(id, found); err != nil {
 		return nil, err
 	}
-	if id.ClusterID == "" && !o.MayBeNew {
+	if id.ClusterID == "" && !o.AllowNew {
 		return nil, fmt.Errorf("data directory %s belongs to no cluster yet: start with --bootstrap to create a cluster, or with --join to join one", o.Path)
 	}
 

@@ -73,13 +73,13 @@ func (d *Dir) openKeys(ctx context.Context) (err error) {
 func readKeys(disk vfs.FS, dir string, ring crypt.Ring) (*crypt.Keys, error) {
 	keys, err := crypt.Read(disk, dir, ring)
 	if keys == nil && err == nil {
-		err = crypt.CheckPlain(disk, disk.PathJoin(dir, keyFile))
+		err = crypt.CheckUnencrypted(disk, disk.PathJoin(dir, keyFile))
 	}
 	return keys, err
 }
 
-// FollowRing periodically reloads the key ring until ctx is done. If a reload fails, the node keeps using its data keys.
-func (d *Dir) FollowRing(ctx context.Context) {
+// WatchKeyRing periodically reloads the key ring until ctx is done. If a reload fails, the node keeps using its data keys.
+func (d *Dir) WatchKeyRing(ctx context.Context) {
 	if d.keys == nil || d.options.Encryption.Reload == 0 {
 		return
 	}

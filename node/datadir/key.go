@@ -79,5 +79,5 @@ func parseKey(text []byte) (ed25519.PrivateKey, error) {
 }
 
 func publicKey(key ed25519.PrivateKey) string {
-	return raftnet.KeyText(key.Public().(ed25519.PublicKey))
+	return raftnet.EncodePublicKey(key.Public().(ed25519.PublicKey))
 }

@@ -21,9 +21,9 @@ import (
 // reject an unknown format and print it. The text is stored, so it must never change.
 const upgradedSuffix = " (upgraded: needs a newer version of Holdfast)"
 
-// KeepLevel records that the cluster has reached a feature level, so that older binaries reject the data directory. Until
+// SaveFeatureLevel records that the cluster has reached a feature level, so that older binaries reject the data directory. Until
 // then, the directory contains nothing that the oldest member cannot read, and the node can be downgraded to that version.
-func (d *Dir) KeepLevel(level int) error {
+func (d *Dir) SaveFeatureLevel(level int) error {
 	if level <= d.identity.Load().Level {
 		return nil
 	}
@@ -86,12 +86,12 @@ func (d *Dir) hasOldEntries(ctx context.Context, id identity, t *catalog.Topolog
 	}
 
 	// Use the log format from the identity. Open checks later that the flags agree with it.
-	return d.anyBeginsTooOld(Part{Path: d.path(raftDir), Bolt: id.RaftLog == logBolt}, keys, shards)
+	return d.anyBeginsTooOld(Database{Path: d.path(raftDir), Bolt: id.RaftLog == logBolt}, keys, shards)
 }
 
 // anyBeginsTooOld opens the log database at where read-only, and reports whether beginsTooOld is true for any of the
 // groups.
-func (d *Dir) anyBeginsTooOld(where Part, keys *crypt.Keys, groups []uint32) (found bool, err error) {
+func (d *Dir) anyBeginsTooOld(where Database, keys *crypt.Keys, groups []uint32) (found bool, err error) {
 	var logs raftlog.Provider
 	if where.Bolt {
 		logs, err = bolt.Open(bolt.Options{Dir: where.Path, Keys: keys, ReadOnly: true})

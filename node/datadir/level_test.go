@@ -13,7 +13,7 @@ import (
 
 func TestOlderBinariesRejectADirectoryOnceTheLevelHasRisen(t *testing.T) {
 	disk := vfs.NewMem()
-	d, err := Open(t.Context(), Options{Path: "data", FS: disk, MayBeNew: true})
+	d, err := Open(t.Context(), Options{Path: "data", FS: disk, AllowNew: true})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -22,7 +22,7 @@ func TestOlderBinariesRejectADirectoryOnceTheLevelHasRisen(t *testing.T) {
 		level int
 		this  bool // whether this binary accepts the directory
 	}{{fsm.Level, true}, {fsm.Level - 1, true}, {fsm.Level + 1, false}} {
-		if err := d.KeepLevel(step.level); err != nil {
+		if err := d.SaveFeatureLevel(step.level); err != nil {
 			t.Fatal(err)
 		}
 
@@ -44,7 +44,7 @@ func TestOlderBinariesRejectADirectoryOnceTheLevelHasRisen(t *testing.T) {
 
 // The build from commit b01553cd leaves such a directory if it stops before it has read the topology.
 func TestAMemberWithoutALevelAndATopologyIsAccepted(t *testing.T) {
-	o := Options{Path: "data", FS: vfs.NewMem(), MayBeNew: true}
+	o := Options{Path: "data", FS: vfs.NewMem(), AllowNew: true}
 	d, err := Open(t.Context(), o)
 	if err != nil {
 		t.Fatal(err)

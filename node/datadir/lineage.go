@@ -12,8 +12,8 @@ import (
 // LineageFile is the name of the file with the lineage.Record.
 const LineageFile = "lineage.json"
 
-// KeepLineage persists the node's lineage record: its own history and the last marks seen from its peers.
-func (d *Dir) KeepLineage(r lineage.Record) error {
+// SaveLineage persists the node's lineage record: its own history and the last marks seen from its peers.
+func (d *Dir) SaveLineage(r lineage.Record) error {
 	b, err := json.Marshal(r)
 	if err != nil {
 		return err
@@ -21,8 +21,8 @@ func (d *Dir) KeepLineage(r lineage.Record) error {
 	return replaceFile(d.disk, d.options.Path, LineageFile, append(b, '\n'))
 }
 
-// KeptLineage returns the persisted lineage record, or the zero value if there is none.
-func (d *Dir) KeptLineage() (r lineage.Record, _ error) {
+// LoadLineage returns the persisted lineage record, or the zero value if there is none.
+func (d *Dir) LoadLineage() (r lineage.Record, _ error) {
 	path := d.path(LineageFile)
 	b, err := readFile(d.disk, path)
 	if errors.Is(err, fs.ErrNotExist) {

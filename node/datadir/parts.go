@@ -21,8 +21,8 @@ import (
 // identity. Otherwise the node could vote twice in a term, and acknowledged entries could be lost even though a quorum is
 // up.
 
-// Part is a database inside the data directory.
-type Part struct {
+// Database is a database inside the data directory.
+type Database struct {
 	Path string
 	// Bolt is true for a folder of BoltDB files, and false for a Pebble database.
 	Bolt bool
@@ -34,14 +34,16 @@ const stateDir, raftDir, catalogDir = "state", "raft", "catalog"
 const catalogGroup = 0
 
 // State returns the location of the state database, which all groups share.
-func (d *Dir) State() Part { return Part{Path: d.path(stateDir)} }
+func (d *Dir) State() Database { return Database{Path: d.path(stateDir)} }
 
 // ShardLogs returns the location of the shards' Raft logs.
-func (d *Dir) ShardLogs() Part { return Part{Path: d.path(raftDir), Bolt: d.options.BoltLog} }
+func (d *Dir) ShardLogs() Database { return Database{Path: d.path(raftDir), Bolt: d.options.BoltLog} }
 
 // CatalogLog returns the location of the catalog's Raft log. BoltDB needs real files, so on any other file system the log
 // has the same format as the shards' logs.
-func (d *Dir) CatalogLog() Part { return Part{Path: d.path(catalogDir), Bolt: d.options.FS == nil} }
+func (d *Dir) CatalogLog() Database {
+	return Database{Path: d.path(catalogDir), Bolt: d.options.FS == nil}
+}
 
 func boltFile(group uint32) string { return fmt.Sprintf("group-%d.db", group) }
 
@@ -55,7 +57,7 @@ const AdviceReplace = "move the whole data directory away and start with --join,
 // checkParts returns an error if a database or the identity file is missing from a directory that should have it.
 func (d *Dir) checkParts(id identity, hasIdentity bool) error {
 	dir := d.options.Path
-	for _, p := range []Part{d.State(), d.ShardLogs(), d.CatalogLog()} {
+	for _, p := range []Database{d.State(), d.ShardLogs(), d.CatalogLog()} {
 		exists, err := p.exists(d.disk)
 		switch {
 		case err != nil:
@@ -72,7 +74,7 @@ func (d *Dir) checkParts(id identity, hasIdentity bool) error {
 	return nil
 }
 
-func (p Part) exists(filesystem vfs.FS) (bool, error) {
+func (p Database) exists(filesystem vfs.FS) (bool, error) {
 	path := p.Path
 	if p.Bolt {
 		if filesystem.PathBase(path) == catalogDir {
@@ -96,8 +98,8 @@ func (p Part) exists(filesystem vfs.FS) (bool, error) {
 	return found.Exists, nil
 }
 
-// Explain adds advice to an error that reports damaged data in the directory dir. It returns other errors unchanged.
-func Explain(dir string, err error) error {
+// WithAdvice adds advice to an error that reports damaged data in the directory dir. It returns other errors unchanged.
+func WithAdvice(dir string, err error) error {
 	if !isCorruption(err) {
 		return err
 	}

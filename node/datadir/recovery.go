@@ -65,8 +65,8 @@ func (d *Dir) LacksLog(shard uint32) bool {
 	return errors.Is(err, fs.ErrNotExist)
 }
 
-// Recovering returns the confirmation code of an unfinished recovery, or "" if there is none.
-func (d *Dir) Recovering() string { return d.identity.Load().Recovering }
+// PendingRecoveryCode returns the confirmation code of an unfinished recovery, or "" if there is none.
+func (d *Dir) PendingRecoveryCode() string { return d.identity.Load().Recovering }
 
 // CheckRecovered returns an error with advice if a recovery was started but not completed.
 func (d *Dir) CheckRecovered() error { return d.identity.Load().checkRecovered() }

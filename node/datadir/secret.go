@@ -23,12 +23,12 @@ func checkSecret(text string) error {
 	return nil
 }
 
-// NewSecret returns a random join secret.
-func NewSecret() string { return NewID() + NewID() }
+// NewJoinSecret returns a random join secret.
+func NewJoinSecret() string { return NewID() + NewID() }
 
-// OpenSecret returns the join secret: the given secret, the stored secret, or a new one if the node is creating a cluster.
+// ResolveJoinSecret returns the join secret: the given secret, the stored secret, or a new one if the node is creating a cluster.
 // It returns "" if the node is about to join and was given no secret.
-func (d *Dir) OpenSecret(given string, createsCluster bool) (string, error) {
+func (d *Dir) ResolveJoinSecret(given string, createsCluster bool) (string, error) {
 	given = strings.TrimSpace(given)
 	if given != "" {
 		if err := checkSecret(given); err != nil {
@@ -55,10 +55,10 @@ func (d *Dir) OpenSecret(given string, createsCluster bool) (string, error) {
 	case given == "" && isMember:
 		return "", fmt.Errorf("%s is missing: start with --join-secret-file; holdfast debug join-secret prints the secret on another member", path)
 	case given == "":
-		given = NewSecret()
+		given = NewJoinSecret()
 	}
 
-	return given, d.KeepSecret(given)
+	return given, d.SaveJoinSecret(given)
 }
 
 func readSecret(filesystem vfs.FS, path string, encrypted bool) (string, error) {
@@ -72,8 +72,8 @@ func readSecret(filesystem vfs.FS, path string, encrypted bool) (string, error) 
 	return strings.TrimSpace(string(text)), nil
 }
 
-// KeepSecret persists the join secret, unless it is empty.
-func (d *Dir) KeepSecret(secret string) error {
+// SaveJoinSecret persists the join secret, unless it is empty.
+func (d *Dir) SaveJoinSecret(secret string) error {
 	if secret == "" {
 		return nil
 	}

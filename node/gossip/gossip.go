@@ -48,7 +48,7 @@ type Config struct {
 	// Key is the AES key (16, 24 or 32 bytes) that encrypts and authenticates the traffic. It is ignored on a loopback
 	// address, where gossip is unencrypted, and required on any other.
 	Key []byte
-	// Join lists seed addresses. While nodes are missing, they are contacted in addition to the addresses from SetKnown,
+	// Join lists seed addresses. While nodes are missing, they are contacted in addition to the addresses from SetKnownPeers,
 	// which may all be stale. Host names are resolved on every attempt.
 	Join []string
 	// Transport replaces the UDP and TCP sockets in tests.
@@ -71,11 +71,11 @@ type Gossip struct {
 	mu      sync.Mutex
 	meta    Meta
 	members map[string]Member
-	leads   map[uint32]Lead
-	known   []string // gossip addresses of the cluster's nodes, see SetKnown
+	leads   map[uint32]LeaderAnnouncement
+	known   []string // gossip addresses of the cluster's nodes, see SetKnownPeers
 
-	foreign   atomic.Pointer[ForeignError] // the most recently seen other cluster
-	fullNodes atomic.Int64                 // number of live nodes with Meta.Full or Meta.Low set
+	foreign   atomic.Pointer[ClusterMismatchError] // the most recently seen other cluster
+	fullNodes atomic.Int64                         // number of live nodes with Meta.DiskFull or Meta.DiskLow set
 
 	changed    chan struct{} // wakes notify
 	knownAdded chan struct{} // wakes rejoin when known has new addresses
@@ -84,8 +84,8 @@ type Gossip struct {
 	close      func() error
 }
 
-// Lead is a leader announcement: NodeID is the leader of Group in Term.
-type Lead struct {
+// LeaderAnnouncement is a leader announcement: NodeID is the leader of Group in Term.
+type LeaderAnnouncement struct {
 	Group  uint32 `json:"g"`
 	Term   uint64 `json:"t"`
 	NodeID string `json:"n"`
@@ -140,7 +140,7 @@ func Start(cfg Config) (*Gossip, error) {
 
 	g := &Gossip{
 		cfg: cfg, meta: cfg.Meta,
-		members: make(map[string]Member), leads: make(map[uint32]Lead), changed: make(chan struct{}, 1),
+		members: make(map[string]Member), leads: make(map[uint32]LeaderAnnouncement), changed: make(chan struct{}, 1),
 		knownAdded: make(chan struct{}, 1),
 	}
 
@@ -185,10 +185,10 @@ func Start(cfg Config) (*Gossip, error) {
 // Addr returns the address at which other nodes can join.
 func (g *Gossip) Addr() string { return g.list.LocalNode().Address() }
 
-// ForeignError is returned, wrapped, by Join if the contacted nodes belong to another cluster.
-type ForeignError struct{ ClusterID string }
+// ClusterMismatchError is returned, wrapped, by Join if the contacted nodes belong to another cluster.
+type ClusterMismatchError struct{ ClusterID string }
 
-func (e *ForeignError) Error() string { return "they belong to cluster " + e.ClusterID }
+func (e *ClusterMismatchError) Error() string { return "they belong to cluster " + e.ClusterID }
 
 // Join contacts the nodes at the given gossip addresses. It succeeds if it can exchange state with at least one.
 func (g *Gossip) Join(addrs []string) error {
@@ -209,9 +209,9 @@ func (g *Gossip) Join(addrs []string) error {
 	return nil
 }
 
-// SetKnown sets the gossip addresses of all other nodes in the cluster, which are used to rejoin missing nodes. New
+// SetKnownPeers sets the gossip addresses of all other nodes in the cluster, which are used to rejoin missing nodes. New
 // addresses are contacted immediately, so that a node that has just started need not wait to see its peers.
-func (g *Gossip) SetKnown(addrs []string) {
+func (g *Gossip) SetKnownPeers(addrs []string) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
@@ -263,9 +263,9 @@ func (g *Gossip) Member(nodeID string) (Member, bool) {
 	return m, ok
 }
 
-// Announce tells the other nodes that this node leads a group.
-func (g *Gossip) Announce(group uint32, term uint64) {
-	lead := Lead{Group: group, Term: term, NodeID: g.cfg.NodeID}
+// AnnounceLeader tells the other nodes that this node leads a group.
+func (g *Gossip) AnnounceLeader(group uint32, term uint64) {
+	lead := LeaderAnnouncement{Group: group, Term: term, NodeID: g.cfg.NodeID}
 	lead.Signature = g.sign(lead.signedBytes())
 	g.storeLead(lead)
 	g.broadcast(lead)
@@ -273,7 +273,7 @@ func (g *Gossip) Announce(group uint32, term uint64) {
 
 // broadcast queues an announcement for a few nodes, which rebroadcast it. Gossip is the only way in which nodes without
 // a replica of a group learn its leader.
-func (g *Gossip) broadcast(lead Lead) {
+func (g *Gossip) broadcast(lead LeaderAnnouncement) {
 	msg, err := json.Marshal(lead)
 	if err != nil {
 		return // cannot happen with these fields
@@ -282,7 +282,7 @@ func (g *Gossip) broadcast(lead Lead) {
 }
 
 // Leader returns the announcement with the highest known term for a group.
-func (g *Gossip) Leader(group uint32) (Lead, bool) {
+func (g *Gossip) Leader(group uint32) (LeaderAnnouncement, bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	lead, ok := g.leads[group]
@@ -304,7 +304,7 @@ func (g *Gossip) shutdown() error {
 
 // acceptLead stores an announcement received from another node if it has a newer term and a valid signature. It reports
 // whether the announcement passed these checks.
-func (g *Gossip) acceptLead(lead Lead) bool {
+func (g *Gossip) acceptLead(lead LeaderAnnouncement) bool {
 	if known, _ := g.Leader(lead.Group); lead.Term <= known.Term || !g.verifyLead(&lead) {
 		return false
 	}
@@ -313,7 +313,7 @@ func (g *Gossip) acceptLead(lead Lead) bool {
 }
 
 // storeLead stores an announcement unless one with a higher term is known for its group.
-func (g *Gossip) storeLead(lead Lead) {
+func (g *Gossip) storeLead(lead LeaderAnnouncement) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if lead.Term >= g.leads[lead.Group].Term {
@@ -349,7 +349,7 @@ func (g *Gossip) notify(ctx context.Context) {
 	}
 }
 
-// rejoin contacts missing nodes every rejoinInterval, and whenever SetKnown adds an address.
+// rejoin contacts missing nodes every rejoinInterval, and whenever SetKnownPeers adds an address.
 func (g *Gossip) rejoin(ctx context.Context) {
 	defer g.wg.Done()
 	ticker := time.NewTicker(rejoinInterval)
@@ -405,10 +405,10 @@ func (g *Gossip) update(n *memberlist.Node, alive bool) {
 	}
 
 	g.members[n.Name] = m
-	if m.Alive && (m.Meta.Full || m.Meta.Low) {
+	if m.Alive && (m.Meta.DiskFull || m.Meta.DiskLow) {
 		g.fullNodes.Add(1)
 	}
-	if old.Alive && (old.Meta.Full || old.Meta.Low) {
+	if old.Alive && (old.Meta.DiskFull || old.Meta.DiskLow) {
 		g.fullNodes.Add(-1)
 	}
 	if key, complete := g.cfg.KeyOf(n.Name); key == "" && complete && !alive {
@@ -458,7 +458,7 @@ func (a *guard) NotifyMerge(nodes []*memberlist.Node) error {
 	mine := a.meta.ClusterID
 	a.mu.Unlock()
 
-	var foreign *ForeignError
+	var foreign *ClusterMismatchError
 	for _, n := range nodes {
 		var meta Meta
 		if err := json.Unmarshal(n.Meta, &meta); err != nil || meta.ClusterID == "" {
@@ -467,7 +467,7 @@ func (a *guard) NotifyMerge(nodes []*memberlist.Node) error {
 		if mine == "" || meta.ClusterID == mine {
 			return nil
 		}
-		foreign = &ForeignError{meta.ClusterID}
+		foreign = &ClusterMismatchError{meta.ClusterID}
 	}
 
 	if foreign == nil {
@@ -502,8 +502,8 @@ func (d *delegate) NotifyMsg(b []byte) {
 	case err != nil:
 	case m.Missed != nil && d.cfg.OnMissingMember != nil:
 		d.cfg.OnMissingMember(*m.Missed)
-	case (*Gossip)(d).acceptLead(m.Lead):
-		(*Gossip)(d).broadcast(m.Lead)
+	case (*Gossip)(d).acceptLead(m.LeaderAnnouncement):
+		(*Gossip)(d).broadcast(m.LeaderAnnouncement)
 	}
 }
 
@@ -515,7 +515,7 @@ func (d *delegate) LocalState(bool) []byte {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	leads := make([]Lead, 0, len(d.leads))
+	leads := make([]LeaderAnnouncement, 0, len(d.leads))
 	for _, lead := range d.leads {
 		leads = append(leads, lead)
 	}
@@ -528,7 +528,7 @@ func (d *delegate) LocalState(bool) []byte {
 }
 
 func (d *delegate) MergeRemoteState(b []byte, _ bool) {
-	var leads []Lead
+	var leads []LeaderAnnouncement
 	if err := json.Unmarshal(b, &leads); err != nil {
 		return
 	}

@@ -73,16 +73,16 @@ func TestNodesSeeEachOtherTheirDataAndTheirLeads(t *testing.T) {
 	changed := make(chan string, 100)
 	a := start(t, "a", "c1", changed)
 	b := start(t, "b", "", changed)
-	a.Announce(3, 7)
+	a.AnnounceLeader(3, 7)
 	if err := b.Join([]string{a.Addr()}); err != nil {
 		t.Fatal(err)
 	}
 	await(t, "a sees b", changed, func() bool { m, ok := a.Member("b"); return ok && m.Alive && m.Meta.Peer == "b:2" })
 	await(t, "b sees a's lead", changed, func() bool { l, ok := b.Leader(3); return ok && l.NodeID == "a" && l.Term == 7 })
 
-	b.Announce(3, 8)
+	b.AnnounceLeader(3, 8)
 	await(t, "a hears the newer leader", changed, func() bool { l, _ := a.Leader(3); return l.NodeID == "b" && l.Term == 8 })
-	a.Announce(3, 7)
+	a.AnnounceLeader(3, 7)
 	if l, _ := a.Leader(3); l.NodeID != "b" {
 		t.Errorf("an older term replaced a newer one: %+v", l)
 	}
@@ -107,7 +107,7 @@ func TestKnownNodesAreContactedImmediately(t *testing.T) {
 	changed := make(chan string, 100)
 	a := start(t, "a", "c1", changed)
 	b := start(t, "b", "c1", changed)
-	b.SetKnown([]string{a.Addr()})
+	b.SetKnownPeers([]string{a.Addr()})
 	await(t, "b sees a", changed, func() bool { m, ok := b.Member("a"); return ok && m.Alive })
 }
 
@@ -247,7 +247,7 @@ func TestGossipBeyondLoopbackIsEncrypted(t *testing.T) {
 // Nodes of different versions must understand each other.
 func TestTheFormatOfMessagesIsPinned(t *testing.T) {
 	for want, v := range map[string]any{
-		`{"g":3,"t":7,"n":"a","s":"AQ=="}`:          Lead{Group: 3, Term: 7, NodeID: "a", Signature: []byte{1}},
+		`{"g":3,"t":7,"n":"a","s":"AQ=="}`:          LeaderAnnouncement{Group: 3, Term: 7, NodeID: "a", Signature: []byte{1}},
 		`{"c":"c1","p":"p:1","k":"key","s":"AQ=="}`: Meta{ClusterID: "c1", Peer: "p:1", Key: "key", Signature: []byte{1}},
 	} {
 		if got, err := json.Marshal(v); err != nil || string(got) != want {
@@ -265,7 +265,7 @@ func FuzzMessages(f *testing.F) {
 	f.Add([]byte(`{"g":-1}`))
 
 	f.Fuzz(func(t *testing.T, b []byte) {
-		g := &Gossip{cfg: Config{KeyOf: noCatalog}, leads: map[uint32]Lead{3: {Group: 3, Term: 5, NodeID: "a"}}}
+		g := &Gossip{cfg: Config{KeyOf: noCatalog}, leads: map[uint32]LeaderAnnouncement{3: {Group: 3, Term: 5, NodeID: "a"}}}
 		for range 2 {
 			before := g.leads[3].Term
 			(*delegate)(g).NotifyMsg(b)
@@ -281,11 +281,11 @@ func FuzzMessages(f *testing.F) {
 func TestLeaderAnnouncementIsRebroadcastOnce(t *testing.T) {
 	g := &Gossip{
 		cfg:   Config{Identity: keyOf("b"), KeyOf: func(id string) (string, bool) { return metaOf(id, "", "").Key, true }},
-		leads: map[uint32]Lead{3: {Group: 3, Term: 5, NodeID: "a"}},
+		leads: map[uint32]LeaderAnnouncement{3: {Group: 3, Term: 5, NodeID: "a"}},
 	}
 
 	tell := func(term uint64) {
-		lead := Lead{Group: 3, Term: term, NodeID: "b"}
+		lead := LeaderAnnouncement{Group: 3, Term: term, NodeID: "b"}
 		lead.Signature = g.sign(lead.signedBytes())
 		message, err := json.Marshal(lead)
 		if err != nil {

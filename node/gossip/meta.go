@@ -14,9 +14,9 @@ type Meta struct {
 	ClusterID string `json:"c,omitempty"` // empty until the node belongs to a cluster
 	Peer      string `json:"p"`           // address for Raft and other peer traffic
 	Key       string `json:"k"`           // public key, for nodes whose catalog does not contain it yet
-	Full      bool   `json:"f,omitempty"` // the disk is nearly full
-	Low       bool   `json:"l,omitempty"` // the disk has no space for bulk data; requires fsm.SharesLevel
-	Tight     bool   `json:"t,omitempty"` // the disk has no space for public writes; requires fsm.IsolationLevel
+	DiskFull  bool   `json:"f,omitempty"` // the disk is nearly full
+	DiskLow   bool   `json:"l,omitempty"` // the disk has no space for bulk data; requires fsm.FairShareLevel
+	DiskTight bool   `json:"t,omitempty"` // the disk has no space for public writes; requires fsm.IsolationLevel
 	Signature []byte `json:"s,omitempty"` // filled in when the metadata is sent
 }
 
@@ -24,10 +24,10 @@ type Meta struct {
 // signature are set.
 func (m Meta) checkSize() error {
 	m.ClusterID = strings.Repeat("0", 50)
-	m.Full = true
+	m.DiskFull = true
 	m.Signature = make([]byte, ed25519.SignatureSize)
-	m.Low = true
-	m.Tight = true
+	m.DiskLow = true
+	m.DiskTight = true
 	b, err := json.Marshal(m)
 	if err == nil && len(b) > memberlist.MetaMaxSize {
 		err = fmt.Errorf("the peer address is %d bytes too long: shorten it", len(b)-memberlist.MetaMaxSize)

@@ -19,7 +19,7 @@ type MissingMember struct {
 // message is the wire format of both kinds of user message. Older versions, which know only Lead, decode the other kind
 // as a Lead of term 0 and ignore it.
 type message struct {
-	Lead
+	LeaderAnnouncement
 	Missed *MissingMember `json:"missed,omitempty"`
 }
 

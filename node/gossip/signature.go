@@ -22,18 +22,18 @@ const maxUnknown = 64
 
 // signedBytes returns the bytes that the metadata's signature covers.
 func (m *Meta) signedBytes(nodeID string) []byte {
-	parts := []string{"holdfast node", nodeID, m.ClusterID, m.Peer, strconv.FormatBool(m.Full)}
-	if m.Low { // appended only if set, so that older versions can verify the signature
+	parts := []string{"holdfast node", nodeID, m.ClusterID, m.Peer, strconv.FormatBool(m.DiskFull)}
+	if m.DiskLow { // appended only if set, so that older versions can verify the signature
 		parts = append(parts, "low")
 	}
-	if m.Tight {
+	if m.DiskTight {
 		parts = append(parts, "tight")
 	}
 	return []byte(strings.Join(parts, "\n"))
 }
 
 // signedBytes returns the bytes that the announcement's signature covers.
-func (l *Lead) signedBytes() []byte {
+func (l *LeaderAnnouncement) signedBytes() []byte {
 	return fmt.Appendf(nil, "holdfast leader\n%s\n%d\n%d", l.NodeID, l.Group, l.Term)
 }
 
@@ -85,7 +85,7 @@ func (g *Gossip) countUnknown() int {
 
 // verifyLead reports whether an announcement was signed by the node that it names. The key comes from the catalog, or from
 // gossip while this node has no copy of the catalog.
-func (g *Gossip) verifyLead(lead *Lead) bool {
+func (g *Gossip) verifyLead(lead *LeaderAnnouncement) bool {
 	key, complete := g.cfg.KeyOf(lead.NodeID)
 	if !complete {
 		m, _ := g.Member(lead.NodeID)

@@ -78,7 +78,7 @@ func TestOnlyMembersCanAnnounceThatTheyLead(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	hear := func(signer string, lead Lead) {
+	hear := func(signer string, lead LeaderAnnouncement) {
 		g := &Gossip{cfg: Config{Identity: keyOf(signer)}}
 		lead.Signature = g.sign(lead.signedBytes())
 		b, err := json.Marshal(lead)
@@ -89,9 +89,9 @@ func TestOnlyMembersCanAnnounceThatTheyLead(t *testing.T) {
 		(*delegate)(a).NotifyMsg(b)
 	}
 
-	hear("b", Lead{Group: 1, Term: 5, NodeID: "b"})
-	hear("ghost", Lead{Group: 1, Term: math.MaxUint64, NodeID: "b"})
-	hear("ghost", Lead{Group: 1, Term: math.MaxUint64, NodeID: "ghost"})
+	hear("b", LeaderAnnouncement{Group: 1, Term: 5, NodeID: "b"})
+	hear("ghost", LeaderAnnouncement{Group: 1, Term: math.MaxUint64, NodeID: "b"})
+	hear("ghost", LeaderAnnouncement{Group: 1, Term: math.MaxUint64, NodeID: "ghost"})
 	if l, _ := a.Leader(1); l.Term != 5 || l.NodeID != "b" {
 		t.Errorf("the leader is %+v", l)
 	}

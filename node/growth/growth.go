@@ -30,12 +30,12 @@ const (
 	remeasureFactor = 1.25
 )
 
-// Allowed reports whether the state of the cluster allows an automatic split of s: no other split and no rolling upgrade
+// AutoSplitAllowed reports whether the state of the cluster allows an automatic split of s: no other split and no rolling upgrade
 // is in progress, and the replicas of s are stable and on healthy nodes. healthy reports whether a node is alive and has
 // free disk space.
-func Allowed(t *catalog.Topology, s *catalog.Shard, healthy func(node string) bool) bool {
+func AutoSplitAllowed(t *catalog.Topology, s *catalog.Shard, healthy func(node string) bool) bool {
 	return len(t.Shards) < catalog.MaxShards &&
-		s.MaySplit() == nil && len(s.Replicas) <= t.Cluster.Replicas &&
+		s.CheckSplit() == nil && len(s.Replicas) <= t.Cluster.Replicas &&
 		!slices.ContainsFunc(t.Nodes, func(n catalog.Node) bool { return n.State != catalog.Removed && n.Level != t.Level() }) &&
 		!slices.ContainsFunc(t.Shards, func(x catalog.Shard) bool { return x.Split != nil }) &&
 		!slices.ContainsFunc(s.Replicas, func(r catalog.Replica) bool { return !healthy(r.Node) })
@@ -43,7 +43,7 @@ func Allowed(t *catalog.Topology, s *catalog.Shard, healthy func(node string) bo
 
 // History holds the recent load and size measurements of a shard, on its leader. The zero value is ready for use.
 type History struct {
-	slots     fsm.Slots
+	slots     fsm.SlotRange
 	busyFor   time.Duration // how long the shard has been continuously busy, with load in both halves
 	measureIn time.Duration // time left until the next size measurement
 	// limit and onDisk are the size limit and the shard's size on disk at the last measurement, or 0.
@@ -52,7 +52,7 @@ type History struct {
 
 // Observe records a sampling period. busy is the time that the state machine spent working during the period, and calls
 // holds the slots of a sample of its calls.
-func (h *History) Observe(s *catalog.Shard, period, busy time.Duration, calls []fsm.Slots) {
+func (h *History) Observe(s *catalog.Shard, period, busy time.Duration, calls []fsm.SlotRange) {
 	if h.slots != s.Slots() { // the period began before a split, or under another leader
 		*h = History{slots: s.Slots(), measureIn: firstMeasurementDelay}
 		return
@@ -60,14 +60,14 @@ func (h *History) Observe(s *catalog.Shard, period, busy time.Duration, calls []
 
 	h.measureIn -= period
 	h.busyFor += period
-	if float64(busy) < busyUtilization*float64(period) || !spansBothHalves(calls, s.Middle()) {
+	if float64(busy) < busyUtilization*float64(period) || !spansBothHalves(calls, s.MiddleSlot()) {
 		h.busyFor = 0
 	}
 }
 
 // spansBothHalves reports whether the sample is large enough, and each half of the shard gets at least minHalfFraction of
 // it.
-func spansBothHalves(calls []fsm.Slots, middle uint16) bool {
+func spansBothHalves(calls []fsm.SlotRange, middle uint16) bool {
 	lower := 0
 	upper := 0
 	for _, c := range calls {
@@ -92,29 +92,29 @@ func (h *History) Overloaded(t *catalog.Topology, cores int) bool {
 	}
 
 	replicas := (len(t.Shards) + 1) * min(t.Cluster.Replicas, nodes)
-	minBusy := time.Duration(t.Cluster.AutoSplit.Busy()) * time.Millisecond
+	minBusy := time.Duration(t.Cluster.AutoSplit.BusyThreshold()) * time.Millisecond
 	return minBusy > 0 && h.busyFor >= minBusy && replicas*coresPerReplica <= nodes*cores
 }
 
-// ShouldWeigh reports whether it is time to measure the live rows of a shard with the given size on disk. The size on disk
+// ShouldMeasureSize reports whether it is time to measure the live rows of a shard with the given size on disk. The size on disk
 // is not enough to decide on a split, because it includes deleted rows and, after a split, the rows of the other half.
-func (h *History) ShouldWeigh(t *catalog.Topology, onDisk uint64) bool {
-	limit := t.Cluster.AutoSplit.Size()
+func (h *History) ShouldMeasureSize(t *catalog.Topology, onDisk uint64) bool {
+	limit := t.Cluster.AutoSplit.SizeThreshold()
 	outdated := h.limit > 0 && (limit != h.limit || float64(onDisk) >= remeasureFactor*float64(h.onDisk))
 	return limit > 0 && onDisk >= limit && (h.measureIn <= 0 || outdated)
 }
 
 // Postpone records that the shard was measured and will not be split yet.
 func (h *History) Postpone(t *catalog.Topology, onDisk uint64) {
-	h.measureIn, h.limit, h.onDisk = measureInterval, t.Cluster.AutoSplit.Size(), onDisk
+	h.measureIn, h.limit, h.onDisk = measureInterval, t.Cluster.AutoSplit.SizeThreshold(), onDisk
 }
 
-// Weight is the size in bytes of the rows that a split would leave only in the lower half, and only in the upper half.
-type Weight struct{ Lower, Upper uint64 }
+// HalfSizes is the size in bytes of the rows that a split would leave only in the lower half, and only in the upper half.
+type HalfSizes struct{ Lower, Upper uint64 }
 
 // Oversized reports whether the shard should split because of its size. It is monotonic: once true, it stays true as more
 // rows are counted.
-func (w Weight) Oversized(t *catalog.Topology) bool {
-	limit := t.Cluster.AutoSplit.Size()
+func (w HalfSizes) Oversized(t *catalog.Topology) bool {
+	limit := t.Cluster.AutoSplit.SizeThreshold()
 	return limit > 0 && w.Lower+w.Upper >= limit && float64(min(w.Lower, w.Upper)) >= minHalfFraction*float64(limit)
 }

@@ -23,13 +23,13 @@ func cluster(nodes, shards int) *catalog.Topology {
 	return t
 }
 
-func calls(lower, upper int) []fsm.Slots {
-	return append(slices.Repeat([]fsm.Slots{fsm.OneSlot(49)}, lower), slices.Repeat([]fsm.Slots{fsm.OneSlot(50)}, upper)...)
+func calls(lower, upper int) []fsm.SlotRange {
+	return append(slices.Repeat([]fsm.SlotRange{fsm.OneSlot(49)}, lower), slices.Repeat([]fsm.SlotRange{fsm.OneSlot(50)}, upper)...)
 }
 
 // observed returns the History after one observation for each character of minutes: 'x' is a busy minute, and '.' is a
 // minute just below the busy threshold.
-func observed(t *catalog.Topology, minutes string, sample []fsm.Slots) *History {
+func observed(t *catalog.Topology, minutes string, sample []fsm.SlotRange) *History {
 	h := new(History)
 	for _, m := range "x" + minutes {
 		h.Observe(&t.Shards[0], time.Minute, map[rune]time.Duration{'x': 30 * time.Second, '.': 29 * time.Second}[m], sample)
@@ -44,7 +44,7 @@ func TestLoadSplitsAShardOnlyIfThatAddsCapacity(t *testing.T) {
 	for name, tt := range map[string]struct {
 		nodes, cores, shards int
 		minutes              string
-		calls                []fsm.Slots
+		calls                []fsm.SlotRange
 		want                 bool
 	}{
 		"sustained":             {3, 8, 2, tenBusyMinutes, even, true},
@@ -54,7 +54,7 @@ func TestLoadSplitsAShardOnlyIfThatAddsCapacity(t *testing.T) {
 		"hot lower key":         {3, 8, 2, tenBusyMinutes, calls(76, 24), false},
 		"hot upper key":         {3, 8, 2, tenBusyMinutes, calls(24, 76), false},
 		"few calls":             {3, 8, 2, tenBusyMinutes, calls(2, 2), false},
-		"calls for both halves": {3, 8, 2, tenBusyMinutes, slices.Repeat([]fsm.Slots{{Last: 99}}, 20), true},
+		"calls for both halves": {3, 8, 2, tenBusyMinutes, slices.Repeat([]fsm.SlotRange{{Last: 99}}, 20), true},
 		"two cores":             {3, 2, 1, tenBusyMinutes, even, false},
 		"the last free cores":   {3, 8, 3, tenBusyMinutes, even, true},
 		"no free cores":         {3, 8, 4, tenBusyMinutes, even, false},
@@ -69,7 +69,7 @@ func TestLoadSplitsAShardOnlyIfThatAddsCapacity(t *testing.T) {
 }
 
 func TestALargeShardSplitsOnlyIfBothHalvesHaveRows(t *testing.T) {
-	for w, want := range map[Weight]bool{
+	for w, want := range map[HalfSizes]bool{
 		{2 << 30, 2 << 30}: true, {100 << 30, 1 << 30}: true,
 		{1 << 30, 2 << 30}: false, {100 << 30, 1<<30 - 1}: false, {0, 100 << 30}: false,
 	} {
@@ -82,12 +82,12 @@ func TestALargeShardSplitsOnlyIfBothHalvesHaveRows(t *testing.T) {
 func TestSizeMeasurementIsRateLimitedAndSkipsSmallShards(t *testing.T) {
 	c := cluster(3, 2)
 	h := observed(c, tenBusyMinutes, nil)
-	got := []bool{h.ShouldWeigh(c, 4<<30-1), h.ShouldWeigh(c, 4<<30)}
+	got := []bool{h.ShouldMeasureSize(c, 4<<30-1), h.ShouldMeasureSize(c, 4<<30)}
 	h.Postpone(c, 4<<30)
 
 	for range 2 {
 		h.Observe(&c.Shards[0], measureInterval/2, 0, nil)
-		got = append(got, h.ShouldWeigh(c, 4<<30))
+		got = append(got, h.ShouldMeasureSize(c, 4<<30))
 	}
 
 	if want := []bool{false, true, false, true}; !slices.Equal(got, want) {
@@ -111,7 +111,7 @@ func TestSizeIsRemeasuredAfterGrowthOrLimitChange(t *testing.T) {
 		h := observed(c, tenBusyMinutes, nil)
 		h.Postpone(c, 4<<30)
 		c.Cluster.AutoSplit.Bytes = tt.limit
-		if got := h.ShouldWeigh(c, tt.onDisk); got != tt.want {
+		if got := h.ShouldMeasureSize(c, tt.onDisk); got != tt.want {
 			t.Errorf("%s: got %v, want %v", name, got, tt.want)
 		}
 	}
@@ -122,8 +122,8 @@ func TestASplitStartsANewHistory(t *testing.T) {
 	h := observed(c, tenBusyMinutes, calls(50, 50))
 	c.Shards[0].Last = 49
 
-	h.Observe(&c.Shards[0], time.Hour, time.Hour, slices.Repeat([]fsm.Slots{{Last: 49}}, 20))
-	if h.Overloaded(c, 64) || h.ShouldWeigh(c, 1<<40) {
+	h.Observe(&c.Shards[0], time.Hour, time.Hour, slices.Repeat([]fsm.SlotRange{{Last: 49}}, 20))
+	if h.Overloaded(c, 64) || h.ShouldMeasureSize(c, 1<<40) {
 		t.Errorf("got %+v, want an empty history", h)
 	}
 }
@@ -132,7 +132,7 @@ func TestSplitsCanBeTurnedOff(t *testing.T) {
 	c := cluster(3, 2)
 	c.Cluster.AutoSplit = catalog.AutoSplit{Bytes: -1, After: -1}
 	h := observed(c, tenBusyMinutes, calls(50, 50))
-	if got := []bool{h.Overloaded(c, 64), h.ShouldWeigh(c, 1<<40), Weight{1 << 40, 1 << 40}.Oversized(c)}; slices.Contains(got, true) {
+	if got := []bool{h.Overloaded(c, 64), h.ShouldMeasureSize(c, 1<<40), HalfSizes{1 << 40, 1 << 40}.Oversized(c)}; slices.Contains(got, true) {
 		t.Errorf("got %v, want no split", got)
 	}
 }
@@ -151,7 +151,7 @@ func TestSplitsRequireStableCluster(t *testing.T) {
 	} {
 		c := cluster(4, 2)
 		change(c)
-		if got := Allowed(c, &c.Shards[0], func(node string) bool { return node != "n4" }); got != (name == "calm") {
+		if got := AutoSplitAllowed(c, &c.Shards[0], func(node string) bool { return node != "n4" }); got != (name == "calm") {
 			t.Errorf("%s: got %v, want %v", name, got, !got)
 		}
 	}

@@ -37,8 +37,8 @@ func (m *Meter) Observe(took time.Duration) {
 	m.fastest[m.current] = min(m.fastest[m.current], took)
 }
 
-// Usual returns the typical sync latency: the median of the fastest syncs of all periods in the window.
-func (m *Meter) Usual() time.Duration {
+// Typical returns the typical sync latency: the median of the fastest syncs of all periods in the window.
+func (m *Meter) Typical() time.Duration {
 	m.mu.Lock()
 	sorted := m.fastest
 	m.mu.Unlock()
@@ -46,5 +46,5 @@ func (m *Meter) Usual() time.Duration {
 	return sorted[periods/2]
 }
 
-// Slower reports whether a node with the typical sync latency a is a clearly worse leader than a node with latency b.
-func Slower(a, b time.Duration) bool { return a >= slowThreshold && a >= slowFactor*b }
+// IsSlower reports whether a node with the typical sync latency a is a clearly worse leader than a node with latency b.
+func IsSlower(a, b time.Duration) bool { return a >= slowThreshold && a >= slowFactor*b }

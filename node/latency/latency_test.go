@@ -25,7 +25,7 @@ func TestMeterIgnoresBriefLatencySpikes(t *testing.T) {
 				}
 			}
 
-			if got := m.Usual(); got != step.want {
+			if got := m.Typical(); got != step.want {
 				t.Errorf("after %d s with the syncs %v: got %v, want %v", step.seconds, step.syncs, got, step.want)
 			}
 		}

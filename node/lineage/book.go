@@ -19,13 +19,13 @@ type Record struct {
 	Cluster string          `json:"cluster,omitempty"`
 }
 
-// Every is the interval at which a directory that is being written to gets a new mark. A rollback by less than twice this
+// MarkInterval is the interval at which a directory that is being written to gets a new mark. A rollback by less than twice this
 // interval may go undetected.
-const Every = 5 * time.Second
+const MarkInterval = 5 * time.Second
 
-// Book maintains a node's Record. It is safe for concurrent use. A nil Book accepts every node.
-type Book struct {
-	startID string // Mark.Start of this process
+// Tracker maintains a node's Record. It is safe for concurrent use. A nil Tracker accepts every node.
+type Tracker struct {
+	startID string // Mark.RunID of this process
 	cluster func() string
 	store   func(Record) error
 	written atomic.Bool   // the directory has changed since the last mark
@@ -40,19 +40,19 @@ type Book struct {
 // Open adds a mark for this process start to a stored record. cluster returns the id of the node's cluster, and store
 // persists a record. If store fails, the node keeps its previous mark, so that a full disk does not prevent it from
 // starting.
-func Open(r Record, cluster func() string, store func(Record) error) *Book {
+func Open(r Record, cluster func() string, store func(Record) error) *Tracker {
 	if r.Cluster != cluster() || r.Seen == nil {
 		r.Seen = make(map[string]Mark)
 	}
 
 	const startLength = 8
-	b := &Book{startID: rand.Text()[:startLength], cluster: cluster, store: store, record: r, saveNow: make(chan struct{}, 1)}
+	b := &Tracker{startID: rand.Text()[:startLength], cluster: cluster, store: store, record: r, saveNow: make(chan struct{}, 1)}
 	b.save(true)
 	return b
 }
 
-// Own returns the history of this node's directory.
-func (b *Book) Own() History {
+// History returns the history of this node's directory.
+func (b *Tracker) History() History {
 	if b == nil {
 		return nil
 	}
@@ -61,8 +61,8 @@ func (b *Book) Own() History {
 	return b.record.Own
 }
 
-// Seen returns the last mark of another node, which is zero if there is none.
-func (b *Book) Seen(nodeID string) Mark {
+// LastSeen returns the last mark of another node, which is zero if there is none.
+func (b *Tracker) LastSeen(nodeID string) Mark {
 	if b == nil {
 		return Mark{}
 	}
@@ -73,7 +73,7 @@ func (b *Book) Seen(nodeID string) Mark {
 
 // Accept reports whether a peer's history includes the last mark seen from that peer. If so, it records the peer's latest
 // mark.
-func (b *Book) Accept(nodeID string, h History) bool {
+func (b *Tracker) Accept(nodeID string, h History) bool {
 	if b == nil || len(h) == 0 { // older versions send no history
 		return true
 	}
@@ -83,11 +83,11 @@ func (b *Book) Accept(nodeID string, h History) bool {
 
 	seen, last := b.record.Seen[nodeID], h.Last()
 	switch {
-	case last.Start == seen.Start && last.Count <= seen.Count: // a delayed request from the same process
+	case last.RunID == seen.RunID && last.Count <= seen.Count: // a delayed request from the same process
 		return true
 	case !h.Includes(seen):
 		return false
-	case last.Start != seen.Start:
+	case last.RunID != seen.RunID:
 		select {
 		case b.saveNow <- struct{}{}:
 		default:
@@ -100,7 +100,7 @@ func (b *Book) Accept(nodeID string, h History) bool {
 
 // Retract removes this process's mark from the stored history after a peer has rejected the node. Otherwise a restart loop
 // would fill the history with new marks, until the mark that the peer expects looked old enough for Includes to accept.
-func (b *Book) Retract() {
+func (b *Tracker) Retract() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 
@@ -113,13 +113,13 @@ func (b *Book) Retract() {
 	}
 }
 
-// Written records that the directory has changed, so that Run adds a new mark at its next tick. It does not block.
-func (b *Book) Written() { b.written.Store(true) }
+// RecordWrite records that the directory has changed, so that Run adds a new mark at its next tick. It does not block.
+func (b *Tracker) RecordWrite() { b.written.Store(true) }
 
 // Run persists the record in the background until ctx is done, so that other methods need not wait for the disk. It calls
 // announce after each new mark.
-func (b *Book) Run(ctx context.Context, announce func()) {
-	ticks := time.NewTicker(Every)
+func (b *Tracker) Run(ctx context.Context, announce func()) {
+	ticks := time.NewTicker(MarkInterval)
 	defer ticks.Stop()
 	defer b.save(false)
 
@@ -139,7 +139,7 @@ func (b *Book) Run(ctx context.Context, announce func()) {
 }
 
 // save persists the record if it has changed, adding a new mark if advance is set. After a failure, the next call retries.
-func (b *Book) save(advance bool) {
+func (b *Tracker) save(advance bool) {
 	b.mu.Lock()
 	r := Record{Own: b.record.Own, Seen: maps.Clone(b.record.Seen), Cluster: b.cluster()}
 	unsaved := b.unsaved
@@ -149,7 +149,7 @@ func (b *Book) save(advance bool) {
 
 	switch {
 	case retracted:
-		r.Own = slices.DeleteFunc(slices.Clone(r.Own), func(m Mark) bool { return m.Start == b.startID })
+		r.Own = slices.DeleteFunc(slices.Clone(r.Own), func(m Mark) bool { return m.RunID == b.startID })
 	case advance:
 		r.Own = r.Own.Advance(b.startID)
 	case !unsaved:

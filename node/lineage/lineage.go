@@ -14,8 +14,8 @@ import (
 
 // Mark is a logical timestamp that identifies how far a data directory has progressed.
 type Mark struct {
-	// Start is a random id of the process that used the directory. It has no comma.
-	Start string `json:"start"`
+	// RunID is a random id of the process that used the directory. It has no comma.
+	RunID string `json:"start"`
 	// Count increases with each start, and periodically while the directory is being written to.
 	Count uint64 `json:"count"`
 }
@@ -36,8 +36,8 @@ func (h History) Last() Mark {
 
 // Advance returns a copy of the history with a new mark for the given start.
 func (h History) Advance(start string) History {
-	next := Mark{Start: start, Count: h.Last().Count + 1}
-	if h.Last().Start == start {
+	next := Mark{RunID: start, Count: h.Last().Count + 1}
+	if h.Last().RunID == start {
 		h = h[:len(h)-1]
 	}
 	h = h[max(len(h)-maxStarts+1, 0):]
@@ -48,7 +48,7 @@ func (h History) Advance(start string) History {
 // reached.
 func (h History) Includes(m Mark) bool {
 	for _, own := range h {
-		if own.Start == m.Start {
+		if own.RunID == m.RunID {
 			return own.Count >= m.Count
 		}
 	}
@@ -59,7 +59,7 @@ func (h History) Includes(m Mark) bool {
 func (h History) String() string {
 	marks := make([]string, len(h))
 	for i, m := range h {
-		marks[i] = fmt.Sprintf("%d:%s", m.Count, m.Start)
+		marks[i] = fmt.Sprintf("%d:%s", m.Count, m.RunID)
 	}
 	return strings.Join(marks, ",")
 }
@@ -72,7 +72,7 @@ func Parse(text string) (h History) {
 		if err != nil || start == "" || len(h) == maxStarts {
 			return nil
 		}
-		h = append(h, Mark{Start: start, Count: count})
+		h = append(h, Mark{RunID: start, Count: count})
 	}
 	return h
 }

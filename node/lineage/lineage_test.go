@@ -15,7 +15,7 @@ type dir struct {
 	storeErr error
 }
 
-func (d *dir) open() *Book {
+func (d *dir) open() *Tracker {
 	return Open(d.record, func() string { return d.cluster }, func(r Record) error {
 		if d.storeErr == nil {
 			d.record = r
@@ -30,13 +30,13 @@ func TestStaleCopyIsRejectedAcrossRestarts(t *testing.T) {
 	original.open()
 
 	older := original
-	if !peer.Accept("n1", original.open().Own()) {
+	if !peer.Accept("n1", original.open().History()) {
 		t.Fatal("the original was rejected")
 	}
 
 	for start := range 3 * maxStarts {
 		book := older.open()
-		if peer.Accept("n1", book.Own()) {
+		if peer.Accept("n1", book.History()) {
 			t.Fatalf("start %d of the copy was accepted", start+1)
 		}
 		book.Retract()
@@ -47,7 +47,7 @@ func TestStaleCopyIsRejectedAcrossRestarts(t *testing.T) {
 		original.open()
 	}
 
-	if !peer.Accept("n1", Parse(original.open().Own().String())) {
+	if !peer.Accept("n1", Parse(original.open().History().String())) {
 		t.Error("the original was rejected after many starts that the peer has missed")
 	}
 }
@@ -58,17 +58,17 @@ func TestACopyOfARunningNodeIsRejectedOnceTheOriginalHasWritten(t *testing.T) {
 		book := original.open()
 		peer := other.open()
 		older := original
-		ctx, stop := context.WithTimeout(t.Context(), 2*Every)
+		ctx, stop := context.WithTimeout(t.Context(), 2*MarkInterval)
 		defer stop()
 
-		book.Written()
-		book.Run(ctx, func() { peer.Accept("n1", book.Own()) })
+		book.RecordWrite()
+		book.Run(ctx, func() { peer.Accept("n1", book.History()) })
 		peer.Run(ctx, nil)
-		if other.open().Accept("n1", older.open().Own()) {
+		if other.open().Accept("n1", older.open().History()) {
 			t.Error("the copy was accepted")
 		}
 
-		if other.cluster = "recovered"; !other.open().Accept("n1", older.open().Own()) {
+		if other.cluster = "recovered"; !other.open().Accept("n1", older.open().History()) {
 			t.Error("the copy was rejected after a recovery")
 		}
 	})
@@ -76,9 +76,9 @@ func TestACopyOfARunningNodeIsRejectedOnceTheOriginalHasWritten(t *testing.T) {
 
 func TestAMarkThatCannotBeStoredIsNotAnnounced(t *testing.T) {
 	var d dir
-	before := d.open().Own()
+	before := d.open().History()
 	d.storeErr = errors.New("no space left")
-	if got := d.open().Own(); !slices.Equal(got, before) {
+	if got := d.open().History(); !slices.Equal(got, before) {
 		t.Errorf("got the history %v, want %v", got, before)
 	}
 }

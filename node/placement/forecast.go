@@ -7,9 +7,9 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// Forecast is a dry run: it applies change to a copy of the topology and returns the steps that would follow if all of
+// DryRun is a dry run: it applies change to a copy of the topology and returns the steps that would follow if all of
 // them succeeded.
-func Forecast(t *catalog.Topology, v View, change func(*catalog.Topology)) []Step {
+func DryRun(t *catalog.Topology, v View, change func(*catalog.Topology)) []Step {
 	next := *t
 	next.Nodes = slices.Clone(t.Nodes)
 
@@ -55,26 +55,26 @@ func applyStep(t *catalog.Topology, step Step) {
 		}
 
 		s.Replicas = slices.DeleteFunc(s.Replicas, func(r catalog.Replica) bool {
-			return (step.Leaves && r.Node == step.Node) || (step.Instead != "" && r.Node == step.Instead)
+			return (step.Remove && r.Node == step.Node) || (step.Replaces != "" && r.Node == step.Replaces)
 		})
 
-		if !step.Leaves {
+		if !step.Remove {
 			s.Gens++
 			s.Replicas = append(s.Replicas, catalog.Replica{Node: step.Node, Gen: s.Gens, Role: catalog.Voter})
 		}
 	}
 }
 
-// MayRemove returns nil if a node can be removed safely, and otherwise an error that says why not. A live node must be
+// CheckRemove returns nil if a node can be removed safely, and otherwise an error that says why not. A live node must be
 // drained first, because it stops when it is removed and its votes would be lost. A dead node may still have replicas if
 // force is set, unless a group would be left without a quorum.
-func MayRemove(t *catalog.Topology, v View, node string, force bool) error {
+func CheckRemove(t *catalog.Topology, v View, node string, force bool) error {
 	n, ok := t.Node(node)
 	if !ok || n.State == catalog.Removed {
 		return nil // no data is at risk; the catalog handles unknown and removed nodes
 	}
 
-	replicas := Replicas(t, node)
+	replicas := ReplicaCount(t, node)
 	switch {
 	case !hasReplicas(t, v, node):
 		return nil

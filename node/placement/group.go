@@ -12,12 +12,12 @@ type Action string
 
 // The actions.
 const (
-	AddLearner Action = "add a learner"
-	Promote    Action = "promote a learner"
-	Demote     Action = "demote a voter"
-	Remove     Action = "remove a replica"
-	HandOver   Action = "hand leadership over" // before the leader itself can leave
-	Record     Action = "record a replica"     // update the catalog to match the Raft group
+	AddLearner         Action = "add a learner"
+	Promote            Action = "promote a learner"
+	Demote             Action = "demote a voter"
+	Remove             Action = "remove a replica"
+	TransferLeadership Action = "hand leadership over" // before the leader itself can leave
+	UpdateCatalog      Action = "record a replica"     // update the catalog to match the Raft group
 )
 
 // Change is the next change of a Raft group.
@@ -37,9 +37,9 @@ type Group struct {
 	CaughtUp func(replica string) bool
 }
 
-// Next returns the next change that a shard's leader must make to reconcile its Raft group with the catalog. It returns
+// NextChange returns the next change that a shard's leader must make to reconcile its Raft group with the catalog. It returns
 // false if there is nothing to do.
-func Next(s *catalog.Shard, g Group) (Change, bool) {
+func NextChange(s *catalog.Shard, g Group) (Change, bool) {
 	for _, r := range s.Replicas {
 		if c, ok := g.reconcileReplica(s, r); ok {
 			return c, true
@@ -57,7 +57,7 @@ func (g Group) reconcileReplica(s *catalog.Shard, r catalog.Replica) (Change, bo
 	case !isMember:
 		return Change{Action: AddLearner, Replica: r.ID(), Node: r.Node}, true
 	case isVoter && r.Role == catalog.Learner:
-		return Change{Action: Record, Replica: r.ID(), Node: r.Node, Role: catalog.Voter}, true
+		return Change{Action: UpdateCatalog, Replica: r.ID(), Node: r.Node, Role: catalog.Voter}, true
 	case isVoter || !g.CaughtUp(r.ID()):
 		return Change{}, false
 	}
@@ -81,12 +81,12 @@ func (g Group) nextRemovalStep(r catalog.Replica) (Change, bool) {
 	isVoter, isMember := g.Members[r.ID()]
 	switch {
 	case !isMember:
-		c.Action = Record
+		c.Action = UpdateCatalog
 		c.Role = catalog.Gone
 	case isVoter && !g.keepsMajority(r.ID()):
 		return Change{}, false
 	case r.ID() == g.Self:
-		c.Action = HandOver
+		c.Action = TransferLeadership
 	case isVoter && g.Alive(r.Node):
 		c.Action = Demote
 	default:

@@ -57,9 +57,9 @@ func candidates(t *catalog.Topology) [][]string {
 	return all
 }
 
-// Leaders returns the preferred leader of each shard. It spreads the leaders over the nodes with the best rank. At a given
+// PreferredLeaders returns the preferred leader of each shard. It spreads the leaders over the nodes with the best rank. At a given
 // feature level, all versions must compute the same result, or leadership would flap between nodes.
-func Leaders(t *catalog.Topology) map[uint32]string {
+func PreferredLeaders(t *catalog.Topology) map[uint32]string {
 	a := assignment{candidates: candidates(t), led: make(map[string][]int, len(t.Nodes))}
 	for shard, nodes := range a.candidates {
 		if len(nodes) > 0 {
@@ -143,9 +143,9 @@ func (a *assignment) offload(queue []string, maxLed int) bool {
 	return false
 }
 
-// Leadership decides which shards a node transfers to their preferred leaders. Moving one replica can change the preferred
+// LeaderBalancer decides which shards a node transfers to their preferred leaders. Moving one replica can change the preferred
 // leaders of most shards, so a node transfers leadership only if that improves the balance.
-type Leadership struct {
+type LeaderBalancer struct {
 	t           *catalog.Topology
 	nodes       map[string]*catalog.Node
 	self        string
@@ -154,9 +154,9 @@ type Leadership struct {
 	leaderCount map[string]int // number of shards that each node currently leads
 }
 
-// NewLeadership returns the Leadership for the node self. leader returns the current leader of a shard, or "".
-func NewLeadership(t *catalog.Topology, self string, leader func(shard uint32) string) *Leadership {
-	l := &Leadership{t: t, nodes: nodesByID(t), self: self, preferred: Leaders(t), leaderCount: make(map[string]int, len(t.Nodes))}
+// NewLeaderBalancer returns the Leadership for the node self. leader returns the current leader of a shard, or "".
+func NewLeaderBalancer(t *catalog.Topology, self string, leader func(shard uint32) string) *LeaderBalancer {
+	l := &LeaderBalancer{t: t, nodes: nodesByID(t), self: self, preferred: PreferredLeaders(t), leaderCount: make(map[string]int, len(t.Nodes))}
 	for shard, node := range l.preferred {
 		l.leaderCount[leader(shard)]++
 		if node == self {
@@ -168,7 +168,7 @@ func NewLeadership(t *catalog.Topology, self string, leader func(shard uint32) s
 
 // Successors returns the voters to which this node should transfer the leadership of a group, best first. If unhealthy is
 // set, any other voter that is not drained is better than this node.
-func (l *Leadership) Successors(group uint32, voters []string, unhealthy bool) []string {
+func (l *LeaderBalancer) Successors(group uint32, voters []string, unhealthy bool) []string {
 	pin := l.t.PinnedLeader(group)
 	rank := func(node string) Rank { return rankOf(&l.t.Cluster, l.nodes[node], pin) }
 	own := rank(l.self)
@@ -195,13 +195,13 @@ func (l *Leadership) Successors(group uint32, voters []string, unhealthy bool) [
 
 // improvesBalance reports whether a transfer to the given node is worthwhile: this node leads at least two shards more
 // than that node, or exceeds its fair share by more than 20%.
-func (l *Leadership) improvesBalance(to string) bool {
+func (l *LeaderBalancer) improvesBalance(to string) bool {
 	mine := l.leaderCount[l.self]
 	return mine >= l.leaderCount[to]+2 || mine > l.fairShare+l.fairShare/5
 }
 
-// HandedOver records that this node has transferred the leadership of a shard to another node.
-func (l *Leadership) HandedOver(to string) {
+// RecordTransfer records that this node has transferred the leadership of a shard to another node.
+func (l *LeaderBalancer) RecordTransfer(to string) {
 	l.leaderCount[l.self]--
 	l.leaderCount[to]++
 }

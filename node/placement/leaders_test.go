@@ -36,7 +36,7 @@ func TestEveryNodeLeadsOneShardIfThatIsPossible(t *testing.T) {
 			}
 		}
 
-		leaders := placement.Leaders(top)
+		leaders := placement.PreferredLeaders(top)
 		if distinct := slices.Compact(slices.Sorted(maps.Values(leaders))); len(distinct) != len(top.Nodes) {
 			r.Fatalf("only %d nodes lead: %v", len(distinct), leaders)
 		}
@@ -52,7 +52,7 @@ func TestCatalogToleratesZoneLossForAnyJoinOrder(t *testing.T) {
 			top = zoned(zones[:joined+1])
 			g := placement.Group{Members: members, Alive: func(string) bool { return true }, CaughtUp: func(string) bool { return true }}
 			for steps := 0; ; steps++ {
-				c, more := placement.Catalog(top, placement.View{}, g)
+				c, more := placement.NextCatalogChange(top, placement.View{}, g)
 				if !more {
 					break
 				}
@@ -73,7 +73,7 @@ func TestCatalogToleratesZoneLossForAnyJoinOrder(t *testing.T) {
 
 		survives := 2*slices.Max(slices.Collect(maps.Values(inZone))) < voters
 		want := strings.Contains(zones, "a") && strings.Contains(zones, "b") && strings.Contains(zones, "c")
-		if survives != want || placement.ZonesSuffice(top, placement.View{}) != want {
+		if survives != want || placement.ZoneFaultTolerant(top, placement.View{}) != want {
 			r.Fatalf("the voters are in the zones %v", inZone)
 		}
 	})

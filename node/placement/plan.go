@@ -13,11 +13,11 @@ type Step struct {
 	Shard uint32
 	Epoch uint64 // of the shard when the step was planned
 	Node  string // id
-	// Leaves is true if the node's replica is removed, and false if a replica is added to the node.
-	Leaves bool
-	// Instead is the dead node whose replica is replaced, if there is one.
-	Instead string
-	Reason  string
+	// Remove is true if the node's replica is removed, and false if a replica is added to the node.
+	Remove bool
+	// Replaces is the dead node whose replica is replaced, if there is one.
+	Replaces string
+	Reason   string
 }
 
 // planner holds the state of one planning round.
@@ -46,7 +46,7 @@ func Plan(t *catalog.Topology, v View) []Step {
 	p.eligible = make(map[string][]string)
 	eligibleCount := 0
 	for i := range t.Nodes {
-		if n := &t.Nodes[i]; n.State == catalog.Active && v.alive(n.ID) && !v.Full[n.ID] {
+		if n := &t.Nodes[i]; n.State == catalog.Active && v.alive(n.ID) && !v.DiskFull[n.ID] {
 			p.eligible[n.Zone] = append(p.eligible[n.Zone], n.ID)
 			eligibleCount++
 		}
@@ -114,7 +114,7 @@ func (p *planner) planRemoval(s *catalog.Shard, node, format string, args ...any
 		return
 	}
 	p.addLoad(node, -1)
-	p.steps = append(p.steps, Step{Shard: s.ID, Epoch: s.Epoch, Node: node, Leaves: true, Reason: fmt.Sprintf(format, args...)})
+	p.steps = append(p.steps, Step{Shard: s.ID, Epoch: s.Epoch, Node: node, Remove: true, Reason: fmt.Sprintf(format, args...)})
 }
 
 // planAddition plans a new replica on a node. instead is the dead node whose replica it replaces, or "".
@@ -122,7 +122,7 @@ func (p *planner) planAddition(s *catalog.Shard, node, instead, format string, a
 	p.changeBudget--
 	p.incoming[node]++
 	p.addLoad(node, 1)
-	p.steps = append(p.steps, Step{Shard: s.ID, Epoch: s.Epoch, Node: node, Instead: instead, Reason: fmt.Sprintf(format, args...)})
+	p.steps = append(p.steps, Step{Shard: s.ID, Epoch: s.Epoch, Node: node, Replaces: instead, Reason: fmt.Sprintf(format, args...)})
 }
 
 // hasQuorumWithout reports whether a majority of the shard's voters is alive, not counting the replica on the given node.
@@ -169,7 +169,7 @@ func (p *planner) planShard(s *catalog.Shard) {
 			case n.State != catalog.Active:
 				p.planRemoval(s, r.Node, "%s %s", p.name(r.Node), p.reasonFor(n))
 				return
-			case p.view.Away[r.Node] >= learnerTimeout:
+			case p.view.DownFor[r.Node] >= learnerTimeout:
 				p.planRemoval(s, r.Node, "%s went away before it had caught up", p.name(r.Node))
 				return
 			}
@@ -198,7 +198,7 @@ func (p *planner) trim(s *catalog.Shard) {
 	victim := slices.MaxFunc(s.Replicas, p.removalOrder(s))
 	if p.dispositions[victim.Node] == nodeStays {
 		for _, r := range s.Replicas {
-			if away := p.view.Away[r.Node]; away > 0 && away < learnerTimeout {
+			if away := p.view.DownFor[r.Node]; away > 0 && away < learnerTimeout {
 				return
 			}
 		}
@@ -220,7 +220,7 @@ func (p *planner) removalOrder(s *catalog.Shard) func(a, b catalog.Replica) int 
 
 	return func(a, b catalog.Replica) int {
 		return cmp.Or(
-			cmp.Compare(p.dispositions[a.Node], p.dispositions[b.Node]), cmp.Compare(p.view.Away[a.Node], p.view.Away[b.Node]),
+			cmp.Compare(p.dispositions[a.Node], p.dispositions[b.Node]), cmp.Compare(p.view.DownFor[a.Node], p.view.DownFor[b.Node]),
 			cmp.Compare(replicasInZone(a.Node), replicasInZone(b.Node)), cmp.Compare(unpinned(a.Node), unpinned(b.Node)),
 			cmp.Compare(p.load[a.Node], p.load[b.Node]), cmp.Compare(a.Gen, b.Gen),
 		)

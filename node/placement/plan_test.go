@@ -58,14 +58,14 @@ func shards(on ...string) []catalog.Shard {
 }
 
 func away(times ...any) placement.View {
-	v := placement.View{Away: make(map[string]time.Duration)}
+	v := placement.View{DownFor: make(map[string]time.Duration)}
 	for i := 0; i < len(times); i += 2 {
-		v.Away[times[i].(string)] = times[i+1].(time.Duration)
+		v.DownFor[times[i].(string)] = times[i+1].(time.Duration)
 	}
 	return v
 }
 
-func full(node string) placement.View { return placement.View{Full: map[string]bool{node: true}} }
+func full(node string) placement.View { return placement.View{DiskFull: map[string]bool{node: true}} }
 
 // formatSteps formats a plan as "1+b 2-c 3+d(instead of a)".
 func formatSteps(steps []placement.Step) string {
@@ -73,11 +73,11 @@ func formatSteps(steps []placement.Step) string {
 	for _, s := range steps {
 		sign := "+"
 		instead := ""
-		if s.Leaves {
+		if s.Remove {
 			sign = "-"
 		}
-		if s.Instead != "" {
-			instead = "(instead of " + s.Instead + ")"
+		if s.Replaces != "" {
+			instead = "(instead of " + s.Replaces + ")"
 		}
 		list = append(list, fmt.Sprintf("%d%s%s%s", s.Shard, sign, s.Node, instead))
 	}
@@ -188,7 +188,7 @@ func TestRemovalIsRejectedIfQuorumWouldBeLost(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			tt.away.Catalog = votes
-			err := placement.MayRemove(topology, tt.away, tt.node, tt.force)
+			err := placement.CheckRemove(topology, tt.away, tt.node, tt.force)
 			if (err == nil) != (tt.want == "") || (err != nil && !strings.Contains(err.Error(), tt.want)) {
 				t.Errorf("got %v, want %q", err, tt.want)
 			}
@@ -198,14 +198,14 @@ func TestRemovalIsRejectedIfQuorumWouldBeLost(t *testing.T) {
 	topology.Shards = shards("a d")
 	v := away("b", time.Minute, "c", time.Minute)
 	v.Catalog = votes
-	if err := placement.MayRemove(topology, v, "c", true); err == nil || !strings.Contains(err.Error(), "catalog") {
+	if err := placement.CheckRemove(topology, v, "c", true); err == nil || !strings.Contains(err.Error(), "catalog") {
 		t.Errorf("a removal that costs the catalog its majority: %v", err)
 	}
 }
 
 func TestLeadersAreSpreadOverActiveNodes(t *testing.T) {
 	topology := &catalog.Topology{Nodes: nodes("a", "b", "c-"), Shards: shards("a b c", "a b c", "a b c", "a b? c", "c")}
-	got := placement.Leaders(topology)
+	got := placement.PreferredLeaders(topology)
 	want := map[uint32]string{1: "a", 2: "b", 3: "a", 4: "a"}
 	if fmt.Sprint(got) != fmt.Sprint(want) {
 		t.Errorf("leaders %v, want %v", got, want)
@@ -216,7 +216,7 @@ func TestLeadersAreSpreadOverActiveNodes(t *testing.T) {
 func TestForecast(t *testing.T) {
 	topology := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 3}, Nodes: nodes("a", "b", "c", "d"), Shards: shards("a b c", "b c d")}
 	drain := func(t *catalog.Topology) { t.Nodes[2].State = catalog.Draining }
-	if got, want := formatSteps(placement.Forecast(topology, away(), drain)), "1+d 2+a 1-c 2-c"; got != want {
+	if got, want := formatSteps(placement.DryRun(topology, away(), drain)), "1+d 2+a 1-c 2-c"; got != want {
 		t.Errorf("forecast %q, want %q", got, want)
 	}
 	if topology.Nodes[2].State != catalog.Active || len(topology.Shards[0].Replicas) != 3 {
@@ -232,7 +232,7 @@ func TestReplicasMoveOnlyAfterASplit(t *testing.T) {
 		}
 
 		now := placement.Plan(topology, placement.View{})
-		later := placement.Forecast(topology, placement.View{}, nil)
+		later := placement.DryRun(topology, placement.View{}, nil)
 		if len(now) > 0 || len(later) == 0 {
 			t.Errorf("%s: got %v now and %v later, want only later steps", first, now, later)
 		}

@@ -27,8 +27,8 @@ func balanced(nodes, empty int) *catalog.Topology {
 
 func TestAJoinCopiesOnlyTheShareOfTheNewNode(t *testing.T) {
 	copies := 0
-	for _, step := range placement.Forecast(balanced(100, 1), placement.View{}, nil) {
-		if !step.Leaves {
+	for _, step := range placement.DryRun(balanced(100, 1), placement.View{}, nil) {
+		if !step.Remove {
 			copies++
 		}
 	}
@@ -77,12 +77,12 @@ func TestLeadershipMovesOnlyForABetterBalance(t *testing.T) {
 		topology := &catalog.Topology{Nodes: nodes(tt.self, "b", "c"), Shards: shards("a b c", "a b c", "a b c", "a b c", "a b c", "a b c")}
 		leader := func(shard uint32) string { return tt.leaders[shard-1 : shard] }
 
-		l := placement.NewLeadership(topology, "a", leader)
+		l := placement.NewLeaderBalancer(topology, "a", leader)
 		got := 0
 		for _, s := range topology.Shards {
 			if successors := l.Successors(s.ID, nil, false); len(successors) > 0 && leader(s.ID) == "a" {
 				to := successors[0]
-				l.HandedOver(to)
+				l.RecordTransfer(to)
 				got++
 			}
 		}

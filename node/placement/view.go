@@ -27,18 +27,18 @@ const (
 
 // View is one node's view of the state of the other nodes.
 type View struct {
-	// Away is how long each unreachable node has been unreachable. It has no entries for live nodes.
-	Away map[string]time.Duration
-	// Full contains the nodes whose disks are nearly full.
-	Full map[string]bool
+	// DownFor is how long each unreachable node has been unreachable. It has no entries for live nodes.
+	DownFor map[string]time.Duration
+	// DiskFull contains the nodes whose disks are nearly full.
+	DiskFull map[string]bool
 	// Catalog contains the members of the catalog's Raft group, by node. The value is true for voters.
 	Catalog map[string]bool
 }
 
-// Abandoned reports whether a node that is still joining has been unreachable for too long.
-func Abandoned(v View, node string) bool { return v.Away[node] >= learnerTimeout }
+// JoinTimedOut reports whether a node that is still joining has been unreachable for too long.
+func JoinTimedOut(v View, node string) bool { return v.DownFor[node] >= learnerTimeout }
 
-func (v View) alive(node string) bool { return v.Away[node] == 0 }
+func (v View) alive(node string) bool { return v.DownFor[node] == 0 }
 
 // RepairAfter returns how long a node may be unreachable before its replicas are replaced; 0 means forever.
 func RepairAfter(c *catalog.Cluster) time.Duration {
@@ -72,11 +72,11 @@ func Partitioned(t *catalog.Topology, v View) bool {
 
 // hasReplicas reports whether a node has a replica of a shard or a vote in the catalog.
 func hasReplicas(t *catalog.Topology, v View, node string) bool {
-	return v.Catalog[node] || Replicas(t, node) > 0
+	return v.Catalog[node] || ReplicaCount(t, node) > 0
 }
 
-// Replicas returns the number of replicas of shards on a node.
-func Replicas(t *catalog.Topology, node string) int {
+// ReplicaCount returns the number of replicas of shards on a node.
+func ReplicaCount(t *catalog.Topology, node string) int {
 	count := 0
 	for i := range t.Shards {
 		if _, ok := findReplica(&t.Shards[i], node); ok {
@@ -114,7 +114,7 @@ func dispositions(t *catalog.Topology, v View) map[string]disposition {
 	for i := range t.Nodes {
 		n := &t.Nodes[i]
 		switch {
-		case n.State == catalog.Removed, repairAfter > 0 && v.Away[n.ID] >= repairAfter:
+		case n.State == catalog.Removed, repairAfter > 0 && v.DownFor[n.ID] >= repairAfter:
 			byNode[n.ID] = nodeLost
 		case n.State == catalog.Draining:
 			byNode[n.ID] = nodeDraining

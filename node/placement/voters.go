@@ -65,20 +65,20 @@ func canSurviveZoneLoss(voters int, zones map[string]int) bool {
 	return capacity >= voters
 }
 
-// ZonesSuffice reports whether the cluster will place all groups so that any one zone may fail.
-func ZonesSuffice(t *catalog.Topology, v View) bool {
+// ZoneFaultTolerant reports whether the cluster will place all groups so that any one zone may fail.
+func ZoneFaultTolerant(t *catalog.Topology, v View) bool {
 	zones := make(map[string]int)
 	for _, n := range t.Nodes {
-		if n.State == catalog.Active && v.alive(n.ID) && !v.Full[n.ID] {
+		if n.State == catalog.Active && v.alive(n.ID) && !v.DiskFull[n.ID] {
 			zones[n.Zone]++
 		}
 	}
 	return t.Level() >= fsm.HealthLevel && canSurviveZoneLoss(t.Cluster.Replicas, zones) && canSurviveZoneLoss(VotersNeeded(t, v), zones)
 }
 
-// Catalog returns the next change of the catalog's own group, in which every node is a member. It returns false if
+// NextCatalogChange returns the next change of the catalog's own group, in which every node is a member. It returns false if
 // there is none. Members are keyed by replica id, as in Group.
-func Catalog(t *catalog.Topology, v View, g Group) (Change, bool) {
+func NextCatalogChange(t *catalog.Topology, v View, g Group) (Change, bool) {
 	dispositionOf := dispositions(t, v)
 	replica := func(node string) string { return catalog.ReplicaID(node, 1) }
 	var voters, learners []string // nodes
@@ -111,7 +111,7 @@ func Catalog(t *catalog.Topology, v View, g Group) (Change, bool) {
 	// Sort the voters for demotion: lost nodes first, then draining nodes, then those in crowded zones, and the leader
 	// last.
 	slices.SortFunc(voters, func(a, b string) int {
-		return cmp.Or(cmp.Compare(dispositionOf[b], dispositionOf[a]), cmp.Compare(v.Away[b], v.Away[a]), cmp.Compare(zoneVoters(b), zoneVoters(a)),
+		return cmp.Or(cmp.Compare(dispositionOf[b], dispositionOf[a]), cmp.Compare(v.DownFor[b], v.DownFor[a]), cmp.Compare(zoneVoters(b), zoneVoters(a)),
 			cmp.Compare(leaderLast(g, a), leaderLast(g, b)), cmp.Compare(b, a))
 	})
 
@@ -151,7 +151,7 @@ func (g Group) demote(id string) (Change, bool) {
 	case !g.keepsMajority(id):
 		return Change{}, false
 	case id == g.Self:
-		c.Action = HandOver
+		c.Action = TransferLeadership
 	}
 	return c, true
 }

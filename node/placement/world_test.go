@@ -60,7 +60,7 @@ func (w *world) join() {
 func (w *world) alive(node string) bool { return w.away[node] == 0 }
 
 func (w *world) view() placement.View {
-	v := placement.View{Away: maps.Clone(w.away), Catalog: make(map[string]bool)}
+	v := placement.View{DownFor: maps.Clone(w.away), Catalog: make(map[string]bool)}
 	for id, votes := range w.groups[0] {
 		v.Catalog[id[:1]] = votes
 	}
@@ -146,7 +146,7 @@ func (w *world) plan() (steps int) {
 	}
 
 	v := w.view()
-	if c, ok := placement.Catalog(&w.top, v, w.group(0, leader)); ok {
+	if c, ok := placement.NextCatalogChange(&w.top, v, w.group(0, leader)); ok {
 		steps++
 		w.applyChange(0, nil, c)
 	}
@@ -163,14 +163,14 @@ func (w *world) plan() (steps int) {
 		steps++
 		w.logs = append(w.logs, fmt.Sprintf("%+v", step))
 		s := w.shardAt(step.Shard, step.Epoch)
-		if step.Leaves {
+		if step.Remove {
 			w.set(s, step.Node, catalog.Leaving)
 			continue
 		}
 
 		s.Gens++
 		s.Epoch++
-		s.Replicas = append(s.Replicas, catalog.Replica{Node: step.Node, Gen: s.Gens, Role: catalog.Learner, Instead: step.Instead})
+		s.Replicas = append(s.Replicas, catalog.Replica{Node: step.Node, Gen: s.Gens, Role: catalog.Learner, Instead: step.Replaces})
 	}
 
 	return steps
@@ -190,7 +190,7 @@ func (w *world) lead(s *catalog.Shard) (steps int) {
 		return 0
 	}
 
-	c, ok := placement.Next(s, w.group(s.ID, leader))
+	c, ok := placement.NextChange(s, w.group(s.ID, leader))
 	if !ok {
 		return 0
 	}
@@ -215,11 +215,11 @@ func (w *world) applyChange(group uint32, s *catalog.Shard, c placement.Change) 
 		members[c.Replica] = false
 	case placement.Remove:
 		delete(members, c.Replica)
-	case placement.Record:
+	case placement.UpdateCatalog:
 		if now := w.shardAt(s.ID, s.Epoch); now != nil {
 			w.set(now, c.Node, c.Role)
 		}
-	case placement.HandOver: // any other voter leads next
+	case placement.TransferLeadership: // any other voter leads next
 	}
 
 	if !w.majority(group) {
@@ -276,7 +276,7 @@ func (w *world) randomEvent() {
 		}
 	case "removed":
 		force := rapid.Bool().Draw(w.t, "force")
-		if _, ok := w.leader(0); ok && (n.State != catalog.Active || w.active() > 1) && placement.MayRemove(&w.top, w.view(), n.ID, force) == nil {
+		if _, ok := w.leader(0); ok && (n.State != catalog.Active || w.active() > 1) && placement.CheckRemove(&w.top, w.view(), n.ID, force) == nil {
 			n.State = catalog.Removed
 			w.away[n.ID] = max(w.away[n.ID], 1) // it stops when it learns of that
 		}

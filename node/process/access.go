@@ -30,7 +30,7 @@ func isLoopback(l net.Listener) bool {
 // auth determines which listeners require credentials.
 func (c *Config) auth(grpc, http net.Listener, ports []*port) (rpc.Auth, error) {
 	for _, p := range ports {
-		if p.Foreign != nil && c.needsCredentials(p.socket) && p.Foreign.KeyFile == "" && len(c.Anonymous) == 0 {
+		if p.ThirdParty != nil && c.needsCredentials(p.socket) && p.ThirdParty.KeyFile == "" && len(c.Anonymous) == 0 {
 			return rpc.Auth{}, fmt.Errorf("clients of --%[1]s cannot send credentials: pass an API key for them with --%[1]s-key-file", p.Name)
 		}
 	}
@@ -47,13 +47,13 @@ func (p *Process) NeedsCredentials() bool { return p.auth.GRPC || p.auth.HTTP }
 // portPrincipal returns a function that looks up the principal of a foreign-protocol port, such as beanstalk's. The
 // clients of such a port cannot send credentials, so they all act as this principal.
 func (p *Process) portPrincipal(cfg *Config, foreignPort *port) func(context.Context) (*access.Principal, error) {
-	if foreignPort.Foreign.KeyFile != "" {
-		return (&keyFile{path: foreignPort.Foreign.KeyFile, server: p.server, log: p.log.With("flag", "--"+foreignPort.Name+"-key-file")}).principal
+	if foreignPort.ThirdParty.KeyFile != "" {
+		return (&keyFile{path: foreignPort.ThirdParty.KeyFile, server: p.server, log: p.log.With("flag", "--"+foreignPort.Name+"-key-file")}).principal
 	}
 
 	required := cfg.needsCredentials(foreignPort.socket)
 	return func(ctx context.Context) (*access.Principal, error) {
-		return p.server.Identify(ctx, access.Credential{}, required)
+		return p.server.Authenticate(ctx, access.Credential{}, required)
 	}
 }
 
@@ -107,7 +107,7 @@ func (f *keyFile) principal(ctx context.Context) (_ *access.Principal, err error
 		return nil, r.err
 	}
 
-	p, err := f.server.Identify(ctx, access.Credential{Token: r.key}, true)
+	p, err := f.server.Authenticate(ctx, access.Credential{Token: r.key}, true)
 	if serve.KindOf(err) == serve.Exhausted { // rate-limited after too many failed attempts
 		err = serve.Errorf(serve.Unauthenticated, "%v", err)
 	}

@@ -19,12 +19,12 @@ type adapter struct {
 	shared bool // other nodes run in this process
 }
 
-// MayRemove implements cluster.Node. A removed node exits its process, immediately and at every later start.
-func (a adapter) MayRemove(id string, force bool) error {
+// CheckRemove implements cluster.Node. A removed node exits its process, immediately and at every later start.
+func (a adapter) CheckRemove(id string, force bool) error {
 	if a.shared {
 		return fsm.Errorf(fsm.Conflict, "the nodes of holdfast dev share one process and cannot be removed: use holdfast start to try removals")
 	}
-	return a.Node.MayRemove(id, force)
+	return a.Node.CheckRemove(id, force)
 }
 
 // Replica implements cluster.Node.
@@ -50,7 +50,7 @@ func (a adapter) Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.F
 // and essential commands are exempt.
 func (a adapter) checkSpace(ctx context.Context, group uint32, calls []fsm.Call) error {
 	err := serve.CheckPublicWrite(ctx, a)
-	if err == nil || group == serve.CatalogGroup || a.Essential(calls) {
+	if err == nil || group == serve.CatalogGroup || a.AllEssential(calls) {
 		return nil
 	}
 	return err
@@ -80,13 +80,13 @@ func (a adapter) Statuses(ctx context.Context) map[string]cluster.NodeStatus {
 	all := make(map[string]cluster.NodeStatus)
 	for id, s := range a.ClusterStatus(ctx) {
 		status := cluster.NodeStatus{
-			DiskFull: s.DiskFull, DiskLow: s.DiskLow, DiskSpare: s.DiskSpare, CertificateExpiry: s.CertificateExpiry, Version: s.Version,
-			Replicas: replicaStatuses(s.Groups), ClockAhead: s.ClockAhead, ClockDisputed: s.ClockDisputed, Silent: s.Silent, DiskHangs: s.DiskHangs,
+			DiskFull: s.DiskFull, DiskLow: s.DiskLow, DiskHeadroom: s.DiskSpare, CertificateExpiry: s.CertificateExpiry, Version: s.Version,
+			Replicas: replicaStatuses(s.Groups), ClockAhead: s.ClockAhead, ClockDisputed: s.ClockDisputed, UnresponsivePeers: s.Silent, DiskStalled: s.DiskHangs,
 			CertificateExpired: s.CertificateExpired, Level: s.Level,
 		}
 
 		status.DiskTight = s.DiskTight
-		if latency.Slower(s.SyncTime, 0) {
+		if latency.IsSlower(s.SyncTime, 0) {
 			status.SlowSync = s.SyncTime
 		}
 
@@ -121,14 +121,16 @@ func replicaStatuses(groups []shard.Status) []cluster.ReplicaStatus {
 	return list
 }
 
-// Forecast implements rpc.Placement.
-func (a adapter) Forecast(change func(*catalog.Topology)) []cluster.Step {
+// DryRun implements rpc.Placement.
+func (a adapter) DryRun(change func(*catalog.Topology)) []cluster.Step {
 	var steps []cluster.Step
-	for _, s := range a.Node.Forecast(change) {
-		steps = append(steps, cluster.Step{Shard: s.Shard, Node: s.Node, Remove: s.Leaves, Instead: s.Instead, Reason: s.Reason})
+	for _, s := range a.Node.DryRun(change) {
+		steps = append(steps, cluster.Step{Shard: s.Shard, Node: s.Node, Remove: s.Remove, Replaces: s.Replaces, Reason: s.Reason})
 	}
 	return steps
 }
 
-// Outlook implements rpc.Placement.
-func (a adapter) Outlook() cluster.Outlook { return cluster.Outlook(a.Node.Outlook()) }
+// RepairStatus implements rpc.Placement.
+func (a adapter) RepairStatus() cluster.RepairStatus {
+	return cluster.RepairStatus(a.Node.RepairStatus())
+}

@@ -229,7 +229,7 @@ func (g *authNode) sendCanariesOverHTTP(admin, tenant string) (secrets []string)
 // invalid.
 func (g *authNode) sendCanariesOverGRPC(key string) {
 	for _, op := range g.local.Operations() {
-		req, _, err := g.local.Request(op.Method)
+		req, _, err := g.local.NewRequest(op.Method)
 		if err != nil {
 			continue
 		}

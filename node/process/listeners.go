@@ -26,8 +26,8 @@ type TLS struct {
 	Plaintext []string
 }
 
-// Secures reports whether the client listener with the given name uses TLS.
-func (c *Config) Secures(listener string) bool {
+// UsesTLS reports whether the client listener with the given name uses TLS.
+func (c *Config) UsesTLS(listener string) bool {
 	hasOwn := slices.ContainsFunc(c.Listeners, func(l serve.Listener) bool { return l.Name == listener && l.Public.HasCertificates() })
 	return !slices.Contains(c.TLS.Plaintext, listener) && (c.TLS.Node.Cert != "" || hasOwn)
 }
@@ -98,7 +98,7 @@ func (p *Process) watchCertificates(g *guard, metrics *rpc.Metrics) {
 func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 	port := servertls.Port{Optional: g.cfg.TLS.Optional, PlaintextResponse: useHTTPSResponse}
 	maxPreauth := min(max(files/4, 1), maxPreauthConns)
-	bound := rpc.Bound
+	bound := rpc.LimitListener
 	isSigned := slices.ContainsFunc(g.cfg.Listeners, func(l serve.Listener) bool { return l.Name == name && l.Signed != nil })
 	switch {
 	case isSigned:
@@ -111,7 +111,7 @@ func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 	case name == "http":
 		port.Config = g.certs.Private(tls.VerifyClientCertIfGiven, "http/1.1")
 	default: // a serve.PublicPort
-		bound = rpc.BoundPublic
+		bound = rpc.LimitPublicListener
 		port.Config = g.publicConfig(name)
 		port.Optional = false
 		maxPreauth = min(files, maxPublicPreauthConns)
@@ -132,7 +132,7 @@ func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 		files = max(files-maxPreauth, 1)
 	}
 	l = bound(l, files)
-	if port.Config == nil || !g.cfg.Secures(name) {
+	if port.Config == nil || !g.cfg.UsesTLS(name) {
 		return l
 	}
 	return g.wrapTLS(name, l, port)
@@ -161,21 +161,21 @@ func (g *guard) wrapTLS(name string, l net.Listener, port servertls.Port) net.Li
 func (g *guard) protectForeign(p *port, files int, server *rpc.Server, portPrincipal func(context.Context) (*access.Principal, error)) net.Listener {
 	name := p.Name
 	l := g.limitPreauth(name, p.socket, min(max(files/8, 1), maxPreauthConns))
-	if !g.cfg.Secures(name) {
+	if !g.cfg.UsesTLS(name) {
 		return trustedListener{l}
 	}
 
 	auth := tls.NoClientCert
-	if !p.Foreign.Open && !isLoopback(p.socket) {
+	if !p.ThirdParty.AllowRemote && !isLoopback(p.socket) {
 		auth = tls.RequireAndVerifyClientCert
 	}
 
 	admit := func(ctx context.Context, raw net.Conn, state tls.ConnectionState) (valid func() bool, _ error) {
 		if auth != tls.NoClientCert {
 			from, _ := netip.ParseAddrPort(raw.RemoteAddr().String()) // networks other than TCP have no address
-			client, err := server.Identify(ctx, access.Credential{Certificate: state.VerifiedChains[0][0], Addr: from.Addr().Unmap()}, true)
+			client, err := server.Authenticate(ctx, access.Credential{Certificate: state.VerifiedChains[0][0], Addr: from.Addr().Unmap()}, true)
 			if err == nil {
-				err = checkNoEscalation(ctx, p.Foreign.Area, client, portPrincipal)
+				err = checkNoEscalation(ctx, p.ThirdParty.Area, client, portPrincipal)
 			}
 			if err != nil {
 				return nil, err

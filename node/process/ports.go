@@ -30,7 +30,7 @@ func openPorts(ctx context.Context, cfg *Config, g *guard, files fileBudget) (po
 		if err != nil {
 			return ports, &ListenError{Name: l.Name, Addr: l.Addr, Err: err}
 		}
-		if l.Foreign == nil { // a foreign port is protected later, because that needs the node's keys
+		if l.ThirdParty == nil { // a foreign port is protected later, because that needs the node's keys
 			socket = g.protect(l.Name, socket, files.http)
 		}
 		ports = append(ports, &port{Listener: l, socket: socket})
@@ -48,14 +48,14 @@ func (p *Process) serveForeign(g *guard, connections int) error {
 
 	var foreign []*port
 	for _, pt := range p.ports {
-		if pt.Foreign != nil {
+		if pt.ThirdParty != nil {
 			foreign = append(foreign, pt)
 		}
 	}
 
 	for _, pt := range foreign {
 		maxConns, principal := max(connections/len(foreign), 1), p.portPrincipal(g.cfg, pt)
-		pt.stop = pt.Foreign.Serve(serve.ForeignEnv{
+		pt.stop = pt.ThirdParty.Serve(serve.ThirdPartyEnv{
 			Listener: g.protectForeign(pt, maxConns, p.server, principal),
 			Node:     adapter{Node: p.Node}, Local: local, Log: p.log, Connections: maxConns, Principal: principal,
 		})
@@ -73,8 +73,8 @@ func (p *Process) Addr(name string) string {
 	return ""
 }
 
-// CloseForeign stops the servers of foreign protocols. It is the first step of Close.
-func (p *Process) CloseForeign(ctx context.Context) {
+// CloseThirdPartyServers stops the servers of foreign protocols. It is the first step of Close.
+func (p *Process) CloseThirdPartyServers(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, foreignShutdownTimeout)
 	defer cancel()
 
@@ -102,7 +102,7 @@ func publicURL(cfg *Config, api net.Listener, ports []*port) (base string, given
 		}
 	}
 
-	if cfg.Secures(name) {
+	if cfg.UsesTLS(name) {
 		return "https://" + advertised(socket, cfg.Advertise), false
 	}
 	return "http://" + advertised(socket, cfg.Advertise), false

@@ -166,7 +166,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 		return nil, err
 	}
 
-	web := serve.Web{TrustedProxies: cfg.TrustedProxies, Addresses: addresses(httpLis, cfg), TLS: cfg.Secures("http")}
+	web := serve.Web{TrustedProxies: cfg.TrustedProxies, Addresses: addresses(httpLis, cfg), TLS: cfg.UsesTLS("http")}
 	if web.Visitors, err = visitor.Open(cfg.GeoIP); err != nil {
 		return nil, err
 	}
@@ -187,8 +187,8 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	cfg.Node.GRPC, cfg.Node.HTTP = advertised(grpcLis, cfg.Advertise), advertised(httpLis, cfg.Advertise)
 	cfg.Node.Advertise = cmp.Or(cfg.PeerAdvertise, cfg.Advertise)
 	cfg.Node.PeerAddr = advertised(cfg.Node.Peer, cfg.Node.Advertise)
-	cfg.Node.PeerOptions = []grpc.ServerOption{grpc.ChainStreamInterceptor(rpc.BusyStream), grpc.ConnectionTimeout(rpc.HandshakeTimeout)}
-	cfg.Node.Types, cfg.Node.CatalogTypes = serve.States(all.Types)
+	cfg.Node.PeerOptions = []grpc.ServerOption{grpc.ChainStreamInterceptor(rpc.BusyStreamInterceptor), grpc.ConnectionTimeout(rpc.HandshakeTimeout)}
+	cfg.Node.Types, cfg.Node.CatalogTypes = serve.StateMachines(all.Types)
 	cfg.Node.SettingOwners = all.Types.SettingOwners()
 	cfg.Node.OnSync = metrics.ObserveSync
 	cfg.Node.OpenFiles = files.tables
@@ -198,7 +198,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 		return nil, err
 	}
 
-	cfg.Node.DistrustLoopback = p.auth.GRPC && p.auth.HTTP // a cluster member has full access
+	cfg.Node.RequireSecretOnLoopback = p.auth.GRPC && p.auth.HTTP // a cluster member has full access
 	sources := monitor.Sources{Version: cfg.Node.Version, Metrics: metrics.Gatherer(), Slow: &monitor.SlowCalls{}}
 	metrics.SetObserver(sources.Slow.Observe)
 
@@ -210,7 +210,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	})
 
 	cfg.Node.OnWaiting = func(reason error) {
-		p.server.Starting(fmt.Sprintf("it is waiting to join the cluster: %v", reason))
+		p.server.SetStartupStatus(fmt.Sprintf("it is waiting to join the cluster: %v", reason))
 	}
 
 	// Start the servers before the node, so that health checks and metrics work while it waits to join the cluster.
@@ -221,7 +221,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	for _, port := range ports {
 		switch {
 		case port.Signed != nil:
-			p.serveHTTP(port.socket, p.server.Signed(port.Signed, cfg.needsCredentials(port.socket)))
+			p.serveHTTP(port.socket, p.server.SignedHandler(port.Signed, cfg.needsCredentials(port.socket)))
 		case port.Public == nil:
 		case port.Public.Routes:
 			p.serveHTTP(port.socket, p.server.Routes)
@@ -296,7 +296,7 @@ func (p *Process) serveHTTP(l net.Listener, h http.Handler) {
 		ErrorLog: slog.NewLogLogger(p.log.Handler(), slog.LevelInfo),
 	}
 
-	server.RegisterOnShutdown(p.server.EndHTTPStreams)
+	server.RegisterOnShutdown(p.server.CloseHTTPStreams)
 	p.http = append(p.http, server)
 	p.wg.Go(func() {
 		if err := server.Serve(l); err != nil && !errors.Is(err, http.ErrServerClosed) {
@@ -362,7 +362,7 @@ func (p *Process) FirstAdminKey(ctx context.Context) (string, error) {
 // is done, and stops the node.
 func (p *Process) Close(ctx context.Context) error {
 	p.closeOnce.Do(func() {
-		p.CloseForeign(ctx)
+		p.CloseThirdPartyServers(ctx)
 		grace, cancel := context.WithTimeout(ctx, 2*time.Second)
 		defer cancel()
 
@@ -374,7 +374,7 @@ func (p *Process) Close(ctx context.Context) error {
 
 		// Transfer leadership before closing the SDKs' streams, so that the SDKs move to the new leaders.
 		if p.Node != nil {
-			p.Node.HandOver(grace)
+			p.Node.TransferAllLeadership(grace)
 		}
 
 		p.server.Close(grace)

@@ -36,8 +36,8 @@ func (n *Net) withIdentity(ctx context.Context, to string) context.Context {
 		headerCluster, n.cfg.ClusterID(),
 		headerRun, n.runID,
 		headerAddr, n.cfg.Addr,
-		headerHistory, n.cfg.Lineage.Own().String(),
-		headerSeen, lineage.History{n.cfg.Lineage.Seen(to)}.String(),
+		headerHistory, n.cfg.Lineage.History().String(),
+		headerSeen, lineage.History{n.cfg.Lineage.LastSeen(to)}.String(),
 	)
 }
 
@@ -55,12 +55,12 @@ type PeerInfo struct {
 var (
 	statusRejected  = status.Error(codes.PermissionDenied, "rejected: see the log of the called node for the reason")
 	statusRemoved   = status.Error(codes.FailedPrecondition, ErrRemoved.Error())
-	statusOlderCopy = status.Error(codes.DataLoss, ErrOlderCopy.Error())
+	statusOlderCopy = status.Error(codes.DataLoss, ErrStaleDataDir.Error())
 )
 
 // authenticate identifies the sender of an incoming call or stream, and reports whether it is a member of this node's
 // cluster. A node that has not joined any cluster is accepted with member set to false, and may call only the methods
-// registered with HandleOpen. All other non-members get a gRPC status error.
+// registered with HandleNonMember. All other non-members get a gRPC status error.
 func (n *Net) authenticate(ctx context.Context) (from PeerInfo, member bool, err error) {
 	md, _ := metadata.FromIncomingContext(ctx)
 	header := func(key string) string {
@@ -114,11 +114,11 @@ func (n *Net) authenticate(ctx context.Context) (from PeerInfo, member bool, err
 // before any request is handled, because a single vote from such a node can lose committed writes.
 func (n *Net) checkLineage(nodeID string, peerHistory lineage.History, seen lineage.Mark) error {
 	if !n.cfg.Lineage.Accept(nodeID, peerHistory) {
-		n.logRejection(nodeID, ErrOlderCopy)
+		n.logRejection(nodeID, ErrStaleDataDir)
 		return statusOlderCopy
 	}
 
-	if n.cfg.Lineage != nil && !n.cfg.Lineage.Own().Includes(seen) {
+	if n.cfg.Lineage != nil && !n.cfg.Lineage.History().Includes(seen) {
 		n.checkExpelled(statusOlderCopy)
 		return statusRejected
 	}
@@ -182,7 +182,7 @@ func (n *Net) checkExpelled(err error) {
 	case codes.FailedPrecondition:
 		reason = ErrRemoved
 	case codes.DataLoss:
-		reason = ErrOlderCopy
+		reason = ErrStaleDataDir
 	case codes.AlreadyExists:
 		reason = &DuplicateNodeError{s.Message()}
 	}

@@ -62,7 +62,7 @@ func sendEachRequestKind(t *testing.T, from *node, to string) map[string]error {
 }
 
 // Non-members get the same error for every request, whatever the reason. Only nodes that are not in any cluster can
-// call methods of HandleOpen.
+// call methods of HandleNonMember.
 func TestNonMembersAreRejectedWithoutReason(t *testing.T) {
 	b := &addressBook{addrs: map[string]string{}}
 	c := startNode(t, b, "c", inCluster("one"))
@@ -76,7 +76,7 @@ func TestNonMembersAreRejectedWithoutReason(t *testing.T) {
 	g.Attach(fixedState{term: 1})
 	early.Attach(fixedState{term: 1})
 	c.Handle("echo", echoHandler)
-	c.HandleOpen("join", echoOpen)
+	c.HandleNonMember("join", echoOpen)
 	member := startNode(t, b, "member", inCluster("one"))
 	defer member.close()
 	if _, err := member.Call(t.Context(), "c", "echo", nil); err != nil {
@@ -214,7 +214,7 @@ func TestUnauthenticatedClientsCanSendOnlySmallRequests(t *testing.T) {
 	defer joining.close()
 
 	c.Handle("echo", echoHandler)
-	c.HandleOpen("join", echoOpen)
+	c.HandleNonMember("join", echoOpen)
 
 	large := make([]byte, 20*maxUnauthBytes)
 	if got, err := member.Call(t.Context(), "c", "echo", large); err != nil || len(got) != len(large) {

@@ -12,11 +12,11 @@ func TestClockIsExtrapolated(t *testing.T) {
 		reported := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)
 		n := &Net{clocks: map[string]clockReading{"n2": {wall: reported, at: time.Now()}}}
 		time.Sleep(time.Hour)
-		if at, ok := n.Clock("n2"); !ok || !at.Equal(reported.Add(time.Hour)) {
+		if at, ok := n.PeerTime("n2"); !ok || !at.Equal(reported.Add(time.Hour)) {
 			t.Errorf("an hour later: got %v, want %v", at, reported.Add(time.Hour))
 		}
 
-		if _, ok := n.Clock("n3"); ok {
+		if _, ok := n.PeerTime("n3"); ok {
 			t.Error("got a time for a clock that was never read")
 		}
 	})

@@ -55,7 +55,7 @@ func (f *frame) append(dst []byte) []byte {
 // because a slice of tiny frames could need many times the memory of the message. The frames' bodies alias b.
 func readFrames(b []byte, visit func(*frame) error) error {
 	d := wire.NewDecoder(b)
-	if version := d.Byte(); version != formatVersion && !d.Bad() {
+	if version := d.Byte(); version != formatVersion && !d.Failed() {
 		return fmt.Errorf("%w: message between nodes has format %d, but this node can only read %d: upgrade this node",
 			wire.ErrCorrupt, version, formatVersion)
 	}
@@ -64,7 +64,7 @@ func readFrames(b []byte, visit func(*frame) error) error {
 		fields := wire.NewDecoder(d.Bytes(d.Count(1)))
 		f := frame{kind: kind(fields.Byte()), id: fields.Uvarint(), group: fields.Uint32(), to: fields.Text(), from: fields.Text()}
 		f.body = fields.Rest()
-		if fields.Bad() {
+		if fields.Failed() {
 			return fmt.Errorf("%w: frame between nodes", wire.ErrCorrupt)
 		}
 
@@ -73,7 +73,7 @@ func readFrames(b []byte, visit func(*frame) error) error {
 		}
 	}
 
-	return d.End("frames between nodes")
+	return d.Finish("frames between nodes")
 }
 
 func appendHeader(dst []byte, h raft.RPCHeader) []byte {
@@ -268,7 +268,7 @@ func decodeRequest(k kind, b []byte) (any, error) {
 	if term := termOf(request); term > maxTerm {
 		return nil, fmt.Errorf("%w: term %d", wire.ErrCorrupt, term)
 	}
-	return request, d.End("request between nodes")
+	return request, d.Finish("request between nodes")
 }
 
 // termOf returns the term of a Raft request, or 0 if the request has none.
@@ -340,5 +340,5 @@ func decodeResponse(b []byte, response any) error {
 	if term > maxTerm {
 		return fmt.Errorf("%w: term %d in a response", wire.ErrCorrupt, term)
 	}
-	return d.End("response between nodes")
+	return d.Finish("response between nodes")
 }

@@ -33,16 +33,16 @@ type Config struct {
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
 	// Key is the private key of this node.
 	Key ed25519.PrivateKey
-	// KeyOf returns a node's public key in the format of KeyText, or "" if the node is unknown. member is false for a
+	// KeyOf returns a node's public key in the format of EncodePublicKey, or "" if the node is unknown. member is false for a
 	// node that was removed from the cluster.
 	KeyOf func(nodeID string) (key string, member bool)
 	// Addr is the address that this node advertises to its peers.
 	Addr string
 	// OnExpelled is called at most once, when a peer reports that this process must stop. reason is ErrRemoved,
-	// ErrOlderCopy or a *raftnet.DuplicateNodeError. It must not block, and may be nil.
+	// ErrStaleDataDir or a *raftnet.DuplicateNodeError. It must not block, and may be nil.
 	OnExpelled func(reason error)
 	// Lineage detects nodes that run on an outdated copy of their data directory. It may be nil.
-	Lineage *lineage.Book
+	Lineage *lineage.Tracker
 	// OnPeerExit is called when a peer's stream has broken and connecting to the peer fails with ECONNREFUSED, which
 	// usually means that its process has exited. It must not block, and may be nil.
 	OnPeerExit func(nodeID string)
@@ -63,18 +63,18 @@ type Config struct {
 	// SnapshotRate limits this node's total outgoing catch-up traffic, in bytes per second. It covers snapshots,
 	// fetches, and entries sent to learners outside of a pipeline. 0 means unlimited.
 	SnapshotRate int
-	// Tamper injects network faults in simulations. It is called for each outgoing frame and may delay, duplicate or
+	// InjectFaults injects network faults in simulations. It is called for each outgoing frame and may delay, duplicate or
 	// drop the frame by calling send later, repeatedly or never. It may be nil.
-	Tamper func(to string, send func())
+	InjectFaults func(to string, send func())
 }
 
 // Handler handles a call from the member whose node id is from. If it returns an error, a remote peer receives only the
 // error's text.
 type Handler func(ctx context.Context, from string, req []byte) ([]byte, error)
 
-// OpenHandler handles a call from a node that has not joined a cluster. If the returned error wraps ErrRejected, its
+// NonMemberHandler handles a call from a node that has not joined a cluster. If the returned error wraps ErrRejected, its
 // text is logged but not sent to that node.
-type OpenHandler func(ctx context.Context, from PeerInfo, req []byte) ([]byte, error)
+type NonMemberHandler func(ctx context.Context, from PeerInfo, req []byte) ([]byte, error)
 
 // Net is a node's endpoint for all traffic to and from its peers. Its methods are safe for concurrent use.
 type Net struct {
@@ -93,14 +93,14 @@ type Net struct {
 	wg   sync.WaitGroup // goroutines started by spawn
 
 	mu           sync.Mutex
-	peers        map[string]*peer           // by node id
-	groups       map[uint32]*GroupTransport // by group id
-	handlers     map[string]Handler         // by method
-	openHandlers map[string]OpenHandler     // by method
-	clocks       map[string]clockReading    // by node id
-	contacts     map[string]contact         // by node id
-	probing      map[string]bool            // ids of the nodes that are being probed
-	runs         map[string]*run            // by node id
+	peers        map[string]*peer            // by node id
+	groups       map[uint32]*GroupTransport  // by group id
+	handlers     map[string]Handler          // by method
+	openHandlers map[string]NonMemberHandler // by method
+	clocks       map[string]clockReading     // by node id
+	contacts     map[string]contact          // by node id
+	probing      map[string]bool             // ids of the nodes that are being probed
+	runs         map[string]*run             // by node id
 	rejections   struct {
 		count  int       // rejections since the last log message
 		logged time.Time // time of the last log message
@@ -114,10 +114,10 @@ var (
 	ErrNoAddress = errors.New("raftnet: the address of the node is unknown")
 	// ErrRemoved means that this node was removed from its cluster.
 	ErrRemoved = errors.New("raftnet: the node was removed from its cluster")
-	// ErrOlderCopy means that a peer has seen a newer state of this node's data directory, so the directory is an
+	// ErrStaleDataDir means that a peer has seen a newer state of this node's data directory, so the directory is an
 	// outdated copy.
-	ErrOlderCopy = errors.New("raftnet: the data directory is an older copy")
-	// ErrRejected is returned (wrapped) by an OpenHandler to reject a call, and by Call if the peer rejected the call.
+	ErrStaleDataDir = errors.New("raftnet: the data directory is an older copy")
+	// ErrRejected is returned (wrapped) by an NonMemberHandler to reject a call, and by Call if the peer rejected the call.
 	ErrRejected = errors.New("raftnet: rejected")
 	// ErrNoMethod is returned (wrapped) by Call if the peer has no handler for the method.
 	ErrNoMethod = errors.New("raftnet: no such method")
@@ -166,7 +166,7 @@ func New(cfg Config) *Net {
 		peers:         make(map[string]*peer),
 		groups:        make(map[uint32]*GroupTransport),
 		handlers:      make(map[string]Handler),
-		openHandlers:  make(map[string]OpenHandler),
+		openHandlers:  make(map[string]NonMemberHandler),
 		clocks:        make(map[string]clockReading),
 		certificate:   sync.OnceValues(func() (*tls.Certificate, error) { return selfSignedCert(cfg.Key) }),
 		runID:         rand.Text(),
@@ -219,25 +219,25 @@ func (n *Net) Handle(method string, h Handler) {
 	n.handlers[method] = h
 }
 
-// HandleOpen registers the handler for a method that nodes may call before they have joined a cluster.
-func (n *Net) HandleOpen(method string, h OpenHandler) {
+// HandleNonMember registers the handler for a method that nodes may call before they have joined a cluster.
+func (n *Net) HandleNonMember(method string, h NonMemberHandler) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.openHandlers[method] = h
 }
 
-// push enqueues a frame by calling the given function. If Config.Tamper is set, it decides when and how often that
+// push enqueues a frame by calling the given function. If Config.InjectFaults is set, it decides when and how often that
 // happens, and errors are dropped.
 func (n *Net) push(to string, f *frame, push func(*frame) error) error {
-	if n.cfg.Tamper == nil {
+	if n.cfg.InjectFaults == nil {
 		return push(f)
 	}
-	n.cfg.Tamper(to, func() { _ = push(f) })
+	n.cfg.InjectFaults(to, func() { _ = push(f) })
 	return nil
 }
 
-// handler looks up a method among those registered with Handle if member is true, and with HandleOpen otherwise.
-func (n *Net) handler(method string, member bool) (OpenHandler, bool) {
+// handler looks up a method among those registered with Handle if member is true, and with HandleNonMember otherwise.
+func (n *Net) handler(method string, member bool) (NonMemberHandler, bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 
@@ -324,9 +324,9 @@ type clockReading struct {
 	at   time.Time // the local time of the sample; only its monotonic part is used, so local clock steps have no effect
 }
 
-// Clock estimates the current time on a peer's wall clock by extrapolating from the last sample that ConfirmTerms took.
+// PeerTime estimates the current time on a peer's wall clock by extrapolating from the last sample that ConfirmTerms took.
 // It returns false if there is no sample.
-func (n *Net) Clock(nodeID string) (time.Time, bool) {
+func (n *Net) PeerTime(nodeID string) (time.Time, bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	r, ok := n.clocks[nodeID]

@@ -94,7 +94,7 @@ func (b *addressBook) newKey(t *testing.T, id string) ed25519.PrivateKey {
 		b.removed = make(map[string]bool)
 	}
 
-	b.keys[id] = KeyText(public)
+	b.keys[id] = EncodePublicKey(public)
 	return private
 }
 
@@ -342,7 +342,7 @@ func TestGroupSurvivesLossOfLeader(t *testing.T) {
 		if err != nil || terms[0] != l2.raft.CurrentTerm() || terms[1] != 0 || terms[2] != 0 {
 			t.Fatalf("got terms %v, error %v; want %d, 0 and 0", terms, err, l2.raft.CurrentTerm())
 		}
-		if at, ok := l2.Clock(follower.cfg.NodeID); !ok || time.Until(at).Abs() > time.Second {
+		if at, ok := l2.PeerTime(follower.cfg.NodeID); !ok || time.Until(at).Abs() > time.Second {
 			t.Fatalf("got clock %v, want the local time", at)
 		}
 		back.close()

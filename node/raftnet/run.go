@@ -110,9 +110,9 @@ func (n *Net) locate(nodeID string) (addr string, ok bool) {
 	return addr, ok
 }
 
-// Greet sends a peer a no-op call, whose headers tell the peer the history of this node's data directory. It is best
+// Ping sends a peer a no-op call, whose headers tell the peer the history of this node's data directory. It is best
 // effort.
-func (n *Net) Greet(ctx context.Context, nodeID string) {
+func (n *Net) Ping(ctx context.Context, nodeID string) {
 	_, _ = n.Call(ctx, nodeID, callRun, nil) // later calls carry the same headers
 }
 

@@ -82,7 +82,7 @@ func (n *Net) serveCall(st grpc.ServerStream) error {
 	switch {
 	case !ok && !member:
 		return n.reject(from.NodeID, fmt.Errorf("an unauthenticated client called %.64q", method))
-	case !ok || d.Bad():
+	case !ok || d.Failed():
 		return status.Errorf(codes.Unimplemented, "no method %q: upgrade this node", method)
 	}
 

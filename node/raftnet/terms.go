@@ -131,7 +131,7 @@ func decodeTermQueries(b []byte) ([]TermQuery, error) {
 	for i := range queries {
 		queries[i] = TermQuery{Group: d.Uint32(), Replica: d.Text()}
 	}
-	return queries, d.End("term queries")
+	return queries, d.Finish("term queries")
 }
 
 func appendTerms(dst []byte, now time.Time, terms []uint64) []byte {
@@ -151,5 +151,5 @@ func decodeTerms(b []byte) (time.Time, []uint64, error) {
 	for i := range terms {
 		terms[i] = d.Uvarint()
 	}
-	return at, terms, d.End("terms")
+	return at, terms, d.Finish("terms")
 }

@@ -19,8 +19,8 @@ import (
 // All traffic between nodes uses mutual TLS 1.3. Each node has a permanent Ed25519 key, and Config.KeyOf pins node ids to
 // keys, so no certificate authority is needed. The self-signed certificates only carry the keys.
 
-// KeyText encodes a public key as the catalog and gossip store it: in unpadded, URL-safe base64.
-func KeyText(key ed25519.PublicKey) string { return base64.RawURLEncoding.EncodeToString(key) }
+// EncodePublicKey encodes a public key as the catalog and gossip store it: in unpadded, URL-safe base64.
+func EncodePublicKey(key ed25519.PublicKey) string { return base64.RawURLEncoding.EncodeToString(key) }
 
 // selfSignedCert returns a self-signed certificate for a node's key.
 func selfSignedCert(key ed25519.PrivateKey) (*tls.Certificate, error) {
@@ -48,7 +48,7 @@ func peerKey(s tls.ConnectionState) string {
 	if !ok {
 		return ""
 	}
-	return KeyText(key)
+	return EncodePublicKey(key)
 }
 
 func (n *Net) tlsConfig() *tls.Config {

@@ -30,7 +30,7 @@ type Report struct {
 	Epoch        uint64             `json:"epoch"`
 	Members      map[string]string  `json:"members"`
 	Shards       []uint32           `json:"shards"`
-	Splits       []fsm.Division     `json:"splits,omitempty"`
+	Splits       []fsm.SplitSpec    `json:"splits,omitempty"`
 	Replicas     map[uint32]Replica `json:"replicas"` // by group
 }
 
@@ -43,8 +43,8 @@ type Replica struct {
 	Voters []string `json:"voters"` // replica ids
 	// Splits holds the last split in the applied state, and all later splits in the log. LastChild is the child created by
 	// the split in the state.
-	Splits    []fsm.Division `json:"splits,omitempty"`
-	LastChild uint32         `json:"last_child,omitempty"`
+	Splits    []fsm.SplitSpec `json:"splits,omitempty"`
+	LastChild uint32          `json:"last_child,omitempty"`
 }
 
 // Loss says which acknowledged writes of a group may be lost.
@@ -52,9 +52,9 @@ type Loss string
 
 // The kinds of loss.
 const (
-	Nothing    Loss = "nothing"    // a majority of the voters survived
-	Recent     Loss = "recent"     // writes after the last entry
-	Everything Loss = "everything" // no replica survived, and the shard starts empty
+	LossNone   Loss = "nothing"    // a majority of the voters survived
+	LossRecent Loss = "recent"     // writes after the last entry
+	LossAll    Loss = "everything" // no replica survived, and the shard starts empty
 )
 
 // Plan describes the cluster after the recovery.
@@ -65,9 +65,9 @@ type Plan struct {
 	Survivors []string `json:"survivors"` // names
 	Removed   []string `json:"removed"`   // names
 	Groups    []Group  `json:"shards"`    // the catalog is first
-	// EndsLevel is the cluster's previous feature level if the recovery raises that level, which rules out a downgrade.
+	// PreviousLevel is the cluster's previous feature level if the recovery raises that level, which rules out a downgrade.
 	// Otherwise it is 0.
-	EndsLevel int `json:"ends_level,omitempty"`
+	PreviousLevel int `json:"ends_level,omitempty"`
 	// Skipped describes the commands that Rewrite could not apply.
 	Skipped []string `json:"skipped,omitempty"`
 	// SkipFailing lets Rewrite skip failing commands even if another survivor may be able to apply them.
@@ -91,8 +91,8 @@ type Group struct {
 	gen    uint32
 	term   uint64
 	parent uint32
-	slots  fsm.Slots
-	splits []fsm.Division // the splits in which this group is the parent
+	slots  fsm.SlotRange
+	splits []fsm.SplitSpec // the splits in which this group is the parent
 }
 
 // ReplicaID returns the id of the group's only voter.
@@ -135,7 +135,7 @@ func NewPlan(reports []Report) (*Plan, error) {
 	p := &Plan{Code: hex.EncodeToString(sum[:6]), reports: reports}
 	p.Cluster = clusterid.Recovered(newest.Cluster, p.Code)
 	if newest.ClusterLevel < fsm.Level {
-		p.EndsLevel = newest.ClusterLevel
+		p.PreviousLevel = newest.ClusterLevel
 	}
 
 	for id, name := range newest.Members {
@@ -156,7 +156,7 @@ func NewPlan(reports []Report) (*Plan, error) {
 		p.Groups[i].Name = newest.Members[p.Groups[i].Node]
 	}
 
-	if !slices.ContainsFunc(p.Groups, func(g Group) bool { return g.Loss != Nothing }) {
+	if !slices.ContainsFunc(p.Groups, func(g Group) bool { return g.Loss != LossNone }) {
 		return nil, ErrNotNeeded
 	}
 	return p, nil
@@ -172,7 +172,7 @@ func planGroup(id uint32, reports []Report) Group {
 	})
 
 	best := source.Replicas[id]
-	g := Group{ID: id, Node: source.Node, Voters: len(best.Voters), LastIndex: best.Index, Loss: Recent, gen: 1, term: best.Term + skippedTerms}
+	g := Group{ID: id, Node: source.Node, Voters: len(best.Voters), LastIndex: best.Index, Loss: LossRecent, gen: 1, term: best.Term + skippedTerms}
 	if best.Time != 0 {
 		g.LastTime = time.UnixMilli(int64(best.Time)).UTC()
 	}
@@ -189,9 +189,9 @@ func planGroup(id uint32, reports []Report) Group {
 
 	switch {
 	case best.Index == 0:
-		g.Loss = Everything
+		g.Loss = LossAll
 	case g.Surviving > g.Voters/2:
-		g.Loss = Nothing
+		g.Loss = LossNone
 	}
 	return g
 }

@@ -31,7 +31,7 @@ func TestPlanReportsRaisedFeatureLevel(t *testing.T) {
 	for level, want := range map[int]int{fsm.Level: 0, fsm.Level - 1: fsm.Level - 1} {
 		r := report("a", 2, 90)
 		r.ClusterLevel = level
-		if p, err := NewPlan([]Report{r}); err != nil || p.EndsLevel != want {
+		if p, err := NewPlan([]Report{r}); err != nil || p.PreviousLevel != want {
 			t.Errorf("at level %d: got %+v, %v, want EndsLevel %d", level, p, err, want)
 		}
 	}

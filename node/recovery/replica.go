@@ -65,8 +65,8 @@ func Describe(ctx context.Context, state fsm.Store, log raft.LogStore) (Replica,
 	}
 
 	replica := Replica{Index: applied.Index, Term: applied.Term, Time: applied.Time}
-	if half := applied.Half; half.Index != 0 { // the state knows only its last split
-		replica.Splits = []fsm.Division{half.Division}
+	if half := applied.LastSplit; half.Index != 0 { // the state knows only its last split
+		replica.Splits = []fsm.SplitSpec{half.SplitSpec}
 		replica.LastChild = half.Child
 	}
 
@@ -101,7 +101,7 @@ func (r *Replica) addCommand(data []byte) error {
 
 	r.Time = max(r.Time, entry.Time)
 	if entry.Kind == fsm.Split {
-		r.Splits = append(r.Splits, entry.Division)
+		r.Splits = append(r.Splits, entry.Split)
 	}
 	return nil
 }
@@ -164,7 +164,7 @@ func applyTail(ctx context.Context, m *fsm.Machine, log raft.LogStore, maySkip b
 
 	// First pass: register the Skip entries, which come later in the log than the commands that they skip.
 	err := eachCommand(func(e fsm.LogEntry) error {
-		if place, ok := fsm.SkippedBy(e); ok {
+		if place, ok := fsm.SkippedPosition(e); ok {
 			m.Skip(place)
 		}
 		return nil
@@ -188,7 +188,7 @@ func applyTail(ctx context.Context, m *fsm.Machine, log raft.LogStore, maySkip b
 		}
 
 		faults = append(faults, fault)
-		m.Skip(fault.Place)
+		m.Skip(fault.LogPosition)
 		err = m.Reload()
 	}
 

@@ -14,8 +14,8 @@ import (
 // as finished or that a replica has in its log or state. It cancels all other splits.
 
 // Splits reconstructs the finished splits that produced a topology, by merging each child back into its parent.
-func Splits(t *catalog.Topology) (splits []fsm.Division) {
-	slots := make(map[uint32]fsm.Slots)
+func Splits(t *catalog.Topology) (splits []fsm.SplitSpec) {
+	slots := make(map[uint32]fsm.SlotRange)
 	for i := range t.Shards {
 		slots[t.Shards[i].ID] = t.Shards[i].Slots()
 	}
@@ -23,7 +23,7 @@ func Splits(t *catalog.Topology) (splits []fsm.Division) {
 	for _, s := range slices.Backward(t.Shards) {
 		if s.Parent != 0 {
 			slots[s.Parent] = slots[s.Parent].With(slots[s.ID].Last)
-			splits = append(splits, fsm.Division{Child: s.ID, Whole: slots[s.Parent], At: s.First})
+			splits = append(splits, fsm.SplitSpec{Child: s.ID, Whole: slots[s.Parent], At: s.First})
 		}
 	}
 	return splits
@@ -46,7 +46,7 @@ func (p *Plan) planGroups(newest *Report) error {
 		}
 	}
 
-	slices.SortFunc(splits, func(a, b fsm.Division) int { return cmp.Compare(a.Child, b.Child) })
+	slices.SortFunc(splits, func(a, b fsm.SplitSpec) int { return cmp.Compare(a.Child, b.Child) })
 	for _, d := range slices.Compact(splits) {
 		i := slices.IndexFunc(p.Groups, func(g Group) bool { return g.slots == d.Whole })
 		if i < 0 {
@@ -55,19 +55,19 @@ func (p *Plan) planGroups(newest *Report) error {
 
 		parent, child := &p.Groups[i], planGroup(d.Child, p.reports)
 		source, _ := p.Report(parent.Node)
-		if child.Loss == Everything && parent.Loss != Everything && source.Replicas[parent.ID].LastChild < d.Child {
+		if child.Loss == LossAll && parent.Loss != LossAll && source.Replicas[parent.ID].LastChild < d.Child {
 			// No replica of the child survived, but the parent has not applied the split yet and still has the child's
 			// rows.
 			child.Node = parent.Node
 			child.LastIndex = parent.LastIndex
 			child.LastTime = parent.LastTime
-			child.Loss = Recent
+			child.Loss = LossRecent
 		}
 
 		child.gen = max(child.gen, parent.gen)
 		child.term = max(child.term, parent.term)
 		child.parent = parent.ID
-		child.slots = fsm.Slots{First: d.At, Last: d.Whole.Last}
+		child.slots = fsm.SlotRange{First: d.At, Last: d.Whole.Last}
 		parent.slots.Last, parent.splits = d.At-1, append(parent.splits, d)
 		p.Groups = append(p.Groups, child)
 	}
@@ -99,8 +99,8 @@ func (s parentStore) Split(split kv.Split) error {
 // completeSplits applies the splits that a replica has missed.
 func (g *Group) completeSplits(m *fsm.Machine) error {
 	for _, d := range g.splits {
-		if a := m.Applied(); a.Half.Slots().Covers(d.Whole) {
-			e := fsm.Entry{Kind: fsm.Split, Division: d}
+		if a := m.Applied(); a.LastSplit.Slots().Covers(d.Whole) {
+			e := fsm.Entry{Kind: fsm.Split, Split: d}
 			// Use the new term, so that a retry does not mistake entries of the old log for ones that follow this entry.
 			if _, err := m.Apply([]fsm.LogEntry{{Index: a.Index + 1, Term: g.term, Data: e.Append(nil)}}); err != nil {
 				return err

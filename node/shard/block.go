@@ -14,13 +14,13 @@ const blockFor = 5 * time.Minute
 // blocklist holds the targets of recently skipped commands. It is immutable and not replicated: each replica keeps its own,
 // and only the leader's has an effect.
 type blocklist struct {
-	targets []fsm.Target
+	targets []fsm.CommandClass
 	until   time.Time
 }
 
 // block adds the target of the failed command to the blocklist. Only the apply goroutine calls it.
 func (m *machine) block(f *fsm.Fault) {
-	target, ok := f.Target()
+	target, ok := f.CommandClass()
 	if !ok {
 		return
 	}
@@ -32,7 +32,7 @@ func (m *machine) block(f *fsm.Fault) {
 	m.blocked.Store(&blocklist{targets: targets, until: time.Now().Add(blockFor)})
 }
 
-func (m *machine) blockedTargets() []fsm.Target {
+func (m *machine) blockedTargets() []fsm.CommandClass {
 	list := m.blocked.Load()
 	if list == nil || time.Now().After(list.until) {
 		return nil

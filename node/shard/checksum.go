@@ -37,26 +37,26 @@ const (
 // DivergedError means that this replica's state differs from the majority's at the same entry. The node's memory, disk or
 // binary is faulty, so nothing that it returns can be trusted.
 type DivergedError struct {
-	Group     uint32
-	ReplicaID string
-	Index     uint64
-	Own, Most uint64 // the hashes of this replica and of the majority
+	Group                   uint32
+	ReplicaID               string
+	Index                   uint64
+	LocalHash, MajorityHash uint64 // the hashes of this replica and of the majority
 }
 
 func (e *DivergedError) Error() string {
 	return fmt.Sprintf("group %d: the state of replica %s at entry %d is not that of the other replicas (hash %016x, not %016x): move this node's data directory away and let it join again, but keep that directory, which may have the only copy of some writes",
-		e.Group, e.ReplicaID, e.Index, e.Own, e.Most)
+		e.Group, e.ReplicaID, e.Index, e.LocalHash, e.MajorityHash)
 }
 
 // checksummer hashes this replica's state and compares the result with the majority's hash.
 type checksummer struct {
 	g *Group
 
-	mu           sync.Mutex // guards the fields below, except diverged
-	own          fsm.Sum    // this replica's most recent hash
-	unchanged    bool       // nothing changed between the last two Checksum entries
-	agreed       fsm.Sum    // the majority's hash; this replica may still be hashing that state
-	hashing      bool       // a hash is being computed
+	mu           sync.Mutex    // guards the fields below, except diverged
+	own          fsm.StateHash // this replica's most recent hash
+	unchanged    bool          // nothing changed between the last two Checksum entries
+	agreed       fsm.StateHash // the majority's hash; this replica may still be hashing that state
+	hashing      bool          // a hash is being computed
 	closed       bool
 	lastDuration time.Duration // duration of the last hash, including pauses
 
@@ -68,10 +68,10 @@ type checksummer struct {
 // onChecksumEntry starts hashing view, which is the state at a Checksum entry, and takes ownership of it. It runs on the apply
 // goroutine.
 func (c *checksummer) onChecksumEntry(index uint64, e *fsm.Entry, view kv.View) {
-	c.diverged.Add(e.Differ)
+	c.diverged.Add(e.DivergedReplicas)
 	c.mu.Lock()
-	if e.Agreed.Index != 0 {
-		c.agreed = e.Agreed
+	if e.MajorityHash.Index != 0 {
+		c.agreed = e.MajorityHash
 	}
 
 	err := c.compare()
@@ -113,7 +113,7 @@ func (c *checksummer) hash(index uint64, view kv.View) {
 
 	if err == nil {
 		c.unchanged = c.own.Index+1 == index
-		c.own = fsm.Sum{Index: index, Hash: hash}
+		c.own = fsm.StateHash{Index: index, Hash: hash}
 		err = c.compare()
 	}
 
@@ -131,11 +131,11 @@ func (c *checksummer) compare() error {
 		return nil
 	}
 	return &DivergedError{
-		Group: c.g.cfg.Group, ReplicaID: c.g.cfg.ReplicaID, Index: c.own.Index, Own: c.own.Hash, Most: c.agreed.Hash,
+		Group: c.g.cfg.Group, ReplicaID: c.g.cfg.ReplicaID, Index: c.own.Index, LocalHash: c.own.Hash, MajorityHash: c.agreed.Hash,
 	}
 }
 
-func (c *checksummer) last() (own fsm.Sum, unchanged bool) {
+func (c *checksummer) last() (own fsm.StateHash, unchanged bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.own, c.unchanged
@@ -151,8 +151,8 @@ func (c *checksummer) nextInterval(interval time.Duration) time.Duration {
 	return interval
 }
 
-// Sum returns the hash of this replica's state at the last Checksum entry.
-func (g *Group) Sum() fsm.Sum {
+// StateHash returns the hash of this replica's state at the last Checksum entry.
+func (g *Group) StateHash() fsm.StateHash {
 	own, _ := g.checksummer.last()
 	return own
 }
@@ -220,7 +220,7 @@ func (g *Group) proposeChecksum() {
 
 	agreed, differ := g.majoritySum(own)
 	_ = g.machine.flushInSteps() // applying the entry flushes the rest while commands wait, and reports errors
-	err := g.appendEntry(&fsm.Entry{Kind: fsm.Checksum, Agreed: agreed, Differ: differ}, payloadEntryBytes).Error()
+	err := g.appendEntry(&fsm.Entry{Kind: fsm.Checksum, MajorityHash: agreed, DivergedReplicas: differ}, payloadEntryBytes).Error()
 	if err != nil && g.ctx.Err() == nil {
 		g.log.Info("could not propose a checksum", "error", err)
 	}
@@ -229,9 +229,9 @@ func (g *Group) proposeChecksum() {
 // majoritySum returns the hash that a majority of the voters computed at own.Index, or zero if there is none, and how many
 // replicas differ. If all voters respond and there is still no majority, which requires an even split or several faults, the
 // leader's hash wins.
-func (g *Group) majoritySum(own fsm.Sum) (agreed fsm.Sum, differ uint64) {
+func (g *Group) majoritySum(own fsm.StateHash) (agreed fsm.StateHash, differ uint64) {
 	if own.Index == 0 {
-		return fsm.Sum{}, 0
+		return fsm.StateHash{}, 0
 	}
 
 	var others []string
@@ -266,12 +266,12 @@ func (g *Group) majoritySum(own fsm.Sum) (agreed fsm.Sum, differ uint64) {
 
 	for hash, n := range votes {
 		if 2*n > len(voters) {
-			return fsm.Sum{Index: own.Index, Hash: hash}, uint64(responses - n)
+			return fsm.StateHash{Index: own.Index, Hash: hash}, uint64(responses - n)
 		}
 	}
 
 	if responses == len(voters) {
 		return own, uint64(responses - votes[own.Hash])
 	}
-	return fsm.Sum{}, uint64(responses - votes[own.Hash])
+	return fsm.StateHash{}, uint64(responses - votes[own.Hash])
 }

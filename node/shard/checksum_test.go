@@ -64,7 +64,7 @@ func TestReplicasAtSameIndexHaveSameChecksum(t *testing.T) {
 		c := newCluster(t, checksumTiming, checksumTiming, checksumTiming)
 		defer c.stop()
 
-		var before fsm.Sum
+		var before fsm.StateHash
 		for seq := uint64(1); seq <= 5; seq++ {
 			c.write(seq)
 			time.Sleep(25 * time.Second)
@@ -116,7 +116,7 @@ func TestAReplicaThatDivergedStops(t *testing.T) {
 				c.eventually("the replica stops", func() bool { return len(f.of(bad)) > 0 })
 
 				var diverged *DivergedError
-				if err := f.of(bad)[0]; !errors.As(err, &diverged) || diverged.ReplicaID != string(bad.id) || diverged.Own == diverged.Most || diverged.Index == 0 {
+				if err := f.of(bad)[0]; !errors.As(err, &diverged) || diverged.ReplicaID != string(bad.id) || diverged.LocalHash == diverged.MajorityHash || diverged.Index == 0 {
 					t.Errorf("%v", err)
 				}
 
@@ -213,7 +213,7 @@ func TestNoHashingBeginsWhenTheGroupCloses(t *testing.T) {
 	view := &closeTrackingView{}
 	a.onChecksumEntry(7, &fsm.Entry{}, view)
 	g.wg.Wait()
-	if own, _ := a.last(); !view.closed || own != (fsm.Sum{}) {
+	if own, _ := a.last(); !view.closed || own != (fsm.StateHash{}) {
 		t.Errorf("view closed %v, sum %+v", view.closed, own)
 	}
 }

@@ -131,5 +131,5 @@ func (g *Group) ResetTime(ctx context.Context) error {
 	if !in.acquire() {
 		return fsm.ErrNotLeader
 	}
-	return fromRaft(in.wait(ctx, g.appendEntry(&fsm.Entry{Kind: fsm.SetBack}, smallEntryBytes)))
+	return fromRaft(in.wait(ctx, g.appendEntry(&fsm.Entry{Kind: fsm.StartRewind}, smallEntryBytes)))
 }

@@ -39,7 +39,7 @@ func (n *number) Append(dst []byte) []byte { return binary.AppendUvarint(dst, ui
 func (n *number) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	*n = number(d.Uvarint())
-	return d.End("number")
+	return d.Finish("number")
 }
 
 func sumKey() []byte { return []byte("sum") }
@@ -301,12 +301,12 @@ func (r *replica) start() {
 	r.Group, err = Open(Config{
 		Group: 1, ReplicaID: string(r.id), Registry: registry, State: r.engine.Shard(1), Sync: r.engine.Sync, Log: slowLog{r.log, r},
 		Transport: r.link, Timing: r.timing, TrailingEntries: r.c.trailing, Bootstrap: r.id == "r1", Logger: slog.New(slog.DiscardHandler), OnFatal: fatal,
-		Attach:      func(*raft.Raft) { r.attached.Add(1) },
-		Clock:       func() time.Time { return time.Now().Add(time.Duration(r.skew.Load())) },
-		ClockWrong:  func() bool { return r.skew.Load() != 0 },
-		DiskFull:    r.full.Load,
-		NoSpace:     func() bool { return false },
-		FetchStatus: func(_ context.Context, ids []string) map[string]Status { return r.c.ask(ids) },
+		Attach:         func(*raft.Raft) { r.attached.Add(1) },
+		Clock:          func() time.Time { return time.Now().Add(time.Duration(r.skew.Load())) },
+		ClockSkewed:    func() bool { return r.skew.Load() != 0 },
+		DiskFull:       r.full.Load,
+		QuorumDiskFull: func() bool { return false },
+		FetchStatus:    func(_ context.Context, ids []string) map[string]Status { return r.c.ask(ids) },
 		CanLead: func(_ context.Context, id string) bool {
 			status, responded := r.c.ask([]string{id})[id]
 			return status.Halted == nil && (responded || r.Halted() == nil) // other tests try transfers to silent replicas
@@ -386,7 +386,7 @@ func (c *cluster) ask(ids []string) map[string]Status {
 			continue
 		}
 		if !g.cfg.Transport.(*link).closed(r.id) {
-			statuses[string(r.id)] = Status{Sum: g.Sum(), Applied: g.Applied().Index, Halted: g.Halted()}
+			statuses[string(r.id)] = Status{Sum: g.StateHash(), Applied: g.Applied().Index, Halted: g.Halted()}
 		}
 	}
 	return statuses

@@ -20,10 +20,10 @@ import (
 // votes.
 const staggerSteps = 12
 
-// LeaderGone reports that the process of the given replica appears to have exited. If that replica is the leader, an election
-// starts early. order lists the remaining voters and must be the same on all of them. LeaderGone returns within one heartbeat
+// ReportLeaderExit reports that the process of the given replica appears to have exited. If that replica is the leader, an election
+// starts early. order lists the remaining voters and must be the same on all of them. ReportLeaderExit returns within one heartbeat
 // timeout.
-func (g *Group) LeaderGone(replicaID string, order []string) {
+func (g *Group) ReportLeaderExit(replicaID string, order []string) {
 	leader, term := g.Leader()
 	rank := slices.Index(order, g.cfg.ReplicaID)
 	if leader != replicaID || rank < 0 {

@@ -67,7 +67,7 @@ type Config struct {
 	// Durability may be nil if entries are on disk when Log returns. Otherwise Transport must also wait for it.
 	Durability Durability
 	Transport  Transport
-	// DeliverLocal delivers a Raft request to this replica as if it had arrived through Transport. Only LeaderGone uses it.
+	// DeliverLocal delivers a Raft request to this replica as if it had arrived through Transport. Only ReportLeaderExit uses it.
 	DeliverLocal func(ctx context.Context, request any) error
 	// Attach is called with each Raft instance that uses Transport.
 	Attach func(*raft.Raft)
@@ -84,15 +84,15 @@ type Config struct {
 	TrailingEntries uint64
 	// Bootstrap creates a new group with this replica as its only voter, if there is no state yet.
 	Bootstrap bool
-	// Children may be nil if the group never splits.
-	Children Children
-	Logger   *slog.Logger
-	Tracer   *tracing.Tracer // may be nil
+	// SplitHooks may be nil if the group never splits.
+	SplitHooks SplitHooks
+	Logger     *slog.Logger
+	Tracer     *tracing.Tracer // may be nil
 	// Clock is the node's wall clock; nil means time.Now.
 	Clock func() time.Time
-	// ClockWrong reports whether this node's clock disagrees with most other nodes; nil means never. Such a replica leads only
+	// ClockSkewed reports whether this node's clock disagrees with most other nodes; nil means never. Such a replica leads only
 	// if no other one can, because shard time would jump or stand still.
-	ClockWrong func() bool
+	ClockSkewed func() bool
 	// ConfirmedTime returns a time that another node confirms has been reached, or false if there is none. If ask is true, it may
 	// wait briefly for other nodes. If the function is nil, Clock is trusted.
 	ConfirmedTime func(ask bool) (_ time.Time, ok bool)
@@ -100,11 +100,11 @@ type Config struct {
 	CPUTime func() time.Duration
 	// DiskFull reports whether the disk is nearly full; nil means never. Such a replica hands over leadership.
 	DiskFull func() bool
-	// NoSpace reports whether so many of the group's disks are full that no majority has free space. If it is nil, no command
+	// QuorumDiskFull reports whether so many of the group's disks are full that no majority has free space. If it is nil, no command
 	// is rejected for lack of space.
-	NoSpace func() bool
-	// LowSpace is like NoSpace, but applies the larger reserve that bulk data must leave free. It may be nil.
-	LowSpace func() bool
+	QuorumDiskFull func() bool
+	// QuorumDiskLow is like QuorumDiskFull, but applies the larger reserve that bulk data must leave free. It may be nil.
+	QuorumDiskLow func() bool
 	// CanLead reports whether another replica is able to lead: its node is alive, its clock is correct and its log is up to date.
 	// If the function is nil, every replica qualifies.
 	CanLead func(ctx context.Context, replicaID string) bool
@@ -112,9 +112,9 @@ type Config struct {
 	RankLeaders func(replicaIDs []string)
 	// Level returns the feature level that all members of the cluster support; nil means this build's.
 	Level func() int
-	// OnLead is called when this replica starts or stops serving as the leader of a term. It runs on a goroutine of the group
+	// OnLeadershipChange is called when this replica starts or stops serving as the leader of a term. It runs on a goroutine of the group
 	// and must not block.
-	OnLead func(leading bool, term uint64)
+	OnLeadershipChange func(leading bool, term uint64)
 	// OnApplied is called after each state change, except for the commands of quiet types (see fsm.Type). It must not block.
 	OnApplied func(fsm.Applied)
 	// OnCommit is called with committed entries before they are applied, including entries that are replayed after a restart.
@@ -140,7 +140,7 @@ type Group struct {
 	current       atomic.Pointer[instance]  // the running Raft instance; only supervise replaces it
 	servingTerm   atomic.Uint64             // the term in which this replica serves as leader, or 0
 	campaignUntil atomic.Pointer[time.Time] // deadline for retrying pre-votes; see retryPreVote
-	earlyTerm     atomic.Uint64             // the term of the last election that LeaderGone started
+	earlyTerm     atomic.Uint64             // the term of the last election that ReportLeaderExit started
 
 	ctx    context.Context // canceled by Close
 	cancel context.CancelFunc
@@ -349,7 +349,7 @@ func (g *Group) Close() error {
 }
 
 func (g *Group) close() error {
-	g.HandOver(context.Background())
+	g.TransferToBestVoter(context.Background())
 	g.servingTerm.Store(0)
 	g.cancel()
 	g.checksummer.close()

@@ -78,7 +78,7 @@ func (m *machine) eachEntry(last uint64, f func(*raft.Log) error) error {
 // applyWhileHalted ignores every entry except a Skip entry. For a Skip entry, it resumes and applies the backlog up to that
 // entry, which may halt the machine again.
 func (m *machine) applyWhileHalted(l *raft.Log) error {
-	place, ok := fsm.SkippedBy(logEntry(l))
+	place, ok := fsm.SkippedPosition(logEntry(l))
 	if !ok {
 		return nil
 	}
@@ -87,7 +87,7 @@ func (m *machine) applyWhileHalted(l *raft.Log) error {
 	m.Skip(place)
 	m.stateMu.Unlock()
 
-	if fault := m.halted.Load(); fault != nil && fault.Place == place {
+	if fault := m.halted.Load(); fault != nil && fault.LogPosition == place {
 		m.block(fault)
 	}
 
@@ -168,8 +168,8 @@ func haveSameTarget(a, b *fsm.Fault) bool {
 	if a == nil {
 		return false
 	}
-	targetA, okA := a.Target()
-	targetB, okB := b.Target()
+	targetA, okA := a.CommandClass()
+	targetB, okB := b.CommandClass()
 	return okA && okB && targetA == targetB
 }
 
@@ -193,7 +193,7 @@ func (g *Group) skipOne(ctx context.Context, index uint64, gone func(replicaID s
 	others := slices.DeleteFunc(g.otherReplicas(), gone)
 	statuses := g.cfg.FetchStatus(ctx, others)
 	for _, id := range others {
-		if s := statuses[id]; s.Halted == nil || s.Halted.Place != fault.Place {
+		if s := statuses[id]; s.Halted == nil || s.Halted.LogPosition != fault.LogPosition {
 			return fmt.Errorf("replica %s %w", id, errNotHalted)
 		}
 	}
@@ -202,7 +202,7 @@ func (g *Group) skipOne(ctx context.Context, index uint64, gone func(replicaID s
 		return fsm.ErrNotLeader
 	}
 
-	skip := fsm.Entry{Kind: fsm.Skip, Skipping: fsm.Skipping{Place: fault.Place, Term: term}}
+	skip := fsm.Entry{Kind: fsm.Skip, Skip: fsm.SkipSpec{LogPosition: fault.LogPosition, Term: term}}
 	if err := in.wait(ctx, g.appendEntry(&skip, payloadEntryBytes)); err != nil {
 		return fromRaft(err)
 	}

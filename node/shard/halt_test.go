@@ -49,7 +49,7 @@ func (r *replica) traps() fsm.Type {
 // trapFrame returns a frame that adds 10, runs the given trap commands, and then adds 100.
 func trapFrame(ops ...uint8) *fsm.Frame {
 	f := frame(2, 1, 10)
-	f.Retain = fsm.MaxRetain // the results outlast the halt
+	f.Retention = fsm.MaxRetention // the results outlast the halt
 
 	for _, op := range ops {
 		f.Calls = append(f.Calls, fsm.Call{Type: trapType, Op: op, Body: []byte{0}})

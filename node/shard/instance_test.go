@@ -44,7 +44,7 @@ func (r *replica) keepBusy(t *testing.T) (stop func() (done, rejected, unknown i
 				switch {
 				case err == nil:
 					done++
-				case fsm.Safe(err):
+				case fsm.IsSafeToRetry(err):
 					rejected++
 				case errors.Is(err, fsm.ErrOutcomeUnknown):
 					unknown++

@@ -84,7 +84,7 @@ func (g *Group) reconcileLeadership() {
 	clockWrong := g.clockWrong()
 	if g.servingTerm.Load() == term {
 		if clockWrong || g.diskFull() {
-			g.HandOver(g.ctx)
+			g.TransferToBestVoter(g.ctx)
 		}
 		g.catchUpClock()
 		return
@@ -96,7 +96,7 @@ func (g *Group) reconcileLeadership() {
 	g.startTerm(term)
 }
 
-func (g *Group) clockWrong() bool { return g.cfg.ClockWrong != nil && g.cfg.ClockWrong() }
+func (g *Group) clockWrong() bool { return g.cfg.ClockSkewed != nil && g.cfg.ClockSkewed() }
 func (g *Group) diskFull() bool   { return g.cfg.DiskFull != nil && g.cfg.DiskFull() }
 
 // startTerm commits a TermStart entry and then starts serving. Once that entry is applied, the state includes everything
@@ -134,7 +134,7 @@ func (g *Group) declineLeadership(term uint64) bool {
 		return false
 	}
 
-	g.HandOver(g.ctx)
+	g.TransferToBestVoter(g.ctx)
 	return true
 }
 
@@ -150,8 +150,8 @@ func (g *Group) setServingTerm(term uint64) {
 	if term != 0 {
 		g.log.Info("leading", "term", term)
 	}
-	if g.cfg.OnLead != nil {
-		g.cfg.OnLead(term != 0, max(term, old))
+	if g.cfg.OnLeadershipChange != nil {
+		g.cfg.OnLeadershipChange(term != 0, max(term, old))
 	}
 }
 
@@ -250,12 +250,12 @@ type Status struct {
 	Ahead     time.Duration `json:",omitempty"`
 	Rewinding bool          `json:",omitempty"`
 	SizeBytes uint64
-	Sum       fsm.Sum    // the most recent hash of the state
-	Halted    *fsm.Fault `json:",omitempty"`
-	Diverged  uint64     // how often any replica of the group was found to have diverged
+	Sum       fsm.StateHash // the most recent hash of the state
+	Halted    *fsm.Fault    `json:",omitempty"`
+	Diverged  uint64        // how often any replica of the group was found to have diverged
 
-	Caches []fsm.CacheUse `json:"-"` // not sent to other nodes
-	Busy   time.Duration  `json:"-"` // see Group.Busy
+	Caches []fsm.CacheUsage `json:"-"` // not sent to other nodes
+	Busy   time.Duration    `json:"-"` // see Group.BusyTime
 	// First is the index of the oldest entry in the log. For Reads and Writes, see storage.Shard.OpCounts.
 	First, Reads, Writes uint64 `json:"-"`
 }
@@ -283,7 +283,7 @@ func (g *Group) Status() Status {
 		Group: g.cfg.Group, ReplicaID: g.cfg.ReplicaID, Members: g.Members(), State: stateNames[r.State()], Leader: leader, Term: term,
 		Commit: r.CommitIndex(), Applied: a.Index, Last: r.LastIndex(), Queued: queued, Time: a.Time, Ahead: ahead, Rewinding: a.Rewinding(), SizeBytes: size,
 		Entries: entries, Frames: frames, Commands: commands,
-		Sum: g.Sum(), Diverged: g.checksummer.diverged.Load(), Caches: g.machine.CacheUse(), Busy: g.Busy(), Halted: g.Halted(),
+		Sum: g.StateHash(), Diverged: g.checksummer.diverged.Load(), Caches: g.machine.CacheUsage(), Busy: g.BusyTime(), Halted: g.Halted(),
 		First: first, Reads: reads, Writes: writes,
 	}
 }

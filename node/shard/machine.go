@@ -26,7 +26,7 @@ type machine struct {
 
 	// These fields are set by Open.
 	state        *store
-	children     Children
+	children     SplitHooks
 	durability   Durability
 	logStore     raft.LogStore
 	sync         func() error
@@ -73,7 +73,7 @@ func openMachine(cfg Config) (*machine, error) {
 		Machine:    m,
 		meter:      meter{registry: cfg.Registry, cpuTime: cfg.CPUTime},
 		state:      state,
-		children:   cfg.Children,
+		children:   cfg.SplitHooks,
 		durability: cfg.Durability,
 		logStore:   cfg.Log,
 		sync:       cfg.Sync,
@@ -388,7 +388,7 @@ func (m *machine) flushSome(begin bool) (more bool, err error) {
 	if m.closed {
 		return false, fsm.ErrClosed
 	}
-	if more, err = m.FlushSome(begin); err != nil {
+	if more, err = m.FlushStep(begin); err != nil {
 		m.onFatal(err)
 	}
 	return more, err

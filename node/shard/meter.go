@@ -24,8 +24,8 @@ type meter struct {
 	cpuTime  func() time.Duration // Config.CPUTime
 	busy     atomic.Int64         // nanoseconds
 
-	mu    sync.Mutex  // guards calls
-	calls []fsm.Slots // the slots of up to maxSamples sampled calls
+	mu    sync.Mutex      // guards calls
+	calls []fsm.SlotRange // the slots of up to maxSamples sampled calls
 }
 
 // measure runs f and adds its cost to busy. It prefers CPU time, because elapsed time would make a shard look busy while it
@@ -65,7 +65,7 @@ func (m *meter) sample(calls []fsm.Call) {
 		return
 	}
 
-	slots, ok := m.registry.Touched(calls[rand.N(len(calls))])
+	slots, ok := m.registry.TouchedSlots(calls[rand.N(len(calls))])
 	if !ok {
 		return
 	}
@@ -80,11 +80,11 @@ func (m *meter) sample(calls []fsm.Call) {
 	}
 }
 
-// Busy estimates the total time that the state machine has spent on entries and point queries since Open.
-func (g *Group) Busy() time.Duration { return time.Duration(g.machine.meter.busy.Load()) }
+// BusyTime estimates the total time that the state machine has spent on entries and point queries since Open.
+func (g *Group) BusyTime() time.Duration { return time.Duration(g.machine.meter.busy.Load()) }
 
 // TakeSamples returns the slots of a random sample of recent commands and queries, and starts a new sample.
-func (g *Group) TakeSamples() (calls []fsm.Slots) {
+func (g *Group) TakeSamples() (calls []fsm.SlotRange) {
 	m := &g.machine.meter
 	m.mu.Lock()
 	defer m.mu.Unlock()

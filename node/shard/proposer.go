@@ -30,7 +30,7 @@ func (g *Group) ProposeAsync(ctx context.Context, f *fsm.Frame, done func(fsm.Fr
 	if g.Applied().Rewinding() {
 		return errRewinding
 	}
-	if !g.cfg.Registry.Allowed(f, g.cfg.Level()) {
+	if !g.cfg.Registry.SupportedAt(f, g.cfg.Level()) {
 		return fsm.ErrTooNew
 	}
 
@@ -40,7 +40,7 @@ func (g *Group) ProposeAsync(ctx context.Context, f *fsm.Frame, done func(fsm.Fr
 	}
 	f = g.withoutBlocked(f)
 
-	step := g.cfg.Tracer.Step(ctx, "propose", g.cfg.Group)
+	step := g.cfg.Tracer.StartStep(ctx, "propose", g.cfg.Group)
 	if err = g.queue.submit(f, step, done); err != nil {
 		step.End(err)
 	}
@@ -200,7 +200,7 @@ func (p *proposer) trace(b batch, applied timedOutcome) {
 		waiting = append(waiting, b.proposals[i].step...)
 	}
 
-	p.tracer.Entry(e, waiting)
+	p.tracer.RecordEntry(e, waiting)
 }
 
 // proposalStats counts what the proposer has passed to Raft since Open, whether or not it was committed. It is safe for

@@ -41,7 +41,7 @@ const maxLag = 250
 // Query executes read-only calls linearizably. It returns one result per call, and the position of the state that it read. It
 // fails with fsm.ErrNotLeader if this replica is not the leader or cannot confirm that it still is.
 func (g *Group) Query(ctx context.Context, calls []fsm.Call) (_ []fsm.Result, _ fsm.Applied, err error) {
-	step := g.cfg.Tracer.Step(ctx, "read", g.cfg.Group)
+	step := g.cfg.Tracer.StartStep(ctx, "read", g.cfg.Group)
 	defer func() { step.End(err) }()
 
 	if err := g.readBarrier(ctx); err != nil {
@@ -53,7 +53,7 @@ func (g *Group) Query(ctx context.Context, calls []fsm.Call) (_ []fsm.Result, _ 
 // ReadLocal executes read-only calls on this replica's applied state. It works on any replica, and the results may be stale.
 func (g *Group) ReadLocal(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	// Point lookups are short, so they run on the state machine itself, under its lock.
-	if g.cfg.Registry.Point(calls) {
+	if g.cfg.Registry.AllPointQueries(calls) {
 		return g.machine.query(calls)
 	}
 

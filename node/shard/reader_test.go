@@ -77,7 +77,7 @@ func TestLeaderWithFullDiskRejectsFrames(t *testing.T) {
 		}
 
 		l.full.Store(true)
-		if _, _, err := l.add(frame(1, 2, 5)); !errors.Is(err, fsm.ErrDiskFull) || !fsm.Safe(err) {
+		if _, _, err := l.add(frame(1, 2, 5)); !errors.Is(err, fsm.ErrDiskFull) || !fsm.IsSafeToRetry(err) {
 			t.Errorf("a write with a full disk: error %v, want fsm.ErrDiskFull", err)
 		}
 

@@ -39,7 +39,7 @@ type fetchedState struct {
 func (g *Group) handleHalt(fault *fsm.Fault) {
 	g.setServingTerm(0)
 	if g.raft().State() == raft.Leader {
-		g.HandOver(g.ctx)
+		g.TransferToBestVoter(g.ctx)
 	}
 	if g.rebuilding.Swap(true) {
 		return

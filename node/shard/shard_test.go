@@ -386,11 +386,11 @@ func TestRepeatedLeadershipTransferDoesNotWedgeLeader(t *testing.T) {
 			defer cancel()
 			return leader.TransferLeadership(ctx, string(target.id))
 		}
-		if err := try(); err == nil || errors.Is(err, ErrTried) {
+		if err := try(); err == nil || errors.Is(err, ErrTransferAttempted) {
 			t.Errorf("the first offer: %v", err)
 		}
 
-		if err := try(); !errors.Is(err, ErrTried) {
+		if err := try(); !errors.Is(err, ErrTransferAttempted) {
 			t.Errorf("the second offer: %v", err)
 		}
 

@@ -73,7 +73,7 @@ func (s *snapshotStore) Open(id string) (_ *raft.SnapshotMeta, _ io.ReadCloser, 
 	}()
 
 	// The child of the latest split must be replicated first; see awaitChild.
-	half := s.group.Applied().Half
+	half := s.group.Applied().LastSplit
 	if err := s.group.awaitChild(half); err != nil {
 		return nil, nil, err
 	}
@@ -88,7 +88,7 @@ func (s *snapshotStore) Open(id string) (_ *raft.SnapshotMeta, _ io.ReadCloser, 
 		if err != nil {
 			return err
 		}
-		if applied.Half != half { // the shard has split again since the check above
+		if applied.LastSplit != half { // the shard has split again since the check above
 			return errChildFirst
 		}
 		return nil
@@ -96,7 +96,7 @@ func (s *snapshotStore) Open(id string) (_ *raft.SnapshotMeta, _ io.ReadCloser, 
 	if err != nil {
 		return nil, nil, fmt.Errorf("snapshot of group %d: %w", s.group.cfg.Group, err)
 	}
-	if inject.On(inject.SnapshotShort) {
+	if inject.On(inject.IncompleteSnapshot) {
 		applied.Index++
 	}
 

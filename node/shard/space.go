@@ -8,10 +8,10 @@ import (
 // for which the group has no space, or an error if the whole frame is rejected.
 func (g *Group) withinSpace(f *fsm.Frame) (*fsm.Frame, error) {
 	switch {
-	case g.cfg.NoSpace == nil:
-	case g.cfg.NoSpace():
+	case g.cfg.QuorumDiskFull == nil:
+	case g.cfg.QuorumDiskFull():
 		return g.cfg.Registry.OnlyEssential(f)
-	case g.diskFull() && !g.cfg.Registry.Essential(f):
+	case g.diskFull() && !g.cfg.Registry.AllEssential(f):
 		return nil, fsm.ErrDiskFull // this leader is handing over, and the client retries with the next one
 	case g.LowOnSpace():
 		return g.cfg.Registry.WithoutBulk(f)
@@ -20,4 +20,4 @@ func (g *Group) withinSpace(f *fsm.Frame) (*fsm.Frame, error) {
 }
 
 // LowOnSpace reports whether the group rejects bulk data because its disks are low on space.
-func (g *Group) LowOnSpace() bool { return g.cfg.LowSpace != nil && g.cfg.LowSpace() }
+func (g *Group) LowOnSpace() bool { return g.cfg.QuorumDiskLow != nil && g.cfg.QuorumDiskLow() }

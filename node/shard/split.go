@@ -30,16 +30,16 @@ import (
 // Every replica applies the entry at the same index, so all copies of the child start out identical and no rows cross the
 // network. A replica that misses the entry opens the child empty and receives a snapshot from the child's leader.
 
-// Children is what a group needs from its node in order to split.
-type Children interface {
+// SplitHooks is what a group needs from its node in order to split.
+type SplitHooks interface {
 	// Reserve is called before a member of the group applies a split. It returns a nil release if the node does not need the
 	// child's state. Otherwise the node must keep the child empty and closed until release is called. release must not block.
 	Reserve(child uint32) (release func(), err error)
 	// OnSplit is called with the latest split after a split entry or a snapshot was applied, before watchers are notified. It must
 	// not block.
-	OnSplit(fsm.Half)
+	OnSplit(fsm.SplitState)
 	// Replicated reports whether a majority is known to have the child's state.
-	Replicated(fsm.Half) bool
+	Replicated(fsm.SplitState) bool
 }
 
 // ErrSplitBlocked means that the shard cannot split right now. The caller should retry later.
@@ -53,7 +53,7 @@ const childPoll = 4 * time.Millisecond
 // Split proposes a Split entry and waits until this replica has applied it. It must be called on the leader, and is
 // idempotent. It returns ErrSplitBlocked during a backup's pause or a restore, and while the rows of the previous split are
 // being moved.
-func (g *Group) Split(ctx context.Context, d fsm.Division) error {
+func (g *Group) Split(ctx context.Context, d fsm.SplitSpec) error {
 	if err := g.lockMembers(ctx); err != nil {
 		return err
 	}
@@ -62,7 +62,7 @@ func (g *Group) Split(ctx context.Context, d fsm.Division) error {
 	if !g.IsLeader() {
 		return fsm.ErrNotLeader
 	}
-	if g.cfg.State.Moving() || g.queue.paused() || g.machine.restoring() {
+	if g.cfg.State.SplitInProgress() || g.queue.paused() || g.machine.restoring() {
 		return ErrSplitBlocked
 	}
 
@@ -71,12 +71,12 @@ func (g *Group) Split(ctx context.Context, d fsm.Division) error {
 		return fsm.ErrNotLeader
 	}
 
-	if err := in.wait(ctx, g.appendEntry(&fsm.Entry{Kind: fsm.Split, Division: d}, payloadEntryBytes)); err != nil {
+	if err := in.wait(ctx, g.appendEntry(&fsm.Entry{Kind: fsm.Split, Split: d}, payloadEntryBytes)); err != nil {
 		return fmt.Errorf("split group %d: %w", g.cfg.Group, err)
 	}
 
 	// If the shard still owns all its slots, the entry had no effect, because a restore began just before it.
-	if g.Applied().Half.Slots().Covers(d.Whole) {
+	if g.Applied().LastSplit.Slots().Covers(d.Whole) {
 		return ErrSplitBlocked
 	}
 	return nil
@@ -125,7 +125,7 @@ func (g *Group) reserveChild(l *raft.Log) (release func(), _ error) {
 
 	// An entry that is replayed after a restart, or that repeats an earlier split, has no effect.
 	applied := g.Applied()
-	if l.Index <= applied.Index || !applied.Half.Slots().Covers(e.Division.Whole) {
+	if l.Index <= applied.Index || !applied.LastSplit.Slots().Covers(e.Split.Whole) {
 		return nil, nil
 	}
 
@@ -140,7 +140,7 @@ func (g *Group) reserveChild(l *raft.Log) (release func(), _ error) {
 		g.ProposeNoop()
 	}
 
-	return g.cfg.Children.Reserve(e.Division.Child)
+	return g.cfg.SplitHooks.Reserve(e.Split.Child)
 }
 
 // awaitChild waits until it is safe to send a snapshot of a shard whose latest split is h. It returns errChildFirst after two
@@ -148,10 +148,10 @@ func (g *Group) reserveChild(l *raft.Log) (release func(), _ error) {
 //
 // A replica that installs the parent's snapshot skips the Split entry, and so loses its copy of the child's rows. Before a
 // majority has the child's state, that could leave this replica with the only copy.
-func (g *Group) awaitChild(h fsm.Half) error {
+func (g *Group) awaitChild(h fsm.SplitState) error {
 	end := time.Now().Add(2 * g.cfg.Timing.Heartbeat)
 	isParent := h.Index != 0 && !h.Upper
-	for isParent && !g.cfg.Children.Replicated(h) {
+	for isParent && !g.cfg.SplitHooks.Replicated(h) {
 		if time.Now().After(end) || within(10*childPoll, g.ctx.Done()) {
 			return errChildFirst
 		}
@@ -198,7 +198,7 @@ type childLog struct {
 func (c childLog) GetLog(index uint64, l *raft.Log) error {
 	err := c.LogStore.GetLog(index, l)
 	if errors.Is(err, raft.ErrLogNotFound) {
-		if a := c.applied(); a.Half.Upper && index == a.Half.Index && index == a.Index {
+		if a := c.applied(); a.LastSplit.Upper && index == a.LastSplit.Index && index == a.Index {
 			*l = raft.Log{Index: index, Term: a.Term, Type: raft.LogNoop}
 			return nil
 		}

@@ -12,7 +12,7 @@ import (
 
 func TestRaftAcceptsTheFirstAppendOfAChildTwice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		split := fsm.Applied{Index: 9, Term: 2, Half: fsm.Half{Index: 9, Upper: true}}
+		split := fsm.Applied{Index: 9, Term: 2, LastSplit: fsm.SplitState{Index: 9, Upper: true}}
 		_, leader := raft.NewInmemTransport("leader")
 		_, follower := raft.NewInmemTransport("follower")
 		leader.Connect("follower", follower)

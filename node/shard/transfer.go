@@ -41,11 +41,11 @@ func (a *transferAttempts) add(term uint64, replicaID string) {
 	a.to[replicaID] = true
 }
 
-// ErrTried is wrapped in the error of a second leadership transfer to the same replica in one term.
-var ErrTried = errors.New("it did not take leadership earlier in this term: wait for another leader")
+// ErrTransferAttempted is wrapped in the error of a second leadership transfer to the same replica in one term.
+var ErrTransferAttempted = errors.New("it did not take leadership earlier in this term: wait for another leader")
 
 // TransferLeadership transfers leadership to a voter, which the caller must have checked to be caught up. It fails with
-// fsm.ErrNotLeader on a follower, and with ErrTried if that voter was already tried in this term.
+// fsm.ErrNotLeader on a follower, and with ErrTransferAttempted if that voter was already tried in this term.
 func (g *Group) TransferLeadership(ctx context.Context, replicaID string) error {
 	if err := g.lockMembers(ctx); err != nil {
 		return fmt.Errorf("transfer leadership: %w", err)
@@ -68,7 +68,7 @@ func (g *Group) transfer(ctx context.Context, replicaID string) error {
 	in := g.current.Load()
 	term := in.raft.CurrentTerm()
 	if g.transfers.has(term, replicaID) {
-		return fmt.Errorf("transfer leadership to %s: %w", replicaID, ErrTried)
+		return fmt.Errorf("transfer leadership to %s: %w", replicaID, ErrTransferAttempted)
 	}
 
 	g.transfers.add(term, replicaID)
@@ -87,10 +87,10 @@ func (g *Group) transfer(ctx context.Context, replicaID string) error {
 // handOverTimeout limits how long a replica looks for another one to lead.
 const handOverTimeout = 10 * time.Second
 
-// HandOver tries the voters that are able to lead, best first, until one takes over leadership. It does nothing on a follower.
-// It reports whether a suitable voter was skipped only because it was already tried in this term; EndTerm allows another
+// TransferToBestVoter tries the voters that are able to lead, best first, until one takes over leadership. It does nothing on a follower.
+// It reports whether a suitable voter was skipped only because it was already tried in this term; ForceElection allows another
 // attempt.
-func (g *Group) HandOver(ctx context.Context) (alreadyTried bool) {
+func (g *Group) TransferToBestVoter(ctx context.Context) (alreadyTried bool) {
 	ctx, cancel := context.WithTimeout(ctx, handOverTimeout)
 	defer cancel()
 
@@ -128,6 +128,6 @@ func (g *Group) HandOver(ctx context.Context) (alreadyTried bool) {
 	return alreadyTried
 }
 
-// EndTerm forces a new election by restarting this leader's Raft instance. It returns at once; the election takes one or two
+// ForceElection forces a new election by restarting this leader's Raft instance. It returns at once; the election takes one or two
 // heartbeat timeouts.
-func (g *Group) EndTerm(reason string) { g.requestRestart(reason) }
+func (g *Group) ForceElection(reason string) { g.requestRestart(reason) }

@@ -88,7 +88,7 @@ func TestLeadershipTransferIsTriedOncePerReplicaAndTerm(t *testing.T) {
 		l := c.leader(c.replicas...)
 		partitioned := c.others(l)[0]
 		partitioned.link.setCut(true)
-		if err := l.TransferLeadership(t.Context(), string(partitioned.id)); err == nil || errors.Is(err, ErrTried) {
+		if err := l.TransferLeadership(t.Context(), string(partitioned.id)); err == nil || errors.Is(err, ErrTransferAttempted) {
 			t.Fatalf("a replica that is cut off took leadership: %v", err)
 		}
 
@@ -97,11 +97,11 @@ func TestLeadershipTransferIsTriedOncePerReplicaAndTerm(t *testing.T) {
 			t.Error("the attempt was forgotten")
 		}
 
-		if err := l.TransferLeadership(t.Context(), string(partitioned.id)); !errors.Is(err, ErrTried) {
+		if err := l.TransferLeadership(t.Context(), string(partitioned.id)); !errors.Is(err, ErrTransferAttempted) {
 			t.Errorf("the second attempt: %v", err)
 		}
 
-		l.HandOver(t.Context())
+		l.TransferToBestVoter(t.Context())
 		c.eventually("the third replica leads", func() bool { return c.others(l)[1].IsLeader() })
 		if _, _, err := c.others(l)[1].add(frame(1, 1, 1)); err != nil {
 			t.Error(err)
@@ -128,13 +128,13 @@ func TestNewTermResetsLeadershipTransferAttempts(t *testing.T) {
 		if !l.IsLeader() {
 			t.Fatal("the term ended while leadership was offered to the others")
 		}
-		if !l.HandOver(t.Context()) {
+		if !l.TransferToBestVoter(t.Context()) {
 			t.Error("HandOver does not report that all voters had their attempt")
 		}
 
-		l.EndTerm("test")
+		l.ForceElection("test")
 		c.eventually("another replica leads", func() bool {
-			l.HandOver(t.Context())
+			l.TransferToBestVoter(t.Context())
 			next := c.leader(c.replicas...)
 			return next != l
 		})

@@ -27,7 +27,7 @@ type voteTransport struct {
 	voters func() []string
 	// retry reports whether to repeat a pre-vote request that failed.
 	retry func() bool
-	// earlyTerm is the term of the last election that LeaderGone started.
+	// earlyTerm is the term of the last election that ReportLeaderExit started.
 	earlyTerm *atomic.Uint64
 }
 
@@ -38,7 +38,7 @@ func (v voteTransport) RequestVote(id raft.ServerID, addr raft.ServerAddress, re
 	unnamed.ID = nil
 
 	// TimeoutNow marks an election as a leadership transfer, which overrides a voter's loyalty to its current leader. No
-	// leader asked for an election that LeaderGone started, so voters that still have a leader must be able to reject it.
+	// leader asked for an election that ReportLeaderExit started, so voters that still have a leader must be able to reject it.
 	if req.Term == v.earlyTerm.Load() {
 		unnamed.LeadershipTransfer = false
 	}

@@ -36,8 +36,8 @@ func (g *Group) Watch(f func(index uint64, at fsm.Time, events []fsm.Event)) (st
 // stateMu.
 func (m *machine) notifyGap() {
 	a := m.Applied()
-	if a.Half.Index != 0 {
-		m.children.OnSplit(a.Half)
+	if a.LastSplit.Index != 0 {
+		m.children.OnSplit(a.LastSplit)
 	}
 
 	for _, w := range m.watchers {

@@ -83,7 +83,7 @@ func (s *Store) HealthIssues() (issues []serve.HealthIssue) {
 	const failureWindow = 5 * time.Minute
 	s.lastFailure.Range(func(_, at any) bool {
 		if time.Since(at.(time.Time)) < failureWindow {
-			issues = []serve.HealthIssue{{Kind: "bucket_failing", Advice: "calls to the bucket fail on " + serve.ThisNode + ": check --bucket, the AWS_ variables and --session-keys; the log has the error"}}
+			issues = []serve.HealthIssue{{Kind: "bucket_failing", Advice: "calls to the bucket fail on " + serve.NodePlaceholder + ": check --bucket, the AWS_ variables and --session-keys; the log has the error"}}
 		}
 		return true
 	})
@@ -196,7 +196,7 @@ func (s *Store) putObject(ctx context.Context, id []byte, record *state.Record, 
 	stageCtx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 	call := calls.New(s.typeID, machine.OpWrite, &state.Write{Blob: id, Record: record})
-	if _, err := calls.At[state.Nothing](stageCtx, s.node, machine.SlotOf(id), call); err != nil {
+	if _, err := calls.DoAtSlot[state.Nothing](stageCtx, s.node, machine.SlotOf(id), call); err != nil {
 		return err
 	}
 
@@ -294,7 +294,7 @@ func (s *Store) propose(ctx context.Context, shard uint32, call fsm.Call) error 
 	deadline := s.node.Now(shard) + fsm.Time(serve.RequestTimeout.Milliseconds())
 	out, err := s.node.Propose(ctx, shard, &fsm.Frame{Deadline: deadline, Calls: []fsm.Call{call}})
 	if err == nil {
-		_, err = serve.Only(out)
+		_, err = serve.SingleResult(out)
 	}
 	return err
 }
@@ -355,7 +355,7 @@ func (s *Store) find(ctx context.Context, req *state.Read) (*state.Blocks, error
 
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
-	return calls.In[state.Blocks](ctx, s.node, shard, call)
+	return calls.DoInShard[state.Blocks](ctx, s.node, shard, call)
 }
 
 // Values of the metric label "cause".

@@ -13,8 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 )
 
-// MaxChecked is the maximum number of objects to pass to one call of Check.
-const MaxChecked = 256
+// MaxCheckBatch is the maximum number of objects to pass to one call of Check.
+const MaxCheckBatch = 256
 
 // Check returns the URLs of the objects that are missing or corrupt. To detect truncation, it reads the last block of each object and
 // verifies its checksum. If keys cannot decrypt an object's data key, Check verifies only the object's length. An error means that the

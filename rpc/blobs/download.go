@@ -66,7 +66,7 @@ type Download struct {
 // Open starts a download, and reserves ServeContent's buffer from the memory budget of the request in ctx. It returns budget.ErrFull
 // if the budget is exhausted. Otherwise the caller must call Close.
 func (ds *Downloads) Open(ctx context.Context) (*Download, error) {
-	claim := budget.From(ctx)
+	claim := budget.FromContext(ctx)
 	if err := claim.Reserve(ctx, copyBufferSize); err != nil {
 		return nil, err
 	}

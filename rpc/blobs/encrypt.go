@@ -76,7 +76,7 @@ func nonceOf(index int64) []byte {
 
 // encryptedSize returns how many bytes of an encrypted object hold the first size bytes of its blob.
 func encryptedSize(size int64) int64 {
-	return size + tagSize*int64(machine.BlocksOf(uint32(size)))
+	return size + tagSize*int64(machine.BlockCount(uint32(size)))
 }
 
 // body returns a reader for the object to upload: data, encrypted unless c is the zero value.

@@ -40,7 +40,7 @@ func Defaults() *Flags { return &Flags{Keep: 7 * 24 * time.Hour} }
 func (o *Flags) AddFlags(f *pflag.FlagSet) {
 	f.StringVar(&o.Bucket, "bucket", o.Bucket, "S3 bucket for the bytes of new files, flushed activity events and old samples of metrics, as s3://NAME/PREFIX?endpoint=URL&region=REGION, with credentials in the usual AWS_ variables; the same on all nodes")
 	f.DurationVar(&o.Keep, "bucket-keep", o.Keep, "how long the objects of deleted files stay in the bucket; older backups lack their bytes")
-	serve.MustAgree(f, "bucket", "bucket-keep")
+	serve.MarkClusterWide(f, "bucket", "bucket-keep")
 }
 
 // Check implements serve.Options.

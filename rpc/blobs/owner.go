@@ -42,7 +42,7 @@ func LayoutOf(n serve.Node, typeID uint8, typeName string) (Layout, error) {
 		return Layout{}, err
 	}
 
-	inherited, restored := state.Of(typeID)
+	inherited, restored := state.ForType(typeID)
 	return Layout{typeName, clusterid.Parse(topology.Cluster.ID).Origin, restored, inherited.Sources}, nil
 }
 

@@ -17,9 +17,9 @@ import (
 // purgeInterval is how often a leader checks whether its shard is low on disk space. The check only reads memory.
 const purgeInterval = 5 * time.Second
 
-// PurgeWhenLow is the leaderjob.Job that deletes dropped blobs immediately while their shard is low on disk space. This skips the
+// PurgeWhenLowOnSpace is the leaderjob.Job that deletes dropped blobs immediately while their shard is low on disk space. This skips the
 // grace period that lets downloads and queries finish, because keeping the shard writable matters more.
-func (s *Store) PurgeWhenLow(ctx context.Context, _ uint32, r serve.Replica) {
+func (s *Store) PurgeWhenLowOnSpace(ctx context.Context, _ uint32, r serve.Replica) {
 	for sleep.For(ctx, sleep.UntilTick(purgeInterval)) == nil {
 		if !r.LowOnSpace() || !serve.AllHaveLevel(s.node, fsm.IsolationLevel) {
 			continue
@@ -39,7 +39,7 @@ func (s *Store) purgeDropped(ctx context.Context, r serve.Replica) error {
 	const parallel = 16
 	req := &state.ListDropped{}
 	for {
-		dropped, err := calls.Ask[state.Dropped](ctx, r, calls.New(s.typeID, machine.OpListDropped, req))
+		dropped, err := calls.QueryReplica[state.Dropped](ctx, r, calls.New(s.typeID, machine.OpListDropped, req))
 		if err != nil {
 			return err
 		}
@@ -48,7 +48,7 @@ func (s *Store) purgeDropped(ctx context.Context, r serve.Replica) error {
 		purges.SetLimit(parallel)
 		for _, id := range dropped.Blobs {
 			purges.Go(func() error {
-				_, err := calls.At[state.Nothing](ctx, s.node, machine.SlotOf(id), calls.New(s.typeID, machine.OpPurge, &state.Purge{Blob: id}))
+				_, err := calls.DoAtSlot[state.Nothing](ctx, s.node, machine.SlotOf(id), calls.New(s.typeID, machine.OpPurge, &state.Purge{Blob: id}))
 				return err
 			})
 		}

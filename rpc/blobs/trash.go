@@ -87,7 +87,7 @@ func (c *collector) collectPage(ctx context.Context) (time.Duration, error) {
 	}
 
 	req := &state.ReadTrash{Age: c.retention.Milliseconds(), After: c.cursor.Load()}
-	trash, err := calls.Ask[state.Trash](ctx, c.replica, calls.New(c.typeID, machine.OpTrash, req))
+	trash, err := calls.QueryReplica[state.Trash](ctx, c.replica, calls.New(c.typeID, machine.OpTrash, req))
 	if err != nil {
 		return 0, err
 	}
@@ -106,7 +106,7 @@ func (c *collector) collectPage(ctx context.Context) (time.Duration, error) {
 	case c.cursor.Load() != nil:
 		return maxTrashWait, nil
 	}
-	return leaderjob.Done, nil
+	return leaderjob.NoRequeue, nil
 }
 
 // deleteOwned deletes the objects that the cluster owns, and returns the last object that it does not own, or nil.
@@ -157,6 +157,6 @@ func (c *collector) delete(ctx context.Context, dir Dir, object *state.Object) e
 		return err
 	}
 
-	_, err = calls.At[state.Nothing](ctx, c.node, machine.SlotOf(object.Blob), calls.New(c.typeID, machine.OpForget, object))
+	_, err = calls.DoAtSlot[state.Nothing](ctx, c.node, machine.SlotOf(object.Blob), calls.New(c.typeID, machine.OpForget, object))
 	return err
 }

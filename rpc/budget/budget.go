@@ -24,9 +24,9 @@ import (
 )
 
 const (
-	// Small is the maximum size of a small reservation, in bytes. Larger reservations may use only three quarters of the
+	// MaxSmallReservation is the maximum size of a small reservation, in bytes. Larger reservations may use only three quarters of the
 	// budget, so that an account's bulk requests cannot starve its own small ones, such as rate limit checks.
-	Small = 128 << 10
+	MaxSmallReservation = 128 << 10
 	// guaranteedBytes is the number of bytes that each non-public account may use for small reservations even if the budget is
 	// exhausted.
 	guaranteedBytes = 1 << 20
@@ -48,14 +48,14 @@ type Budget struct {
 	lastClaimID uint64
 	rejected    uint64
 
-	evictable map[*Claim]struct{}
+	evictable map[*Reservation]struct{}
 	evicted   uint64
 }
 
 // memoryUse is the memory reserved by an account or in a pool, in bytes.
 type memoryUse struct {
 	used    int64
-	lasting int64 // the part of used that streams have reserved with TryLasting
+	lasting int64 // the part of used that streams have reserved with TryReserveLongLived
 }
 
 // requestBytes returns the usage without the streams' long-lived reservations, which have their own threshold. Otherwise
@@ -75,7 +75,7 @@ func (p *pool) largeLimit() int64 { return p.size / 4 * 3 }
 
 // fits reports whether a party's requests, after growing by n bytes, would use no more than remains free in the pool.
 func (p *pool) fits(party *memoryUse, n int64) bool {
-	if n > Small {
+	if n > MaxSmallReservation {
 		return party.requestBytes()+n <= p.largeLimit()-(p.used+n)
 	}
 	return party.requestBytes()+n <= max(p.guaranteedBytes, p.size-(p.used+n))
@@ -97,7 +97,7 @@ type share struct {
 
 // waiter is a reservation that is waiting for memory.
 type waiter struct {
-	claim *Claim
+	claim *Reservation
 	bytes int64
 	held  int64 // its contribution to share.heldByWaiters
 	// done is closed when the wait is over. err is set before that.
@@ -111,15 +111,15 @@ func New(size int64) *Budget {
 		total:     pool{size: size, guaranteedBytes: guaranteedBytes},
 		public:    pool{size: size / 3}, // no guaranteed minimum, because the number of public accounts is unbounded
 		shares:    make(map[access.Account]*share),
-		evictable: make(map[*Claim]struct{}),
+		evictable: make(map[*Reservation]struct{}),
 	}
 }
 
 // Usage is a snapshot of a budget. Sizes are in bytes.
 type Usage struct {
 	Size, Used int64
-	// Largest is the highest usage of any one account.
-	Largest int64
+	// LargestAccount is the highest usage of any one account.
+	LargestAccount int64
 	// PublicSize and PublicUsed are the parts of Size and Used for all public accounts together.
 	PublicSize, PublicUsed int64
 	// Rejected is the total number of rejected reservations.
@@ -139,14 +139,14 @@ func (b *Budget) Usage() Usage {
 		Rejected: b.rejected, Evicted: b.evicted,
 	}
 	for _, s := range b.shares {
-		u.Largest = max(u.Largest, s.used)
+		u.LargestAccount = max(u.LargestAccount, s.used)
 	}
 	return u
 }
 
-// Claim is the memory reserved by one request or stream. It is safe for concurrent use. On a nil or ended Claim, every
+// Reservation is the memory reserved by one request or stream. It is safe for concurrent use. On a nil or ended Reservation, every
 // reservation succeeds and nothing is counted.
-type Claim struct {
+type Reservation struct {
 	budget  *Budget
 	share   *share
 	id      uint64
@@ -159,16 +159,16 @@ type Claim struct {
 	evicted bool
 }
 
-// Begin returns an empty claim for an account. The caller must call End.
-func (b *Budget) Begin(account access.Account) *Claim {
+// NewReservation returns an empty claim for an account. The caller must call End.
+func (b *Budget) NewReservation(account access.Account) *Reservation {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.lastClaimID++
-	return &Claim{budget: b, share: b.join(account), id: b.lastClaimID}
+	return &Reservation{budget: b, share: b.join(account), id: b.lastClaimID}
 }
 
 // Account returns the account that the claim counts against. It is the zero value for a nil claim.
-func (c *Claim) Account() access.Account {
+func (c *Reservation) Account() access.Account {
 	if c == nil {
 		return access.Account{}
 	}
@@ -178,11 +178,11 @@ func (c *Claim) Account() access.Account {
 }
 
 // Sibling returns another empty claim of the same account. The caller must call End.
-func (c *Claim) Sibling() *Claim {
+func (c *Reservation) Sibling() *Reservation {
 	if c == nil {
 		return nil
 	}
-	return c.budget.Begin(c.Account())
+	return c.budget.NewReservation(c.Account())
 }
 
 // join adds a claim to an account's share, creating the share if necessary. The caller must hold b.mu.
@@ -198,7 +198,7 @@ func (b *Budget) join(account access.Account) *share {
 }
 
 // leave releases the claim's memory and removes the claim from its share. The caller must hold the budget's mutex.
-func (c *Claim) leave() {
+func (c *Reservation) leave() {
 	c.add(-c.held)
 	c.addLasting(-c.lasting)
 	c.share.claims--
@@ -209,7 +209,7 @@ func (c *Claim) leave() {
 
 // MoveTo transfers the claim to another account, once its request has been authenticated. The claim must not have a waiting
 // reservation.
-func (c *Claim) MoveTo(account access.Account) {
+func (c *Reservation) MoveTo(account access.Account) {
 	if !c.lock() {
 		return
 	}
@@ -221,8 +221,8 @@ func (c *Claim) MoveTo(account access.Account) {
 	c.add(held)
 }
 
-// End releases all memory of the claim. It may be called more than once.
-func (c *Claim) End() {
+// Release releases all memory of the claim. It may be called more than once.
+func (c *Reservation) Release() {
 	if !c.lock() {
 		return
 	}
@@ -236,8 +236,8 @@ func (c *Claim) End() {
 	b.grantWaiters()
 }
 
-// Add records n bytes that are already allocated, even if that exceeds the account's share. A negative n releases memory.
-func (c *Claim) Add(n int64) {
+// ForceReserve records n bytes that are already allocated, even if that exceeds the account's share. A negative n releases memory.
+func (c *Reservation) ForceReserve(n int64) {
 	if n == 0 || !c.lock() {
 		return
 	}
@@ -249,8 +249,8 @@ func (c *Claim) Add(n int64) {
 	}
 }
 
-// Try reserves n more bytes without waiting. It returns ErrFull if they are not available.
-func (c *Claim) Try(n int64) error {
+// TryReserve reserves n more bytes without waiting. It returns ErrFull if they are not available.
+func (c *Reservation) TryReserve(n int64) error {
 	if !c.lock() {
 		return nil
 	}
@@ -267,9 +267,9 @@ func (c *Claim) Try(n int64) error {
 	return nil
 }
 
-// TrySpare reserves n more bytes that the request can do without, or returns ErrFull. It never waits or evicts, and a failure
+// TryReserveOptional reserves n more bytes that the request can do without, or returns ErrFull. It never waits or evicts, and a failure
 // does not count as a rejection.
-func (c *Claim) TrySpare(n int64) error {
+func (c *Reservation) TryReserveOptional(n int64) error {
 	if !c.lock() {
 		return nil
 	}
@@ -282,9 +282,9 @@ func (c *Claim) TrySpare(n int64) error {
 	return nil
 }
 
-// TryLasting reserves n more bytes that a stream holds until its claim ends. It returns ErrFull instead of waiting. Such
+// TryReserveLongLived reserves n more bytes that a stream holds until its claim ends. It returns ErrFull instead of waiting. Such
 // reservations share two thirds of the budget by the dynamic threshold, so that idle streams cannot starve requests.
-func (c *Claim) TryLasting(n int64) error {
+func (c *Reservation) TryReserveLongLived(n int64) error {
 	if !c.lock() {
 		return nil
 	}
@@ -305,7 +305,7 @@ func (c *Claim) TryLasting(n int64) error {
 
 // Reserve reserves n more bytes. It waits for them for up to two seconds or until ctx is done, and then returns ErrFull. If the
 // claim would exceed the maximum for a single request, Reserve returns an error with the code fsm.Invalid.
-func (c *Claim) Reserve(ctx context.Context, n int64) error {
+func (c *Reservation) Reserve(ctx context.Context, n int64) error {
 	w, err := c.enqueue(n)
 	if w == nil {
 		return err
@@ -341,7 +341,7 @@ func (b *Budget) cancelWait(w *waiter) error {
 
 // enqueue queues a reservation and returns its waiter. If the reservation can be granted or rejected immediately, it returns
 // a nil waiter and the result.
-func (c *Claim) enqueue(n int64) (*waiter, error) {
+func (c *Reservation) enqueue(n int64) (*waiter, error) {
 	if !c.lock() {
 		return nil, nil
 	}
@@ -372,7 +372,7 @@ func (c *Claim) enqueue(n int64) (*waiter, error) {
 }
 
 // lock acquires the budget's mutex and returns true. If the claim is nil or has ended, it returns false without the mutex.
-func (c *Claim) lock() (locked bool) {
+func (c *Reservation) lock() (locked bool) {
 	if c == nil {
 		return false
 	}
@@ -386,7 +386,7 @@ func (c *Claim) lock() (locked bool) {
 }
 
 // add adjusts the usage of the claim, its account and its pools by n bytes. The caller must hold the budget's mutex.
-func (c *Claim) add(n int64) {
+func (c *Reservation) add(n int64) {
 	if c.evicted {
 		return
 	}
@@ -400,7 +400,7 @@ func (c *Claim) add(n int64) {
 }
 
 // addLasting marks n of the claim's bytes as a stream's long-lived reservation.
-func (c *Claim) addLasting(n int64) {
+func (c *Reservation) addLasting(n int64) {
 	c.lasting += n
 	c.share.lasting += n
 	c.budget.total.lasting += n
@@ -470,13 +470,13 @@ func (b *Budget) removeWaiter(i int) {
 
 type claimKey struct{}
 
-// With returns a context that carries a claim.
-func With(ctx context.Context, c *Claim) context.Context {
+// NewContext returns a context that carries a claim.
+func NewContext(ctx context.Context, c *Reservation) context.Context {
 	return context.WithValue(ctx, claimKey{}, c)
 }
 
-// From returns the claim in ctx, or nil.
-func From(ctx context.Context) *Claim {
-	c, _ := ctx.Value(claimKey{}).(*Claim)
+// FromContext returns the claim in ctx, or nil.
+func FromContext(ctx context.Context) *Reservation {
+	c, _ := ctx.Value(claimKey{}).(*Reservation)
 	return c
 }

@@ -18,9 +18,9 @@ const (
 )
 
 // fill reserves step bytes at a time for a principal until a reservation fails. It returns the claim and the bytes reserved.
-func fill(b *Budget, principal string, step int64) (c *Claim, total int64) {
-	c = b.Begin(access.Account{Name: principal})
-	for c.Try(step) == nil {
+func fill(b *Budget, principal string, step int64) (c *Reservation, total int64) {
+	c = b.NewReservation(access.Account{Name: principal})
+	for c.TryReserve(step) == nil {
 		total += step
 	}
 	return c, total
@@ -29,7 +29,7 @@ func fill(b *Budget, principal string, step int64) (c *Claim, total int64) {
 func TestAccountUsageIsLimitedToRemainingFreeMemory(t *testing.T) {
 	b := New(size)
 	for i, want := range []int64{size / 2, size / 4, size / 8} {
-		if _, got := fill(b, fmt.Sprint(i), Small); got != want {
+		if _, got := fill(b, fmt.Sprint(i), MaxSmallReservation); got != want {
 			t.Errorf("principal %d got %d MiB, want %d", i, got/mib, want/mib)
 		}
 	}
@@ -41,15 +41,15 @@ func TestLargeReservationsDoNotStarveSmallOnes(t *testing.T) {
 		t.Errorf("large reservations got %d MiB, want %d", got/mib, size*3/8/mib)
 	}
 
-	if _, got := fill(b, "shop", Small); got != size/8 {
+	if _, got := fill(b, "shop", MaxSmallReservation); got != size/8 {
 		t.Errorf("small reservations then got %d MiB, want %d", got/mib, size/8/mib)
 	}
 }
 
 func TestAccountGetsGuaranteedMinimumWhenBudgetIsExhausted(t *testing.T) {
 	b := New(size)
-	b.Begin(access.Account{Name: "shop"}).Add(2 * size)
-	if _, got := fill(b, "bank", Small); got != guaranteedBytes {
+	b.NewReservation(access.Account{Name: "shop"}).ForceReserve(2 * size)
+	if _, got := fill(b, "bank", MaxSmallReservation); got != guaranteedBytes {
 		t.Errorf("got %d bytes, want %d", got, guaranteedBytes)
 	}
 }
@@ -58,14 +58,14 @@ func TestReserveWaitsUntilMemoryIsReleased(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
 		full, _ := fill(b, "shop", mib)
-		time.AfterFunc(time.Second, full.End)
+		time.AfterFunc(time.Second, full.Release)
 
 		begin := time.Now()
-		if err := b.Begin(access.Account{Name: "shop"}).Reserve(t.Context(), mib); err != nil || time.Since(begin) != time.Second {
+		if err := b.NewReservation(access.Account{Name: "shop"}).Reserve(t.Context(), mib); err != nil || time.Since(begin) != time.Second {
 			t.Errorf("got %v after %v, want success after a second", err, time.Since(begin))
 		}
 
-		if got := b.Usage(); got.Used != mib || got.Largest != mib {
+		if got := b.Usage(); got.Used != mib || got.LargestAccount != mib {
 			t.Errorf("got %+v, want one MiB in use", got)
 		}
 	})
@@ -80,7 +80,7 @@ func TestReserveBoundsWaiterCountAndWaitTime(t *testing.T) {
 		begin := time.Now()
 		for range maxWaitersPerAccount + 1 {
 			go func() {
-				if err := b.Begin(access.Account{Name: "shop"}).Reserve(t.Context(), mib); !errors.Is(err, fsm.ErrOverloaded) {
+				if err := b.NewReservation(access.Account{Name: "shop"}).Reserve(t.Context(), mib); !errors.Is(err, fsm.ErrOverloaded) {
 					t.Errorf("got %v, want fsm.ErrOverloaded", err)
 				}
 				waited <- time.Since(begin)
@@ -106,16 +106,16 @@ func TestReserveBoundsWaiterCountAndWaitTime(t *testing.T) {
 func TestGrowingClaimsDoNotDeadlock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
-		claims := make([]*Claim, 20)
+		claims := make([]*Reservation, 20)
 		for i := range claims { // create all claims first, or an early reservation would succeed without waiting
-			claims[i] = b.Begin(access.Account{Name: "shop"})
-			claims[i].Add(5 * mib)
+			claims[i] = b.NewReservation(access.Account{Name: "shop"})
+			claims[i].ForceReserve(5 * mib)
 		}
 
 		var all sync.WaitGroup
 		for _, c := range claims {
 			all.Go(func() {
-				defer c.End()
+				defer c.Release()
 				for range 10 {
 					if err := c.Reserve(t.Context(), 4*mib); err != nil {
 						t.Errorf("Reserve() = %v, want nil", err)
@@ -137,7 +137,7 @@ func TestGrowingClaimsDoNotDeadlock(t *testing.T) {
 }
 
 func TestReserveRejectsOversizedRequestAsInvalid(t *testing.T) {
-	err := New(size).Begin(access.Account{Name: "shop"}).Reserve(t.Context(), size/2)
+	err := New(size).NewReservation(access.Account{Name: "shop"}).Reserve(t.Context(), size/2)
 	if rejection, ok := errors.AsType[*fsm.Error](err); !ok || rejection.Code != fsm.Invalid {
 		t.Errorf("got %v, want an error that does not invite a retry", err)
 	}
@@ -145,12 +145,12 @@ func TestReserveRejectsOversizedRequestAsInvalid(t *testing.T) {
 
 func TestEndedClaimIgnoresReservations(t *testing.T) {
 	b := New(size)
-	c := b.Begin(access.Account{Name: "shop"})
-	c.Add(mib)
-	c.End()
-	c.Add(-mib)
+	c := b.NewReservation(access.Account{Name: "shop"})
+	c.ForceReserve(mib)
+	c.Release()
+	c.ForceReserve(-mib)
 
-	c.End()
+	c.Release()
 	if err := c.Reserve(t.Context(), mib); err != nil || b.Usage().Used != 0 {
 		t.Errorf("got %v and %d bytes in use, want no error and none", err, b.Usage().Used)
 	}
@@ -158,23 +158,23 @@ func TestEndedClaimIgnoresReservations(t *testing.T) {
 
 func TestIdleStreamsDoNotStarveRequestsOfSameAccount(t *testing.T) {
 	b := New(192 << 20)
-	var streams []*Claim
-	for c := b.Begin(access.Account{Name: "shop"}); c.TryLasting(32<<10) == nil; c = b.Begin(access.Account{Name: "shop"}) {
+	var streams []*Reservation
+	for c := b.NewReservation(access.Account{Name: "shop"}); c.TryReserveLongLived(32<<10) == nil; c = b.NewReservation(access.Account{Name: "shop"}) {
 		streams = append(streams, c)
 	}
 
 	if len(streams) != 2048 {
 		t.Errorf("%d streams were admitted, want a third of the budget", len(streams))
 	}
-	if err := b.Begin(access.Account{Name: "shop"}).Try(4 << 20); err != nil {
+	if err := b.NewReservation(access.Account{Name: "shop"}).TryReserve(4 << 20); err != nil {
 		t.Errorf("Try(4 MiB) = %v, want nil", err)
 	}
 
 	for _, c := range streams {
-		c.End()
+		c.Release()
 	}
 
-	if err := b.Begin(access.Account{Name: "shop"}).TryLasting(32 << 10); err != nil {
+	if err := b.NewReservation(access.Account{Name: "shop"}).TryReserveLongLived(32 << 10); err != nil {
 		t.Errorf("TryLasting() after the streams ended = %v, want nil", err)
 	}
 }
@@ -182,26 +182,26 @@ func TestIdleStreamsDoNotStarveRequestsOfSameAccount(t *testing.T) {
 func TestStreamsOfManyAccountsDoNotStarveRequests(t *testing.T) {
 	b := New(192 << 20)
 	for _, principal := range []string{"shop", "a", "b", "c", "d", "e", "f", "g"} {
-		for b.Begin(access.Account{Name: principal}).TryLasting(32<<10) == nil {
+		for b.NewReservation(access.Account{Name: principal}).TryReserveLongLived(32<<10) == nil {
 		}
 	}
 
-	if err := b.Begin(access.Account{Name: "shop"}).Try(Small); err != nil {
+	if err := b.NewReservation(access.Account{Name: "shop"}).TryReserve(MaxSmallReservation); err != nil {
 		t.Errorf("Try(Small) = %v, want nil", err)
 	}
-	if err := b.Begin(access.Account{Name: "shop"}).Reserve(t.Context(), 8<<20); err != nil {
+	if err := b.NewReservation(access.Account{Name: "shop"}).Reserve(t.Context(), 8<<20); err != nil {
 		t.Errorf("Reserve(8 MiB) = %v, want nil", err)
 	}
 }
 
 func TestMoveToChargesNewAccount(t *testing.T) {
 	b := New(192 << 20)
-	viewer := b.Begin(access.Account{Name: ""})
-	b.Begin(access.Account{Name: ""}).Add(96 << 20)
-	viewer.Add(100)
+	viewer := b.NewReservation(access.Account{Name: ""})
+	b.NewReservation(access.Account{Name: ""}).ForceReserve(96 << 20)
+	viewer.ForceReserve(100)
 
 	viewer.MoveTo(access.Account{Name: "admin"})
-	if err := viewer.Try(1 << 20); err != nil || b.Usage().Largest != 96<<20 {
+	if err := viewer.TryReserve(1 << 20); err != nil || b.Usage().LargestAccount != 96<<20 {
 		t.Errorf("got %v and %+v, want success, and nothing left in the first share", err, b.Usage())
 	}
 }

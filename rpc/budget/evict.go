@@ -25,9 +25,9 @@ const (
 // clientState is the state of an evictable request. The budget's mutex guards it.
 type clientState struct {
 	interrupt context.CancelFunc
-	// blocked is the number of response writes and Claim.Idle calls in progress.
+	// blocked is the number of response writes and Claim.MarkIdle calls in progress.
 	blocked int
-	// busy is the number of calls of Claim.Busy that have not been resumed.
+	// busy is the number of calls of Claim.MarkBusy that have not been resumed.
 	busy int
 	// receiving is true while the body is being read, from the first read until EOF or an error.
 	receiving bool
@@ -55,7 +55,7 @@ func (cl *clientState) resetTimers() {
 
 // fitOrEvict reports whether a claim may grow by n bytes. For a public claim, it evicts other requests if that is necessary
 // and allowed. The caller must hold b.mu.
-func (b *Budget) fitOrEvict(c *Claim, n int64) bool {
+func (b *Budget) fitOrEvict(c *Reservation, n int64) bool {
 	if c.evicted {
 		return false
 	}
@@ -82,12 +82,12 @@ func (b *Budget) retryEviction(w *waiter) {
 
 // victimFor returns the claim that c should evict to get n bytes, or nil. Among those it may evict, it picks the oldest
 // claim of the account with the highest usage.
-func (b *Budget) victimFor(c *Claim, n int64) *Claim {
+func (b *Budget) victimFor(c *Reservation, n int64) *Reservation {
 	if !c.share.account.Public {
 		return nil
 	}
 
-	var victim *Claim
+	var victim *Reservation
 	now := time.Now()
 	for other := range b.evictable {
 		if !c.mayEvict(other, n, now) {
@@ -101,7 +101,7 @@ func (b *Budget) victimFor(c *Claim, n int64) *Claim {
 }
 
 // isEvictedBefore orders victims: claims of the account with the highest usage first, and then the oldest claim.
-func (c *Claim) isEvictedBefore(other *Claim) bool {
+func (c *Reservation) isEvictedBefore(other *Reservation) bool {
 	if c.share.used != other.share.used {
 		return c.share.used > other.share.used
 	}
@@ -109,7 +109,7 @@ func (c *Claim) isEvictedBefore(other *Claim) bool {
 }
 
 // mayEvict reports whether c, which needs n more bytes, may evict other.
-func (c *Claim) mayEvict(other *Claim, n int64, now time.Time) bool {
+func (c *Reservation) mayEvict(other *Reservation, n int64, now time.Time) bool {
 	switch {
 	case other == c, !other.share.account.Public:
 		return false
@@ -128,7 +128,7 @@ func (c *Claim) mayEvict(other *Claim, n int64, now time.Time) bool {
 }
 
 // evict interrupts a request. Its memory counts as free immediately, because its handler has nothing left to do but return.
-func (b *Budget) evict(c *Claim) {
+func (b *Budget) evict(c *Reservation) {
 	c.add(-c.held)
 	c.addLasting(-c.lasting)
 	c.evicted = true
@@ -152,8 +152,8 @@ func (b *Budget) evict(c *Claim) {
 //
 // While the claim is public, the request can be evicted whenever it is waiting for its client. Its context is then canceled,
 // and its reads and writes fail with ErrFull.
-func (c *Claim) Attach(w http.ResponseWriter, r *http.Request) (_ http.ResponseWriter, _ *http.Request, detach func()) {
-	ctx := With(r.Context(), c)
+func (c *Reservation) Attach(w http.ResponseWriter, r *http.Request) (_ http.ResponseWriter, _ *http.Request, detach func()) {
+	ctx := NewContext(r.Context(), c)
 	if !c.Account().Public {
 		return w, r.WithContext(ctx), func() {}
 	}
@@ -189,7 +189,7 @@ func (c *Claim) Attach(w http.ResponseWriter, r *http.Request) (_ http.ResponseW
 }
 
 // update calls f with the state of an evictable request. It returns ErrFull if the request was evicted.
-func (c *Claim) update(f func(*clientState)) error {
+func (c *Reservation) update(f func(*clientState)) error {
 	if !c.lock() {
 		return nil
 	}
@@ -204,16 +204,16 @@ func (c *Claim) update(f func(*clientState)) error {
 	return nil
 }
 
-// Idle marks a long poll or a stream as waiting for its client until resume is called. A public request can be evicted meanwhile.
-func (c *Claim) Idle() (resume func()) {
+// MarkIdle marks a long poll or a stream as waiting for its client until resume is called. A public request can be evicted meanwhile.
+func (c *Reservation) MarkIdle() (resume func()) {
 	// An evicted request finds out through its context.
 	_ = c.update(func(cl *clientState) { cl.blocked++ })
 	return func() { _ = c.update(func(cl *clientState) { cl.blocked-- }) }
 }
 
-// Busy marks a request as waiting for the node in the middle of its body, until resume is called. The body does not count as
+// MarkBusy marks a request as waiting for the node in the middle of its body, until resume is called. The body does not count as
 // stalled meanwhile, because its client cannot send what the handler does not read.
-func (c *Claim) Busy() (resume func()) {
+func (c *Reservation) MarkBusy() (resume func()) {
 	// An evicted request finds out on its next read.
 	_ = c.update(func(cl *clientState) { cl.busy++ })
 	return func() {
@@ -227,7 +227,7 @@ func (c *Claim) Busy() (resume func()) {
 // evictableBody records the progress of a request body.
 type evictableBody struct {
 	io.ReadCloser
-	claim *Claim
+	claim *Reservation
 }
 
 // Read implements io.Reader.
@@ -260,7 +260,7 @@ func (b evictableBody) Read(p []byte) (int, error) {
 // evictableWriter records when a response waits for its client.
 type evictableWriter struct {
 	http.ResponseWriter
-	claim *Claim
+	claim *Reservation
 }
 
 // Write implements http.ResponseWriter.

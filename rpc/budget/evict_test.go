@@ -17,10 +17,10 @@ import (
 func public(name any) access.Account { return access.Account{Name: fmt.Sprint(name), Public: true} }
 
 // fillPublic reserves step bytes for one new public account after another until the pool is full, and calls each with every claim.
-func fillPublic(b *Budget, step int64, each func(*Claim)) {
+func fillPublic(b *Budget, step int64, each func(*Reservation)) {
 	for i := int64(0); i < b.public.size/step-1; i++ {
-		c := b.Begin(public(i))
-		c.Add(step)
+		c := b.NewReservation(public(i))
+		c.ForceReserve(step)
 		each(c)
 	}
 }
@@ -32,7 +32,7 @@ type attachedRequest struct {
 	client *io.PipeWriter
 }
 
-func attach(t *testing.T, c *Claim) attachedRequest {
+func attach(t *testing.T, c *Reservation) attachedRequest {
 	from, client := io.Pipe()
 	_, r, detach := c.Attach(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", from))
 	t.Cleanup(func() {
@@ -53,10 +53,10 @@ func TestPublicAccountsTogetherAreLimitedToOneThirdOfBudget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
 		for i := range 2000 {
-			c := b.Begin(public(i))
+			c := b.NewReservation(public(i))
 			_ = c.Reserve(t.Context(), mib) // most are rejected
-			_ = c.Try(Small)
-			_ = c.TryLasting(32 << 10)
+			_ = c.TryReserve(MaxSmallReservation)
+			_ = c.TryReserveLongLived(32 << 10)
 		}
 
 		if u := b.Usage(); u.Used > size/3 || u.Used < size/4 || u.PublicUsed != u.Used {
@@ -70,7 +70,7 @@ func TestPublicAccountsTogetherAreLimitedToOneThirdOfBudget(t *testing.T) {
 
 func TestPublicAccountIsLimitedToHalfOfPublicPool(t *testing.T) {
 	b := New(size)
-	for c := b.Begin(public("eve")); c.Try(Small) == nil; {
+	for c := b.NewReservation(public("eve")); c.TryReserve(MaxSmallReservation) == nil; {
 	}
 	if got := b.Usage().Used; got != size/6 {
 		t.Errorf("one account got %d MiB, want %d", got/mib, size/6/mib)
@@ -82,11 +82,11 @@ func TestEvictionPicksStalledBodyOverProgressingBody(t *testing.T) {
 		t.Run("by "+name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				b := New(size)
-				moving := b.Begin(public("eve"))
-				stalled := b.Begin(public("eve"))
-				moving.Add(Small)
-				stalled.Add(3 * Small)
-				b.Begin(public("busy")).Add(size/3 - 4*Small)
+				moving := b.NewReservation(public("eve"))
+				stalled := b.NewReservation(public("eve"))
+				moving.ForceReserve(MaxSmallReservation)
+				stalled.ForceReserve(3 * MaxSmallReservation)
+				b.NewReservation(public("busy")).ForceReserve(size/3 - 4*MaxSmallReservation)
 
 				first := attach(t, moving)
 				second := attach(t, stalled)
@@ -97,15 +97,15 @@ func TestEvictionPicksStalledBodyOverProgressingBody(t *testing.T) {
 				synctest.Wait()
 
 				// ann would use more than eve, so eve's usage alone does not justify an eviction.
-				newcomer := b.Begin(public(name))
+				newcomer := b.NewReservation(public(name))
 				if name == "ann" {
-					newcomer.Add(4 * Small)
+					newcomer.ForceReserve(4 * MaxSmallReservation)
 				}
-				_ = newcomer.Try(1)
+				_ = newcomer.TryReserve(1)
 				if first.isEvicted() || !second.isEvicted() {
 					t.Errorf("evicted: the moving body %v, the stalled one %v; want only the stalled one", first.isEvicted(), second.isEvicted())
 				}
-				if err := stalled.Try(1); !errors.Is(err, ErrFull) {
+				if err := stalled.TryReserve(1); !errors.Is(err, ErrFull) {
 					t.Errorf("an evicted claim got %v for more memory, want ErrFull", err)
 				}
 			})
@@ -116,11 +116,11 @@ func TestEvictionPicksStalledBodyOverProgressingBody(t *testing.T) {
 func TestWaitingRequestEvictsBodiesThatStallLater(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
-		fillPublic(b, 64<<10, func(c *Claim) { attach(t, c).receive() })
+		fillPublic(b, 64<<10, func(c *Reservation) { attach(t, c).receive() })
 		synctest.Wait()
 
 		began := time.Now()
-		if err := b.Begin(public("ann")).Reserve(t.Context(), Small); err != nil || time.Since(began) != stallTimeout {
+		if err := b.NewReservation(public("ann")).Reserve(t.Context(), MaxSmallReservation); err != nil || time.Since(began) != stallTimeout {
 			t.Errorf("got %v after %v, want success after %v", err, time.Since(began), stallTimeout)
 		}
 	})
@@ -130,20 +130,20 @@ func TestOnlySmallerAccountEvictsIdleStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
 		var streams []attachedRequest
-		fillPublic(b, 64<<10, func(c *Claim) {
+		fillPublic(b, 64<<10, func(c *Reservation) {
 			streams = append(streams, attach(t, c))
 		})
-		if err := b.Begin(public("ann")).Try(64 << 10); err == nil {
+		if err := b.NewReservation(public("ann")).TryReserve(64 << 10); err == nil {
 			t.Fatal("a request that is being executed was evicted")
 		}
 
 		for c := range b.evictable {
-			c.Idle()
+			c.MarkIdle()
 		}
-		if err := b.Begin(public("eve")).Try(Small); err == nil {
+		if err := b.NewReservation(public("eve")).TryReserve(MaxSmallReservation); err == nil {
 			t.Error("a larger account has displaced smaller ones")
 		}
-		if err := b.Begin(public("ann")).Try(64 << 10); err != nil || !streams[0].isEvicted() || b.Usage().Evicted != 1 {
+		if err := b.NewReservation(public("ann")).TryReserve(64 << 10); err != nil || !streams[0].isEvicted() || b.Usage().Evicted != 1 {
 			t.Errorf("got %v and %d evictions, want success after evicting the oldest stream", err, b.Usage().Evicted)
 		}
 	})
@@ -152,15 +152,15 @@ func TestOnlySmallerAccountEvictsIdleStream(t *testing.T) {
 func TestAuthenticatedRequestIsNeverEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
-		c := b.Begin(public("address"))
+		c := b.NewReservation(public("address"))
 		request := attach(t, c)
 		request.receive()
 		c.MoveTo(access.Account{Name: "key:shop"})
-		c.Add(size / 4)
+		c.ForceReserve(size / 4)
 		time.Sleep(time.Minute)
 
-		fillPublic(b, Small, func(*Claim) {})
-		if err := b.Begin(public("ann")).Try(Small); err == nil {
+		fillPublic(b, MaxSmallReservation, func(*Reservation) {})
+		if err := b.NewReservation(public("ann")).TryReserve(MaxSmallReservation); err == nil {
 			t.Error("a full pool has granted memory")
 		}
 		if request.isEvicted() {
@@ -170,9 +170,9 @@ func TestAuthenticatedRequestIsNeverEvicted(t *testing.T) {
 }
 
 // largeBody returns a request that has begun to receive its body, and uses the whole public pool.
-func largeBody(t *testing.T, b *Budget) (*Claim, attachedRequest) {
-	c := b.Begin(public("bob"))
-	c.Add(b.public.size)
+func largeBody(t *testing.T, b *Budget) (*Reservation, attachedRequest) {
+	c := b.NewReservation(public("bob"))
+	c.ForceReserve(b.public.size)
 	request := attach(t, c)
 	request.receive()
 	synctest.Wait()
@@ -183,23 +183,23 @@ func TestSmallerAccountEvictsBodyOnlyOnceItsClientStalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
 		c, request := largeBody(t, b)
-		ann := b.Begin(public("ann"))
-		if ann.Try(1) == nil {
+		ann := b.NewReservation(public("ann"))
+		if ann.TryReserve(1) == nil {
 			t.Fatal("a body that makes progress was evicted")
 		}
 
-		resume := c.Busy()
+		resume := c.MarkBusy()
 		time.Sleep(time.Minute)
-		if ann.Try(1) == nil {
+		if ann.TryReserve(1) == nil {
 			t.Fatal("a body was evicted while it waited for the node")
 		}
 		resume()
-		if ann.Try(1) == nil {
+		if ann.TryReserve(1) == nil {
 			t.Fatal("a body was evicted before its client had time to resume sending")
 		}
 
 		time.Sleep(stallTimeout)
-		if err := ann.Try(1); err != nil || !request.isEvicted() {
+		if err := ann.TryReserve(1); err != nil || !request.isEvicted() {
 			t.Errorf("got %v, want success after evicting the stalled body", err)
 		}
 	})
@@ -209,17 +209,17 @@ func TestSmallerAccountEvictsBodyThatTrickles(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
 		_, request := largeBody(t, b)
-		ann := b.Begin(public("ann"))
+		ann := b.NewReservation(public("ann"))
 
 		for began := time.Now(); time.Since(began) < slowBodyTimeout; time.Sleep(stallTimeout / 2) {
-			if ann.Try(1) == nil {
+			if ann.TryReserve(1) == nil {
 				t.Fatalf("the body was evicted after %v", time.Since(began))
 			}
 			_, _ = request.client.Write(make([]byte, minProgressBytes))
 			synctest.Wait()
 		}
 
-		if err := ann.Try(1); err != nil || !request.isEvicted() {
+		if err := ann.TryReserve(1); err != nil || !request.isEvicted() {
 			t.Errorf("got %v, want success after evicting the slow body", err)
 		}
 	})
@@ -231,13 +231,13 @@ func TestSpareMemoryNeverEvicts(t *testing.T) {
 		c, request := largeBody(t, b)
 		time.Sleep(stallTimeout)
 
-		ann := b.Begin(public("ann"))
-		if err := ann.TrySpare(mib); !errors.Is(err, ErrFull) || request.isEvicted() {
+		ann := b.NewReservation(public("ann"))
+		if err := ann.TryReserveOptional(mib); !errors.Is(err, ErrFull) || request.isEvicted() {
 			t.Errorf("got %v and %d evictions from a full pool, want ErrFull and none", err, b.Usage().Evicted)
 		}
 
-		c.End()
-		if err := ann.TrySpare(mib); err != nil || b.Usage().Used != mib {
+		c.Release()
+		if err := ann.TryReserveOptional(mib); err != nil || b.Usage().Used != mib {
 			t.Errorf("got %v and %d used bytes from an empty pool, want 1 MiB", err, b.Usage().Used)
 		}
 	})

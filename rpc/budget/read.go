@@ -27,7 +27,7 @@ func ReadAll(ctx context.Context, from io.Reader, maxBytes, copies int) ([]byte,
 	for began := time.Now(); ; {
 		if len(body) == cap(body) {
 			step := min(max(firstStep, growth*len(body)), maxBytes+1-len(body))
-			err := From(ctx).Reserve(ctx, int64(copies*step))
+			err := FromContext(ctx).Reserve(ctx, int64(copies*step))
 			if rejection, ok := errors.AsType[*fsm.Error](err); ok && rejection.Code == fsm.Invalid {
 				return nil, ErrTooLarge
 			}

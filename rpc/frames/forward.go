@@ -28,7 +28,7 @@ const forwardWindow = fsm.MaxDeadline + 2*maxSkew
 // part is a group of a frame's moved operations that touch the same slots. They are forwarded together, which preserves the order
 // of the operations on a key.
 type part struct {
-	slots fsm.Slots
+	slots fsm.SlotRange
 	ops   []*op
 	calls []fsm.Call
 
@@ -41,11 +41,11 @@ type part struct {
 
 func isMoved(r fsm.Result) bool { return r.Code == fsm.Moved }
 
-func isExecuted(r fsm.Result) bool { return serve.Done{Result: r}.Executed() }
+func isExecuted(r fsm.Result) bool { return serve.StepResult{Result: r}.Executed() }
 
 // parts groups the operations whose result is fsm.Moved by their slots.
 func (w *work) parts(req *pb.PackedFrame) (parts []*part) {
-	bySlots := make(map[fsm.Slots]*part)
+	bySlots := make(map[fsm.SlotRange]*part)
 	for i := range w.ops {
 		o := &w.ops[i]
 		slots, moved := fsm.MovedSlots(o.done.Result.Err())
@@ -57,9 +57,9 @@ func (w *work) parts(req *pb.PackedFrame) (parts []*part) {
 		if p == nil {
 			p = &part{
 				slots:        slots,
-				client:       serve.ForwardClient([16]byte(req.Client), req.Shard, req.Seq, i),
+				client:       serve.ForwardClientID([16]byte(req.Client), req.Shard, req.Seq, i),
 				deadline:     fsm.Time(req.DeadlineMs),
-				forwardUntil: o.done.At + forwardWindow,
+				forwardUntil: o.done.ExecutedAt + forwardWindow,
 				owner:        w.frame.Owner,
 			}
 			bySlots[slots] = p
@@ -70,7 +70,7 @@ func (w *work) parts(req *pb.PackedFrame) (parts []*part) {
 		// the result of an earlier attempt or ensures that there never is one.
 		call := fsm.Noop()
 		if o.err == nil {
-			if touched, ok := o.dataType.Touched(w.frame.Calls[i]); ok && touched == slots {
+			if touched, ok := o.dataType.TouchedSlots(w.frame.Calls[i]); ok && touched == slots {
 				call = w.frame.Calls[i]
 			}
 		}
@@ -89,9 +89,9 @@ func (srv *Server) forward(ctx context.Context, req *pb.PackedFrame, w *work) er
 	running.SetLimit(maxConcurrentOps)
 
 	for _, p := range w.parts(req) {
-		var callers tracing.Callers
+		var callers tracing.ParentSpans
 		for _, o := range p.ops {
-			callers = append(callers, o.trace.Callers()...)
+			callers = append(callers, o.trace.ParentSpans()...)
 		}
 		running.Go(func() error { return srv.forwardPart(callers.Context(ctx), req, p) })
 	}
@@ -108,7 +108,7 @@ func (srv *Server) forwardPart(ctx context.Context, req *pb.PackedFrame, p *part
 	shard := req.Shard
 	var out fsm.FrameOutcome
 	for !slices.ContainsFunc(out.Results, isExecuted) {
-		next, err := serve.ShardAfter(ctx, srv.node, shard, p.slots.First)
+		next, err := serve.NextShard(ctx, srv.node, shard, p.slots.First)
 		if err != nil {
 			return err
 		}
@@ -137,7 +137,7 @@ func (srv *Server) forwardPart(ctx context.Context, req *pb.PackedFrame, p *part
 		o := p.ops[i]
 		o.done.Result = result
 		if isExecuted(result) {
-			o.done.At = out.Time
+			o.done.ExecutedAt = out.Time
 			o.done.Replayed = out.Replayed
 			o.forwarded = &pb.Forwarded{Shard: shard, Index: out.Index, ShardTimeMs: int64(out.Time), Position: uint32(i)}
 		}

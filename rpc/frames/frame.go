@@ -75,7 +75,7 @@ func (s *stream) handleFrame(req *pb.PackedFrame) {
 // could read or overwrite another client's idempotency record.
 func clientOf(req *pb.PackedFrame) [16]byte {
 	id := [16]byte(req.Client)
-	if id == fsm.OneShot(id) || id == serve.PrivateClient(id) {
+	if id == fsm.OneShotClientID(id) || id == serve.ScopedClientID(id) {
 		id[0] = ^id[0]
 	}
 	return id
@@ -208,7 +208,7 @@ func (s *stream) handleOutcome(req *pb.PackedFrame, w *work, out fsm.FrameOutcom
 	}
 
 	claim, err := s.reserveResponse(out.Results)
-	defer claim.End()
+	defer claim.Release()
 	if err != nil { // the frame was executed, and a retry will get the stored results
 		s.abandon(req, w, pb.FrameError_REASON_UNKNOWN_OUTCOME, err.Error())
 		return
@@ -221,7 +221,7 @@ func (s *stream) handleOutcome(req *pb.PackedFrame, w *work, out fsm.FrameOutcom
 	r.DeadlineMs = req.DeadlineMs
 
 	for i, result := range out.Results {
-		w.ops[i].done = serve.Done{Result: result, At: out.Time, Replayed: out.Replayed}
+		w.ops[i].done = serve.StepResult{Result: result, ExecutedAt: out.Time, Replayed: out.Replayed}
 	}
 
 	// Operations that a split has moved must be forwarded. That can block, so it happens in the background.
@@ -266,10 +266,10 @@ func (s *stream) completeAsync(req *pb.PackedFrame, w *work, r *reply, start tim
 			return
 		}
 
-		claim := s.server.budget.Begin(s.account)
-		defer claim.End()
+		claim := s.server.budget.NewReservation(s.account)
+		defer claim.Release()
 
-		w.completeDeferred(budget.With(ctx, claim), deferred, r.Results, false)
+		w.completeDeferred(budget.NewContext(ctx, claim), deferred, r.Results, false)
 		s.server.recordResponse(req.Shard, w, r, start)
 		s.respond(req, r)
 	}()
@@ -287,7 +287,7 @@ func (s *stream) handleQueries(req *pb.PackedFrame, w *work, replica serve.Repli
 	defer cancel()
 
 	listClaim, err := s.reserveLists(ctx, w)
-	defer listClaim.End()
+	defer listClaim.Release()
 	if err != nil {
 		s.rejectWithError(req, w, err)
 		return
@@ -306,7 +306,7 @@ func (s *stream) handleQueries(req *pb.PackedFrame, w *work, replica serve.Repli
 	if len(calls) > 0 {
 		results, applied, err = replica.Query(w.callers.Context(ctx), calls)
 		if err != nil {
-			if !fsm.Safe(err) {
+			if !fsm.IsSafeToRetry(err) {
 				err = fsm.ErrClosed // queries have no effect, so a retry is safe
 			}
 			s.rejectWithError(req, w, err)
@@ -317,7 +317,7 @@ func (s *stream) handleQueries(req *pb.PackedFrame, w *work, replica serve.Repli
 	// A reservation for lists already covers the response.
 	if listClaim == nil {
 		claim, err := s.reserveResponse(results)
-		defer claim.End()
+		defer claim.Release()
 		if err != nil {
 			s.rejectWithError(req, w, err)
 			return
@@ -327,7 +327,7 @@ func (s *stream) handleQueries(req *pb.PackedFrame, w *work, replica serve.Repli
 	// Match the results to their operations, skipping the no-op calls.
 	moved := slices.ContainsFunc(results, isMoved)
 	for i := range w.ops {
-		w.ops[i].done = serve.Done{Result: fsm.Result{Code: fsm.Skipped}, At: applied.Time}
+		w.ops[i].done = serve.StepResult{Result: fsm.Result{Code: fsm.Skipped}, ExecutedAt: applied.Time}
 		if w.frame.Calls[i].Type != 0 {
 			w.ops[i].done.Result = results[0]
 			results = results[1:]
@@ -348,9 +348,9 @@ func (s *stream) handleQueries(req *pb.PackedFrame, w *work, replica serve.Repli
 
 	deferred := w.finish(s.ctx, r)
 	if len(deferred) > 0 {
-		deferredClaim := s.server.budget.Begin(s.account)
-		defer deferredClaim.End()
-		w.completeDeferred(budget.With(ctx, deferredClaim), deferred, r.Results, true)
+		deferredClaim := s.server.budget.NewReservation(s.account)
+		defer deferredClaim.Release()
+		w.completeDeferred(budget.NewContext(ctx, deferredClaim), deferred, r.Results, true)
 	}
 
 	s.server.recordResponse(req.Shard, w, r, start)

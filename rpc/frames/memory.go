@@ -61,16 +61,16 @@ func (s *stream) addMemory(n int64) {
 		}
 	}
 
-	s.claim.Add(n)
+	s.claim.ForceReserve(n)
 }
 
 // reserveLists reserves memory for the response to a frame that contains list queries, waiting if the budget is full. The caller
 // must end the claim, even after an error. The claim is nil if the frame has no list queries.
-func (s *stream) reserveLists(ctx context.Context, w *work) (*budget.Claim, error) {
+func (s *stream) reserveLists(ctx context.Context, w *work) (*budget.Reservation, error) {
 	if !slices.ContainsFunc(w.ops, func(o op) bool { return o.err == nil && o.dataType.IsList(o.method) }) {
 		return nil, nil
 	}
-	claim := s.server.budget.Begin(s.account)
+	claim := s.server.budget.NewReservation(s.account)
 
 	// The last list query may start just below the result limit and add a whole page to it.
 	return claim, claim.Reserve(ctx, responseCopies*(fsm.MaxResultBytes+serve.MaxPageBytes))
@@ -78,12 +78,12 @@ func (s *stream) reserveLists(ctx context.Context, w *work) (*budget.Claim, erro
 
 // listPages is a semaphore for a frame's concurrent list queries, each of which can return a whole page.
 type listPages struct {
-	claim    *budget.Claim
+	claim    *budget.Reservation
 	reserved chan struct{} // one concurrency slot, whose memory reserveLists has reserved
 	extra    chan struct{} // more slots, usable only while the budget has memory to spare
 }
 
-func newListPages(claim *budget.Claim) listPages {
+func newListPages(claim *budget.Reservation) listPages {
 	const maxExtra = 3
 	return listPages{claim: claim, reserved: make(chan struct{}, 1), extra: make(chan struct{}, maxExtra)}
 }
@@ -98,9 +98,9 @@ func (p listPages) acquire() (release func()) {
 	case p.extra <- struct{}{}:
 	}
 
-	if p.claim.Try(pageMemory) == nil {
+	if p.claim.TryReserve(pageMemory) == nil {
 		return func() {
-			p.claim.Add(-pageMemory)
+			p.claim.ForceReserve(-pageMemory)
 			<-p.extra
 		}
 	}
@@ -113,18 +113,18 @@ func (p listPages) acquire() (release func()) {
 
 // reserveResponse reserves memory for encoding the results of commands, or of queries other than lists. It fails instead of waiting,
 // because the results are already in memory. The caller must end the claim, which is nil if the results are small.
-func (s *stream) reserveResponse(results []fsm.Result) (*budget.Claim, error) {
+func (s *stream) reserveResponse(results []fsm.Result) (*budget.Reservation, error) {
 	var size int64
 	for _, r := range results {
 		size += int64(len(r.Body))
 	}
 
-	if size <= budget.Small {
+	if size <= budget.MaxSmallReservation {
 		return nil, nil
 	}
 
-	claim := s.server.budget.Begin(s.account)
-	return claim, claim.Try(responseCopies * size)
+	claim := s.server.budget.NewReservation(s.account)
+	return claim, claim.TryReserve(responseCopies * size)
 }
 
 // waitForMemory blocks until the stream holds less than maxStreamMemory. It returns false if the stream ends first.

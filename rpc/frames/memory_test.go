@@ -84,8 +84,8 @@ func TestFramesAreRejectedWhenTheirPrincipalUsesItsShareOfMemory(t *testing.T) {
 		s := newFakeStream(ctx, 1)
 		node := &leader{}
 		service := newServer(t, node)
-		others := service.budget.Begin(access.Account{Name: access.LocalName})
-		others.Add(budgetSize/2 + 1)
+		others := service.budget.NewReservation(access.Account{Name: access.LocalName})
+		others.ForceReserve(budgetSize/2 + 1)
 		go func() { _ = service.Frames(s) }()
 		req := queryFrame(1)
 		req.Query = false
@@ -101,7 +101,7 @@ func TestFramesAreRejectedWhenTheirPrincipalUsesItsShareOfMemory(t *testing.T) {
 			t.Errorf("%d bytes are still in use after the response was sent", n-budgetSize/2-1)
 		}
 
-		others.End()
+		others.Release()
 		s.frames <- req
 		synctest.Wait()
 		if len(node.frames) != 1 {

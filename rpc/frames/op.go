@@ -23,8 +23,8 @@ type op struct {
 	dataType *serve.Operations // nil for an unknown data type
 	method   uint32
 	batch    serve.Batch
-	err      error      // why the operation was rejected before the proposal
-	done     serve.Done // result of its call
+	err      error            // why the operation was rejected before the proposal
+	done     serve.StepResult // result of its call
 
 	forwarded  *pb.Forwarded // set if another shard executed it
 	forwardErr error         // why a no-op was forwarded in its place
@@ -64,7 +64,7 @@ func (s *stream) prepare(w *work, i int, packed []byte, req *pb.PackedFrame) (ca
 	}
 
 	o.batch = w.batchOf(o.dataType)
-	who := serve.Who{Frame: req, Index: i, Principal: s.principal}
+	who := serve.RequestIdentity{Frame: req, Index: i, Principal: s.principal}
 	if call, o.err = o.batch.Prepare(i, in.Method, in.Request, who); o.err != nil {
 		return fsm.Noop()
 	}
@@ -91,7 +91,7 @@ func (w *work) finish(ctx context.Context, r *reply) (deferred []int) {
 		}
 
 		offset := len(r.buf)
-		buf, isDeferred, err := o.batch.Finish(r.buf, i, done)
+		buf, isDeferred, err := o.batch.FastPath(r.buf, i, done)
 		switch {
 		case isDeferred:
 			o.done.Body = bytes.Clone(done.Body) // the shard reuses this memory
@@ -111,7 +111,7 @@ func (w *work) finish(ctx context.Context, r *reply) (deferred []int) {
 
 // rejection returns the error for an operation that this attempt rejected before the proposal. Its call was a no-op, so any result
 // other than fsm.Skipped comes from an earlier attempt that accepted the operation. The client must not be told that it failed.
-func (o *op) rejection(done serve.Done) error {
+func (o *op) rejection(done serve.StepResult) error {
 	if done.Code != fsm.Skipped && !errors.Is(o.err, fsm.ErrOutcomeUnknown) {
 		return fmt.Errorf("%w: the first attempt was accepted, but the retry was rejected: %s", fsm.ErrOutcomeUnknown, o.err.Error())
 	}
@@ -121,12 +121,12 @@ func (o *op) rejection(done serve.Done) error {
 // clientError returns the error to send to the client, and reports err to the data type if it is an access denial. A denial in a
 // retry becomes an unknown outcome: the first attempt may have had more permissions, and the stored result does not show what it
 // went on to execute in other shards.
-func (o *op) clientError(ctx context.Context, done serve.Done, err error) error {
+func (o *op) clientError(ctx context.Context, done serve.StepResult, err error) error {
 	if !serve.IsDenial(err) {
 		return err
 	}
 
-	o.dataType.Denied(ctx, o.method, err)
+	o.dataType.ReportDenial(ctx, o.method, err)
 	if done.Replayed {
 		return fmt.Errorf("%w: the retry was denied: %s", fsm.ErrOutcomeUnknown, err.Error())
 	}
@@ -142,7 +142,7 @@ var errFrameFull = fsm.Errorf(fsm.Exhausted, "%s", fsm.FrameFull)
 func (w *work) completeDeferred(ctx context.Context, indexes []int, results []*pb.OpResult, isQuery bool) {
 	var running sync.WaitGroup
 	var size atomic.Int64
-	claim := budget.From(ctx)
+	claim := budget.FromContext(ctx)
 	slots := make(chan struct{}, maxConcurrentOps)
 	pages := newListPages(claim)
 
@@ -161,9 +161,9 @@ func (w *work) completeDeferred(ctx context.Context, indexes []int, results []*p
 				return
 			}
 
-			m, err := o.batch.Complete(o.trace.Callers().Context(ctx), i, o.done)
+			m, err := o.batch.SlowPath(o.trace.ParentSpans().Context(ctx), i, o.done)
 			setResult(results[i], m, o.clientError(ctx, o.done, err))
-			claim.Add(int64(len(results[i].Response)))
+			claim.ForceReserve(int64(len(results[i].Response)))
 			size.Add(int64(len(results[i].Response)))
 		})
 	}

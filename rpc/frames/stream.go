@@ -74,9 +74,9 @@ type stream struct {
 	queries   sync.WaitGroup // goroutines that run handleQueries
 	wake      chan struct{}  // wakes the writer
 
-	memory atomic.Int64  // bytes held by the stream's requests and responses
-	claim  *budget.Claim // charges the same bytes to the node's budget
-	freed  chan struct{} // wakes the reader when memory has dropped below maxStreamMemory
+	memory atomic.Int64        // bytes held by the stream's requests and responses
+	claim  *budget.Reservation // charges the same bytes to the node's budget
+	freed  chan struct{}       // wakes the reader when memory has dropped below maxStreamMemory
 
 	// Used only by the reader.
 	owner     uint64 // cached value for fsm.Frame.Owner
@@ -94,7 +94,7 @@ func newStream(ctx context.Context, srv *Server) *stream {
 		ctx:       ctx,
 		principal: access.From(ctx),
 		account:   account,
-		claim:     srv.budget.Begin(account),
+		claim:     srv.budget.NewReservation(account),
 		inflight:  make(chan struct{}, maxFrames),
 		wake:      make(chan struct{}, 1),
 		freed:     make(chan struct{}, 1),
@@ -120,7 +120,7 @@ func (srv *Server) Frames(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameR
 		defer func() {
 			s.queries.Wait()
 			<-writerDone
-			s.claim.End()
+			s.claim.Release()
 		}()
 		cancel(s.read(st))
 	})
@@ -133,7 +133,7 @@ func (srv *Server) Frames(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameR
 
 	select {
 	case <-writerDone:
-		var failure *serve.Failure
+		var failure *serve.StatusError
 		if errors.As(context.Cause(ctx), &failure) {
 			return failure
 		}
@@ -153,7 +153,7 @@ func (s *stream) read(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameRespo
 		}
 
 		// Check the budget before charging this frame to it.
-		budgetErr := s.claim.Try(0)
+		budgetErr := s.claim.TryReserve(0)
 		s.addMemory(requestMemory(req))
 
 		select {

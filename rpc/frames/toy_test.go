@@ -26,11 +26,11 @@ const (
 func toy() serve.Type {
 	return serve.Type{Area: access.Limits, State: fsm.Type{ID: toyType, Name: "toy"}, Open: func(serve.Env) (*serve.Service, error) {
 		return &serve.Service{Ops: []serve.Op{
-			serve.Planned("Wait", toyWait, serve.Write, serve.Traffic, func(*limitspb.CheckRequest, serve.Who) (serve.Step, error) {
+			serve.Planned("Wait", toyWait, serve.Write, serve.Traffic, func(*limitspb.CheckRequest, serve.RequestIdentity) (serve.Step, error) {
 				return serve.Step{Shard: 1, Call: fsm.Call{Op: toyWait}}, nil
 			}),
-			serve.Planned("Ask", toyAsk, serve.Read, serve.Traffic, func(*limitspb.CheckRequest, serve.Who) (serve.Step, error) {
-				return serve.Step{Complete: func(ctx context.Context, _ serve.Done) (proto.Message, error) {
+			serve.Planned("Ask", toyAsk, serve.Read, serve.Traffic, func(*limitspb.CheckRequest, serve.RequestIdentity) (serve.Step, error) {
+				return serve.Step{SlowPath: func(ctx context.Context, _ serve.StepResult) (proto.Message, error) {
 					<-ctx.Done()
 					return nil, fmt.Errorf("shard 2: %w: %w", fsm.ErrNotLeader, ctx.Err())
 				}}, nil

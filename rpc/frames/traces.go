@@ -10,14 +10,14 @@ import (
 	"github.com/holdfastdb/holdfast/internal/tracing"
 )
 
-// startSpan starts the span of an authorized operation, unless the frame already has tracing.MaxCallers spans.
+// startSpan starts the span of an authorized operation, unless the frame already has tracing.MaxParentSpans spans.
 func (w *work) startSpan(t *tracing.Tracer, o *op, traceparent string) {
-	if len(w.callers) == tracing.MaxCallers {
+	if len(w.callers) == tracing.MaxParentSpans {
 		return
 	}
 
 	ctx, request := tracing.Accept(context.Background(), "frame", traceparent)
-	if callers := t.Callers(t.Begin(ctx, o.dataType.SpanName(o.method))); callers != nil {
+	if callers := t.ParentSpans(t.Begin(ctx, o.dataType.SpanName(o.method))); callers != nil {
 		o.trace = request
 		w.callers = append(w.callers, callers...)
 	}

@@ -33,8 +33,8 @@ func TestTheSpansOfAFrameAreLimitedAndAlwaysEnd(t *testing.T) {
 		newStream(local(t.Context()), s).handleFrame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(ops...)})
 
 		node.done(end.out, end.err)
-		if started, ended := len(spans.Started()), len(spans.Ended()); started != tracing.MaxCallers || ended != started {
-			t.Fatalf("%s: %d spans started and %d ended, want %d", want, started, ended, tracing.MaxCallers)
+		if started, ended := len(spans.Started()), len(spans.Ended()); started != tracing.MaxParentSpans || ended != started {
+			t.Fatalf("%s: %d spans started and %d ended, want %d", want, started, ended, tracing.MaxParentSpans)
 		}
 
 		if got := spans.Ended()[0].Attributes(); !slices.Contains(got, attribute.String("holdfast.code", want)) {

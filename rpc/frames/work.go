@@ -15,7 +15,7 @@ type work struct {
 	ops     []op
 	frame   fsm.Frame
 	batches []batch
-	callers tracing.Callers // the spans of ops
+	callers tracing.ParentSpans // the spans of ops
 }
 
 // batch pairs a data type with its serve.Batch for the current frame.
@@ -44,14 +44,14 @@ func (w *work) batchOf(t *serve.Operations) serve.Batch {
 		}
 	}
 
-	w.batches = append(w.batches, batch{t, t.Begin(len(w.ops))})
+	w.batches = append(w.batches, batch{t, t.NewBatch(len(w.ops))})
 	return w.batches[len(w.batches)-1].Batch
 }
 
 // releaseWork clears w and returns it to the pool. Nothing may refer to w afterwards.
 func (srv *Server) releaseWork(w *work) {
 	for _, b := range w.batches {
-		b.End()
+		b.Release()
 	}
 
 	clear(w.batches)

@@ -13,9 +13,9 @@ type Catalog interface {
 	WatchCatalog(f func()) (stop func())
 }
 
-// WhenUsed calls start once, as soon as a setting of the given kind has ever been stored in the catalog. This way an unused
+// OnFirstUse calls start once, as soon as a setting of the given kind has ever been stored in the catalog. This way an unused
 // data type runs no goroutines. start must not block, and is not called after stop returns.
-func WhenUsed(n Catalog, kind string, start func()) (stop func()) {
+func OnFirstUse(n Catalog, kind string, start func()) (stop func()) {
 	var mu sync.Mutex
 	done := false
 	startIfUsed := func() {

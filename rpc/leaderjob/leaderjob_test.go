@@ -50,10 +50,10 @@ func TestJobRunsOncePerLeaderTerm(t *testing.T) {
 		}
 
 		want("the start", 3, 3)
-		c.Shard(1).Depose()
+		c.Shard(1).StepDown()
 		want("a lost election", 3, 2)
 		c.Split(2)
-		c.Publish()
+		c.PublishTopology()
 		want("a split", 4, 3)
 		n.term.Add(1)
 		want("a new term", 7, 3)

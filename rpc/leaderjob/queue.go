@@ -9,8 +9,8 @@ import (
 )
 
 const (
-	// Done is the delay to return for a key that needs no more work until it is added again.
-	Done time.Duration = -1
+	// NoRequeue is the delay to return for a key that needs no more work until it is added again.
+	NoRequeue time.Duration = -1
 	// Failed work is retried with exponential backoff from minBackoff to maxBackoff.
 	minBackoff, maxBackoff = 10 * time.Millisecond, time.Second
 	maxWorkers             = 128
@@ -117,7 +117,7 @@ func (q *Queue) finish(key string, delay time.Duration, err error) {
 	switch {
 	case it.dirty || delay == 0:
 		q.ready = append(q.ready, key)
-	case delay == Done || q.ctx.Err() != nil:
+	case delay == NoRequeue || q.ctx.Err() != nil:
 		delete(q.items, key)
 	default:
 		it.active, it.timer = false, time.AfterFunc(delay, func() { q.Add(key) })

@@ -17,8 +17,8 @@ import (
 
 // Size limits in bytes, measured by Item.Size.
 const (
-	// MaxItem is the maximum size of an item, and also of a page.
-	MaxItem       = 120 << 10
+	// MaxItemBytes is the maximum size of an item, and also of a page.
+	MaxItemBytes  = 120 << 10
 	maxFrameBytes = 200 << 10
 	// maxQueuedBytes is the amount of queued data per partition at which new requests are rejected as backpressure.
 	maxQueuedBytes = 4 << 20
@@ -38,14 +38,14 @@ var errFull = fmt.Errorf("%w: too much data waits for this partition", fsm.ErrOv
 // Item is one value to append to a partition.
 type Item[T any] struct {
 	Partition string
-	// Size is an upper bound on the bytes that the item adds to the command. It must not exceed MaxItem.
+	// Size is an upper bound on the bytes that the item adds to the command. It must not exceed MaxItemBytes.
 	Size  int
 	Value T
 }
 
-// Collector batches items, and keeps at most one frame in flight per shard. It runs no goroutines while idle, and is safe for
+// Batcher batches items, and keeps at most one frame in flight per shard. It runs no goroutines while idle, and is safe for
 // concurrent use.
-type Collector[T any] struct {
+type Batcher[T any] struct {
 	node   serve.Node
 	encode func(partition string, values []T) fsm.Call
 	ctx    context.Context
@@ -71,14 +71,14 @@ type pendingItem[T any] struct {
 }
 
 // New returns a Collector. encode returns the command that appends the values to a partition as one page. The caller must call Close.
-func New[T any](n serve.Node, encode func(partition string, values []T) fsm.Call) *Collector[T] {
-	c := &Collector[T]{node: n, encode: encode, queues: make(map[string]*queue[T]), byShard: make(map[uint32][]*queue[T])}
+func New[T any](n serve.Node, encode func(partition string, values []T) fsm.Call) *Batcher[T] {
+	c := &Batcher[T]{node: n, encode: encode, queues: make(map[string]*queue[T]), byShard: make(map[uint32][]*queue[T])}
 	c.ctx, c.stop = context.WithCancel(context.Background())
 	return c
 }
 
 // Close fails all pending items, and waits for the goroutines to exit.
-func (c *Collector[T]) Close() {
+func (c *Batcher[T]) Close() {
 	c.mu.Lock()
 	c.stop()
 	c.mu.Unlock()
@@ -86,7 +86,7 @@ func (c *Collector[T]) Close() {
 }
 
 // Append returns when all items are committed. After an error, any of them may have been stored.
-func (c *Collector[T]) Append(ctx context.Context, items []Item[T]) error {
+func (c *Batcher[T]) Append(ctx context.Context, items []Item[T]) error {
 	if err := serve.CheckPublicWrite(ctx, c.node); err != nil {
 		return err
 	}
@@ -113,7 +113,7 @@ func (c *Collector[T]) Append(ctx context.Context, items []Item[T]) error {
 }
 
 // enqueue adds the items to the queues of their partitions. It adds none if any of those queues is full.
-func (c *Collector[T]) enqueue(ctx context.Context, items []Item[T], done chan<- error) error {
+func (c *Batcher[T]) enqueue(ctx context.Context, items []Item[T], done chan<- error) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
@@ -140,7 +140,7 @@ func (c *Collector[T]) enqueue(ctx context.Context, items []Item[T], done chan<-
 
 // queueOf returns the queue of a partition. It adds a new queue to its shard's round robin, and starts the shard's goroutine if
 // needed.
-func (c *Collector[T]) queueOf(partition string) (*queue[T], error) {
+func (c *Batcher[T]) queueOf(partition string) (*queue[T], error) {
 	if q := c.queues[partition]; q != nil {
 		return q, nil
 	}
@@ -160,7 +160,7 @@ func (c *Collector[T]) queueOf(partition string) (*queue[T], error) {
 }
 
 // run sends frames to a shard, one at a time, until no items are pending for it.
-func (c *Collector[T]) run(shard uint32) {
+func (c *Batcher[T]) run(shard uint32) {
 	for {
 		frame, isFull := c.take(shard)
 		if len(frame) == 0 {
@@ -177,7 +177,7 @@ func (c *Collector[T]) run(shard uint32) {
 
 // take returns the pages of the next frame. It serves partitions round-robin, so that a busy one cannot starve the others. If
 // nothing is pending, it removes the shard from c.byShard, and the calling goroutine must exit.
-func (c *Collector[T]) take(shard uint32) (frame [][]pendingItem[T], isFull bool) {
+func (c *Batcher[T]) take(shard uint32) (frame [][]pendingItem[T], isFull bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
@@ -187,7 +187,7 @@ func (c *Collector[T]) take(shard uint32) (frame [][]pendingItem[T], isFull bool
 		q := queues[0]
 		queues = queues[1:]
 
-		page, size := q.take(min(remaining, MaxItem))
+		page, size := q.take(min(remaining, MaxItemBytes))
 		if remaining -= size; len(page) > 0 {
 			frame = append(frame, page)
 		}
@@ -223,7 +223,7 @@ func (q *queue[T]) take(maxSize int) (page []pendingItem[T], size int) {
 }
 
 // send commits the pages as one frame, and reports the result of each page to its items.
-func (c *Collector[T]) send(shard uint32, frame [][]pendingItem[T]) {
+func (c *Batcher[T]) send(shard uint32, frame [][]pendingItem[T]) {
 	calls := make([]fsm.Call, len(frame))
 	for i, page := range frame {
 		values := make([]T, len(page))

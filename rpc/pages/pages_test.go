@@ -64,9 +64,9 @@ func TestPendingItemsAreBatchedIntoOnePage(t *testing.T) {
 
 func TestFullPartitionRejectsAppendsWithoutDelayingOthers(t *testing.T) {
 	withCollector(t, func(t *testing.T, _ *slowShard, add func(string, ...int) error) {
-		sizes := make([]int, 2*maxQueuedBytes/MaxItem)
+		sizes := make([]int, 2*maxQueuedBytes/MaxItemBytes)
 		for i := range sizes {
-			sizes[i] = MaxItem
+			sizes[i] = MaxItemBytes
 		}
 
 		var busy sync.WaitGroup
@@ -79,7 +79,7 @@ func TestFullPartitionRejectsAppendsWithoutDelayingOthers(t *testing.T) {
 		}
 
 		began := time.Now()
-		if err := add("bb", MaxItem); err != nil || time.Since(began) > 30*time.Millisecond {
+		if err := add("bb", MaxItemBytes); err != nil || time.Since(began) > 30*time.Millisecond {
 			t.Errorf("another partition: got %v after %v, want success within three frames", err, time.Since(began))
 		}
 	})

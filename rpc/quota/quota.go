@@ -22,7 +22,7 @@ import (
 const (
 	DefaultInCluster = 20 << 30
 	DefaultInBucket  = 1 << 40
-	Max              = 1 << 60
+	MaxBytes         = 1 << 60
 )
 
 // Default returns the quota of a new container in bytes.
@@ -47,8 +47,8 @@ func Check(n serve.Node, bytes *int64) error {
 	switch {
 	case bytes == nil:
 		return nil
-	case *bytes < 0 || *bytes > Max:
-		return serve.Invalidf("quota_bytes is %d: use a number of bytes up to %d, or 0 for no limit", *bytes, Max)
+	case *bytes < 0 || *bytes > MaxBytes:
+		return serve.Invalidf("quota_bytes is %d: use a number of bytes up to %d, or 0 for no limit", *bytes, MaxBytes)
 	case !serve.AllHaveLevel(n, fsm.IsolationLevel):
 		return fmt.Errorf("%w: quota_bytes", fsm.ErrTooNew)
 	}

@@ -20,9 +20,9 @@ const (
 	ConfigChange
 )
 
-// Getter names the method that reads the target of a ConfigChange. The audit log calls it before and after the change
+// AuditGetter names the method that reads the target of a ConfigChange. The audit log calls it before and after the change
 // to record a diff.
-type Getter struct {
+type AuditGetter struct {
 	// Method is a full gRPC method name. The fields that identify the target are copied from the change's request into
 	// its request.
 	Method string
@@ -30,16 +30,16 @@ type Getter struct {
 	List protoreflect.Name
 }
 
-// ComparedBy returns a copy of o whose audit diff is computed by reading the target with the given method; see Getter.
+// WithAuditDiff returns a copy of o whose audit diff is computed by reading the target with the given method; see Getter.
 // Operations that announce a change.Plan do not need it.
-func (o Op) ComparedBy(method string) Op {
-	o.getter = Getter{Method: method}
+func (o Op) WithAuditDiff(method string) Op {
+	o.getter = AuditGetter{Method: method}
 	return o
 }
 
-// ComparedIn is like ComparedBy, for a method that returns the target in a list.
-func (o Op) ComparedIn(method string, list protoreflect.Name) Op {
-	o.getter = Getter{Method: method, List: list}
+// WithAuditDiffInList is like WithAuditDiff, for a method that returns the target in a list.
+func (o Op) WithAuditDiffInList(method string, list protoreflect.Name) Op {
+	o.getter = AuditGetter{Method: method, List: list}
 	return o
 }
 

@@ -27,7 +27,7 @@ const HeaderIdempotency = "idempotency-key"
 const (
 	// keyRetentionMillis is how long shards keep the idempotency records of a request that has an idempotency key, in
 	// milliseconds.
-	keyRetentionMillis = fsm.MaxRetain
+	keyRetentionMillis = fsm.MaxRetention
 	// RequestTimeout bounds how long a request's commands may wait to be executed, and how long the node keeps working
 	// on a request after the client has disconnected.
 	RequestTimeout = 10 * time.Second
@@ -44,9 +44,9 @@ type Caller struct {
 	// Idempotent reports whether the request has a stable identity, from a frame or an idempotency key. If it does, Propose
 	// returns the stored result of a call that an earlier attempt has executed.
 	Idempotent bool
-	// Repeated reports whether the idempotency key has been seen before. It can be a false positive if the key's shard
+	// IsRetry reports whether the idempotency key has been seen before. It can be a false positive if the key's shard
 	// split during the first attempt. It is always false for an operation in a frame, and in the result of Part.
-	Repeated bool
+	IsRetry bool
 	// Propose executes one command in a group. id must be unique among the request's calls to that group, and the same
 	// on every attempt. Use Only to extract the result.
 	Propose func(ctx context.Context, group uint32, id CallID, call fsm.Call) (fsm.FrameOutcome, error)
@@ -55,12 +55,12 @@ type Caller struct {
 	owner uint64 // result of OwnerOf
 }
 
-// Part returns the Caller for item i of a batch request whose items are executed independently. If the batch is retried
+// ForItem returns the Caller for item i of a batch request whose items are executed independently. If the batch is retried
 // with the same idempotency key, each item takes effect once. If c has no idempotency key, which includes the Caller of
-// an operation in a frame, Part returns Anonymous(n).
-func (c Caller) Part(n Node, i int) Caller {
+// an operation in a frame, ForItem returns Anonymous(n).
+func (c Caller) ForItem(n Node, i int) Caller {
 	if c.key == "" {
-		return Anonymous(n)
+		return NonIdempotentCaller(n)
 	}
 	hash := xxh3.HashString128(fmt.Sprint(c.key, "\x00", i)) // keys contain no NUL
 	return Caller{ID: hash.Lo, Idempotent: true, Propose: keyedProposer(n, c.owner, c.key, hash, 0)}
@@ -74,24 +74,24 @@ type CallID struct {
 	// Choice distinguishes mutually exclusive alternatives, such as confirming and canceling a reservation. Of the calls
 	// with the same Number and different nonzero choices, only the first is executed; the others fail with fsm.Conflict.
 	Choice uint64
-	// Recall fetches the stored result of an earlier attempt without executing the call. If there is none, the outcome
+	// ReplayOnly fetches the stored result of an earlier attempt without executing the call. If there is none, the outcome
 	// is fsm.Expired. Only a Caller with a stable identity honors it; one from Anonymous executes the call.
-	Recall bool
+	ReplayOnly bool
 }
 
 // deadline returns the deadline for the call's frame. For Recall it is long past: a shard looks for a stored result
 // before it checks the deadline, so it either returns that result or rejects the frame.
 func (id CallID) deadline(normal fsm.Time) fsm.Time {
-	if id.Recall {
+	if id.ReplayOnly {
 		return 1
 	}
 	return normal
 }
 
-// Who holds the identity of a request (its position in a frame, or its idempotency key) and the principal that sent it. The
+// RequestIdentity holds the identity of a request (its position in a frame, or its idempotency key) and the principal that sent it. The
 // identity is the same across retries, so secrets can be derived from it. A request that has neither a Frame nor a Key cannot
 // be recognized as a retry.
-type Who struct {
+type RequestIdentity struct {
 	Frame *pb.PackedFrame // nil for plain calls
 	Index int             // index of the operation in its frame
 	Key   string          // IdempotencyKey of a plain call
@@ -100,10 +100,10 @@ type Who struct {
 	rule      *Rule
 }
 
-// WhoOf returns the Who of a plain call, which is a unary gRPC or REST request.
-func WhoOf(ctx context.Context) Who {
+// IdentityOf returns the Who of a plain call, which is a unary gRPC or REST request.
+func IdentityOf(ctx context.Context) RequestIdentity {
 	rule, _ := ctx.Value(ruleKey{}).(*Rule)
-	return Who{Key: IdempotencyKey(ctx), Principal: access.From(ctx), rule: rule}
+	return RequestIdentity{Key: IdempotencyKey(ctx), Principal: access.From(ctx), rule: rule}
 }
 
 // IdempotencyKey returns the request's idempotency key, or "" if it has none. For a principal with a credential, the
@@ -123,14 +123,14 @@ func IdempotencyKey(ctx context.Context) string {
 }
 
 // privateKeyPrefix is the prefix of idempotency keys that are scoped to a principal. Clients cannot forge it, because
-// CheckKey rejects control characters.
+// CheckIdempotencyKey rejects control characters.
 const privateKeyPrefix = "\x01"
 
-// PrivateClient returns the client ID for the hash of a principal-scoped idempotency key. XXH3 is invertible, so a
-// malicious client can craft a frame or an unauthenticated key that maps to any result of fsm.OneShot. The lowest bit
+// ScopedClientID returns the client ID for the hash of a principal-scoped idempotency key. XXH3 is invertible, so a
+// malicious client can craft a frame or an unauthenticated key that maps to any result of fsm.OneShotClientID. The lowest bit
 // of those IDs is always set. It is clear in private IDs, so a crafted hash cannot reach their records.
-func PrivateClient(hash [16]byte) [16]byte {
-	id := fsm.OneShot(hash)
+func ScopedClientID(hash [16]byte) [16]byte {
+	id := fsm.OneShotClientID(hash)
 	id[len(id)-1] = id[len(id)-1]&^1 | 2 // bit 1 keeps the ID nonzero, because zero means no client
 	return id
 }
@@ -143,9 +143,9 @@ func sentKey(ctx context.Context) string {
 	return ""
 }
 
-// CheckKey returns an Invalid error if an idempotency key is too long or is not printable ASCII. gRPC metadata cannot
+// CheckIdempotencyKey returns an Invalid error if an idempotency key is too long or is not printable ASCII. gRPC metadata cannot
 // carry other characters: the REST gateway would silently drop the key, and a retry would be executed again.
-func CheckKey(key string) error {
+func CheckIdempotencyKey(key string) error {
 	if len(key) > maxKeyBytes {
 		return Invalidf("the idempotency key has %d bytes, at most %d are allowed", len(key), maxKeyBytes)
 	}
@@ -158,14 +158,16 @@ func CheckKey(key string) error {
 	return nil
 }
 
-// CheckSentKey applies CheckKey to the idempotency key of the request in ctx.
-func CheckSentKey(ctx context.Context) error { return CheckKey(sentKey(ctx)) }
+// CheckRequestIdempotencyKey applies CheckIdempotencyKey to the idempotency key of the request in ctx.
+func CheckRequestIdempotencyKey(ctx context.Context) error { return CheckIdempotencyKey(sentKey(ctx)) }
 
 type whoKey struct{}
 
-// WithWho returns a context that carries the identity of an operation in a frame. CallerOf uses it, so the function of
+// WithIdentity returns a context that carries the identity of an operation in a frame. CallerOf uses it, so the function of
 // a handled operation works the same for frames and plain calls.
-func WithWho(ctx context.Context, w Who) context.Context { return context.WithValue(ctx, whoKey{}, w) }
+func WithIdentity(ctx context.Context, w RequestIdentity) context.Context {
+	return context.WithValue(ctx, whoKey{}, w)
+}
 
 // CallerOf returns the Caller for the request req. The identity comes from the request's frame if it arrived in one,
 // and otherwise from its idempotency key. With neither, the result is Anonymous(n).
@@ -175,16 +177,16 @@ func WithWho(ctx context.Context, w Who) context.Context { return context.WithVa
 // command is executed. req must therefore be identical on every attempt: pass it before adding generated values or
 // timestamps.
 func CallerOf(ctx context.Context, n Node, req proto.Message) (Caller, error) {
-	if w, ok := ctx.Value(whoKey{}).(Who); ok {
-		return Framed(n, w), nil
+	if w, ok := ctx.Value(whoKey{}).(RequestIdentity); ok {
+		return FrameCaller(n, w), nil
 	}
 
 	key := IdempotencyKey(ctx)
 	if key == "" {
-		return Anonymous(n), nil
+		return NonIdempotentCaller(n), nil
 	}
 
-	if err := CheckSentKey(ctx); err != nil {
+	if err := CheckRequestIdempotencyKey(ctx); err != nil {
 		return Caller{}, err
 	}
 
@@ -209,7 +211,7 @@ func CallerOf(ctx context.Context, n Node, req proto.Message) (Caller, error) {
 	return Caller{
 		ID:         hash.Lo,
 		Idempotent: true,
-		Repeated:   out.Replayed,
+		IsRetry:    out.Replayed,
 		Propose:    keyedProposer(n, owner, key, hash, fingerprint),
 		key:        key,
 		owner:      owner,
@@ -232,14 +234,14 @@ func fingerprintOf(req proto.Message) (uint64, error) {
 
 // OwnerOf returns the fsm.Frame.Owner for a principal's frames. It determines whose fair share of a shard's idempotency
 // records they count against. It is 0 for a nil principal, for access.LocalName and access.NodeName, and until the
-// cluster has reached fsm.SharesLevel.
+// cluster has reached fsm.FairShareLevel.
 func OwnerOf(n Node, p *access.Principal) uint64 {
-	if p == nil || p.Name == access.LocalName || p.Name == access.NodeName || !AllHaveLevel(n, fsm.SharesLevel) {
+	if p == nil || p.Name == access.LocalName || p.Name == access.NodeName || !AllHaveLevel(n, fsm.FairShareLevel) {
 		return 0
 	}
 
 	// All public clients have one share together. Otherwise each new ticket could take half of the remaining capacity.
-	share := p.Share()
+	share := p.AccountName()
 	if p.Public {
 		share = access.AnonymousName
 	}
@@ -271,7 +273,7 @@ func recordKey(ctx context.Context, n Node, owner uint64, key string, fingerprin
 
 		// A no-op has no slot, so the shard accepts it even if a split has moved the key. In that case, record the key
 		// in its new shard too.
-		next, err := ShardAfter(ctx, n, shard, slot)
+		next, err := NextShard(ctx, n, shard, slot)
 		if err != nil {
 			return out, err
 		}
@@ -289,7 +291,7 @@ func hadSlot(n Node, shard uint32, slot uint16, index uint64) bool {
 		return false
 	}
 	at := replica.Applied()
-	return at.Index >= index && at.Half.Slots().Has(slot)
+	return at.Index >= index && at.LastSplit.Slots().Has(slot)
 }
 
 // proposeFunc is the type of Caller.Propose.
@@ -298,9 +300,9 @@ type proposeFunc = func(context.Context, uint32, CallID, fsm.Call) (fsm.FrameOut
 // keyedProposer returns a Caller.Propose function whose client ID is derived from hash, the hash of an idempotency key. Its
 // idempotency records are kept for keyRetentionMillis.
 func keyedProposer(n Node, owner uint64, key string, hash xxh3.Uint128, fingerprint uint64) proposeFunc {
-	client := fsm.OneShot(hash.Bytes())
+	client := fsm.OneShotClientID(hash.Bytes())
 	if strings.HasPrefix(key, privateKeyPrefix) {
-		client = PrivateClient(client)
+		client = ScopedClientID(client)
 	}
 
 	return func(ctx context.Context, group uint32, id CallID, call fsm.Call) (fsm.FrameOutcome, error) {
@@ -308,7 +310,7 @@ func keyedProposer(n Node, owner uint64, key string, hash xxh3.Uint128, fingerpr
 			Client:      client,
 			Seq:         id.Number,
 			Deadline:    id.deadline(n.Now(group) + fsm.Time(RequestTimeout.Milliseconds())),
-			Retain:      keyRetentionMillis,
+			Retention:   keyRetentionMillis,
 			Owner:       owner,
 			Fingerprint: fingerprint + id.Choice,
 			Calls:       []fsm.Call{call},
@@ -316,21 +318,21 @@ func keyedProposer(n Node, owner uint64, key string, hash xxh3.Uint128, fingerpr
 	}
 }
 
-// Anonymous returns a Caller without a stable identity. It ignores CallID, and a retry of the request executes its
+// NonIdempotentCaller returns a Caller without a stable identity. It ignores CallID, and a retry of the request executes its
 // commands again. The name is unrelated to authentication.
-func Anonymous(n Node) Caller {
+func NonIdempotentCaller(n Node) Caller {
 	return Caller{ID: rand.Uint64(), Propose: func(ctx context.Context, group uint32, _ CallID, call fsm.Call) (fsm.FrameOutcome, error) {
 		return n.Do(ctx, group, []fsm.Call{call})
 	}}
 }
 
-// Framed returns the Caller for an operation in a frame; w.Frame must not be nil. Its calls may go to any group. Their
+// FrameCaller returns the Caller for an operation in a frame; w.Frame must not be nil. Its calls may go to any group. Their
 // client ID is derived from the frame's identity and the operation's position in it, so a retry of the frame does not
 // execute them again.
-func Framed(n Node, w Who) Caller {
+func FrameCaller(n Node, w RequestIdentity) Caller {
 	frame := w.Frame
 	hash := operationHash([16]byte(frame.Client), frame.Shard, frame.Seq, w.Index)
-	client := fsm.OneShot(hash.Bytes())
+	client := fsm.OneShotClientID(hash.Bytes())
 
 	return Caller{ID: hash.Lo, Idempotent: true, Propose: func(ctx context.Context, group uint32, id CallID, call fsm.Call) (fsm.FrameOutcome, error) {
 		// A call with a Choice confirms or cancels work that started before the frame's deadline, so it gets extra time.
@@ -350,17 +352,17 @@ func Framed(n Node, w Who) Caller {
 	}}
 }
 
-// OperationClient returns the client ID under which operation op of a frame proposes the commands that cannot be part
+// OperationClientID returns the client ID under which operation op of a frame proposes the commands that cannot be part
 // of the frame itself. client, shard and seq identify the frame. The commands are numbered from 1 in each group.
-func OperationClient(client [16]byte, shard uint32, seq uint64, op int) [16]byte {
-	return fsm.OneShot(operationHash(client, shard, seq, op).Bytes())
+func OperationClientID(client [16]byte, shard uint32, seq uint64, op int) [16]byte {
+	return fsm.OneShotClientID(operationHash(client, shard, seq, op).Bytes())
 }
 
-// ForwardClient returns the client ID under which commands of a frame are forwarded after a split. Commands that touch
+// ForwardClientID returns the client ID under which commands of a frame are forwarded after a split. Commands that touch
 // the same slots are forwarded together, in one frame with sequence number 1. first is the position of the first of
 // them in the original frame. The offset of fsm.MaxOps keeps these IDs distinct from those of the frame's operations.
-func ForwardClient(client [16]byte, shard uint32, seq uint64, first int) [16]byte {
-	return OperationClient(client, shard, seq, fsm.MaxOps+first)
+func ForwardClientID(client [16]byte, shard uint32, seq uint64, first int) [16]byte {
+	return OperationClientID(client, shard, seq, fsm.MaxOps+first)
 }
 
 // operationHash hashes the identity of a frame together with the position of an operation in it.
@@ -371,8 +373,8 @@ func operationHash(client [16]byte, shard uint32, seq uint64, op int) xxh3.Uint1
 	return xxh3.Hash128(binary.BigEndian.AppendUint32(b, uint32(op)))
 }
 
-// Only returns the result body of a frame that has a single call, or the error of the frame or the call.
-func Only(out fsm.FrameOutcome) ([]byte, error) {
+// SingleResult returns the result body of a frame that has a single call, or the error of the frame or the call.
+func SingleResult(out fsm.FrameOutcome) ([]byte, error) {
 	if err := out.Err(); err != nil {
 		return nil, err
 	}

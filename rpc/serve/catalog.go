@@ -16,9 +16,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// Address returns the client's host:port, or "" if it is unknown. Only a trusted proxy can report a client address
+// ClientAddress returns the client's host:port, or "" if it is unknown. Only a trusted proxy can report a client address
 // other than its own; the port is then 0.
-func Address(ctx context.Context) string {
+func ClientAddress(ctx context.Context) string {
 	if p, ok := peer.FromContext(ctx); ok {
 		return p.Addr.String()
 	}
@@ -33,7 +33,7 @@ func Actor(ctx context.Context) string {
 		if v := md.Get("holdfast-actor"); len(v) > 0 && v[0] != "" {
 			name += fmt.Sprintf(" for %q", v[0][:min(len(v[0]), 64)])
 		}
-		return strings.TrimSpace(name + " " + Address(ctx))
+		return strings.TrimSpace(name + " " + ClientAddress(ctx))
 	}
 
 	var parts []string
@@ -73,10 +73,10 @@ func QueryCatalog[R any](ctx context.Context, n Node, call fsm.Call) (R, error) 
 	return catalog.Decode[R](results[0].Body)
 }
 
-// InCatalog executes a command or query on a data type's state machine in the catalog group (Type.Catalog). Unlike
+// ExecuteInCatalog executes a command or query on a data type's state machine in the catalog group (Type.Catalog). Unlike
 // ChangeCatalog, it does not wait for all nodes to apply a command.
-func InCatalog[R any, P message.Of[R]](ctx context.Context, n Node, typeID, op uint8, req proto.Message) (P, error) {
-	if message.HasUnknown(req.ProtoReflect()) { // replicas would halt on an unknown field
+func ExecuteInCatalog[R any, P message.Pointer[R]](ctx context.Context, n Node, typeID, op uint8, req proto.Message) (P, error) {
+	if message.HasUnknownFields(req.ProtoReflect()) { // replicas would halt on an unknown field
 		return nil, Invalidf("the request has a field that this node does not know")
 	}
 
@@ -96,7 +96,7 @@ func InCatalog[R any, P message.Of[R]](ctx context.Context, n Node, typeID, op u
 		return nil, err
 	}
 
-	if body, err = Only(out); err != nil {
+	if body, err = SingleResult(out); err != nil {
 		return nil, err
 	}
 
@@ -108,12 +108,12 @@ func InCatalog[R any, P message.Of[R]](ctx context.Context, n Node, typeID, op u
 const founderSeparator = " of "
 
 // Author returns the principal's name, to be stored with a resource that the request creates. It returns "" until the
-// cluster has reached fsm.SharesLevel, because older nodes cannot read the stored name. For an API key that a tenant
+// cluster has reached fsm.FairShareLevel, because older nodes cannot read the stored name. For an API key that a tenant
 // created, the result also names the tenant, which could otherwise hide its resources by revoking the key.
 func Author(ctx context.Context, n Node) string {
 	p := access.From(ctx)
 	switch {
-	case p == nil || !AllHaveLevel(n, fsm.SharesLevel):
+	case p == nil || !AllHaveLevel(n, fsm.FairShareLevel):
 		return ""
 	case p.Founder != "":
 		return p.Name + founderSeparator + p.Founder
@@ -121,8 +121,8 @@ func Author(ctx context.Context, n Node) string {
 	return p.Name
 }
 
-// NamesIn returns every principal name that a result of Author may refer to.
-func NamesIn(author string) []string {
+// AuthorNames returns every principal name that a result of Author may refer to.
+func AuthorNames(author string) []string {
 	names := []string{author}
 	for at := range author { // a certificate's name may itself contain the separator, so try every occurrence
 		if founder, ok := strings.CutPrefix(author[at:], founderSeparator); ok {

@@ -10,12 +10,12 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-// MaxField is the default maximum length of a string field in a request, in bytes.
-const MaxField = 512
+// MaxFieldBytes is the default maximum length of a string field in a request, in bytes.
+const MaxFieldBytes = 512
 
-// CheckText returns an Invalid error if value is longer than MaxField, is not valid UTF-8, or contains NUL. name
+// CheckText returns an Invalid error if value is longer than MaxFieldBytes, is not valid UTF-8, or contains NUL. name
 // identifies the field in the error message.
-func CheckText(name, value string) error { return CheckLongText(name, value, MaxField) }
+func CheckText(name, value string) error { return CheckLongText(name, value, MaxFieldBytes) }
 
 // CheckLongText is like CheckText, with a maximum length of maxBytes.
 func CheckLongText(name, value string, maxBytes int) error {

@@ -39,7 +39,7 @@
 //     proposed, a fingerprint of the request is stored in the shard that the key hashes to, so that reusing the key for a
 //     different request fails with a conflict ([CallerOf]). The records are kept for 24 hours, except that an essential command
 //     (see fsm.Op.IsEssential) that a shard admits beyond its limit on records gets only the default retention (see
-//     fsm.Frame.Retain).
+//     fsm.Frame.Retention).
 //   - A plain call without a key has no identity that outlasts the attempt. If the client sends it again, it is executed again
 //     ([Anonymous]).
 //
@@ -59,7 +59,7 @@
 //
 // A shard can split at any time, so the node's topology may be stale. A shard that no longer owns the slots of a call returns
 // fsm.Moved without executing the call. [Router] forwards such a call to the new owner if it came from Node.Do or Node.Query,
-// or is the only call in a frame with a one-shot client ID (an ID hashed from one request; see fsm.OneShot). Operations in an
+// or is the only call in a frame with a one-shot client ID (an ID hashed from one request; see fsm.OneShotClientID). Operations in an
 // SDK's frame are forwarded by package rpc/frames instead.
 //
 // A retry finds its result even if the first attempt was executed before the split: the records of one-shot clients are

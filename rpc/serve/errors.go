@@ -153,16 +153,16 @@ func CodeOf(err error) fsm.Code {
 // RetryAfter is how long clients should wait after an overload error.
 const RetryAfter = 100 * time.Millisecond
 
-// Failure wraps an error with the gRPC status that is sent to the client.
-type Failure struct {
+// StatusError wraps an error with the gRPC status that is sent to the client.
+type StatusError struct {
 	error
 	status *status.Status
 }
 
 // GRPCStatus returns the status. It lets the gRPC status package recognize the error.
-func (f *Failure) GRPCStatus() *status.Status { return f.status }
+func (f *StatusError) GRPCStatus() *status.Status { return f.status }
 
-func (f *Failure) Unwrap() error { return f.error }
+func (f *StatusError) Unwrap() error { return f.error }
 
 // StatusOf wraps err in a Failure, whose status has the code, reason and retry information of the error's Kind. It
 // returns err unchanged if it is nil or already has a status.
@@ -172,7 +172,7 @@ func StatusOf(err error) error {
 	}
 
 	// A wrapped status counts only if it is a Failure. Any other one describes a different RPC, such as a call to another node.
-	var failure *Failure
+	var failure *StatusError
 	_, hasStatus := err.(interface{ GRPCStatus() *status.Status }) //nolint:errorlint // deliberately does not unwrap
 	if hasStatus || errors.As(err, &failure) {
 		return err
@@ -196,7 +196,7 @@ func StatusOf(err error) error {
 	if detailErr == nil {
 		s = detailed
 	}
-	return &Failure{err, s}
+	return &StatusError{err, s}
 }
 
 // recoverPanic recovers from a panic, logs it and stores an fsm.ErrOutcomeUnknown error in *err, so that a bug in one

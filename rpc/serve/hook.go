@@ -12,8 +12,8 @@ import (
 // Hook intercepts the requests of all data types, like a gRPC interceptor. It implements auditing and approvals. The
 // request's principal is access.From(ctx).
 type Hook interface {
-	// Watches reports whether Around must be called for an operation. It is only called during startup.
-	Watches(Info) bool
+	// Intercepts reports whether Around must be called for an operation. It is only called during startup.
+	Intercepts(Info) bool
 	// Around wraps a request that has passed its operation's Rule. Calling next executes the request. For HTTP
 	// operations and streams, next writes the response itself and returns a nil message.
 	Around(ctx context.Context, c *Call, next func(context.Context) (proto.Message, error)) (proto.Message, error)
@@ -35,8 +35,8 @@ type Info struct {
 	Stream, HTTP bool
 	// Audit determines whether and how the audit log records the operation.
 	Audit AuditClass
-	// Getter names the method that reads the target of a change, for the audit diff. It is zero if there is none.
-	Getter Getter
+	// AuditGetter names the method that reads the target of a change, for the audit diff. It is zero if there is none.
+	AuditGetter AuditGetter
 	// PlainNames is true if the operation's resource names are not personal data, so the audit log may show them; see
 	// Op.WithPlainNames.
 	PlainNames bool
@@ -59,9 +59,9 @@ type Call struct {
 	Executed bool
 	// Replayed is true if the operation's frame is a retry of one that the shard has already executed.
 	Replayed bool
-	// Own is true for a change that the node initiates itself (see Table.ObserveOwn), as opposed to a step of another
+	// Internal is true for a change that the node initiates itself (see Table.ObserveInternal), as opposed to a step of another
 	// request.
-	Own bool
+	Internal bool
 }
 
 func (o *operation) info() Info {
@@ -74,7 +74,7 @@ func (o *operation) info() Info {
 		Stream:        o.stream != nil,
 		HTTP:          o.http != nil,
 		Audit:         o.Audit,
-		Getter:        o.getter,
+		AuditGetter:   o.getter,
 		PlainNames:    o.plainNames,
 		FramedRequest: o.newFrameRequest,
 	}
@@ -139,21 +139,21 @@ func (t *Table) Observe(ctx context.Context, method, name string, req proto.Mess
 	return o.reportDenial(ctx, req, err)
 }
 
-// ObserveOwn audits an administrative change that the node initiates itself. It calls run to make the change, through the
+// ObserveInternal audits an administrative change that the node initiates itself. It calls run to make the change, through the
 // Hook, which sees a ConfigChange operation with the request req.
-func (t *Table) ObserveOwn(ctx context.Context, area access.Area, operation string, req proto.Message, run func() error) error {
+func (t *Table) ObserveInternal(ctx context.Context, area access.Area, operation string, req proto.Message, run func() error) error {
 	if t.hook == nil {
 		return run()
 	}
 
-	c := &Call{Info: Info{Rule: Rule{Area: area, Role: Admin}, Name: operation, Audit: ConfigChange}, Request: req, Own: true}
+	c := &Call{Info: Info{Rule: Rule{Area: area, Role: Admin}, Name: operation, Audit: ConfigChange}, Request: req, Internal: true}
 	ctx = access.With(ctx, access.Unrestricted(access.NodeName))
 	_, err := t.hook.Around(ctx, c, func(context.Context) (proto.Message, error) { return nil, run() })
 	return err
 }
 
-// Denied reports to the Hook that a client was denied access to something other than an operation of the table.
-func (t *Table) Denied(ctx context.Context, c *Call, err error) {
+// ReportDenial reports to the Hook that a client was denied access to something other than an operation of the table.
+func (t *Table) ReportDenial(ctx context.Context, c *Call, err error) {
 	if t.hook != nil {
 		t.hook.Denied(ctx, c, err)
 	}

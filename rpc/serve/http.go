@@ -29,12 +29,12 @@ func WantsDenialStatus(ctx context.Context) bool {
 	return wanted
 }
 
-// ReadableJSON replaces invalid UTF-8 and unpaired surrogates in the strings of a JSON value with U+FFFD. It returns
+// SanitizeJSON replaces invalid UTF-8 and unpaired surrogates in the strings of a JSON value with U+FFFD. It returns
 // malformed JSON unchanged.
 //
 // Some strings in a rate limit check come from the very clients that are being limited. If invalid characters made the
 // check fail, a service that fails open would let those clients bypass the limit.
-func ReadableJSON(text []byte) []byte {
+func SanitizeJSON(text []byte) []byte {
 	if utf8.Valid(text) && !surrogate.Match(text) {
 		return text
 	}

@@ -23,10 +23,10 @@ const maxKeySentinel = "\xff"
 // List reads one page of a table whose keys are resource names, merging the rows of all shards. It calls add for each
 // row in key order, and returns the next page token, or "" after the last page.
 //
-// query has the type and operation numbers of a message.Listing. patterns, from tenant.Names, restricts the result to
+// query has the type and operation numbers of a message.ListQuery. patterns, from tenant.Names, restricts the result to
 // the names that the client may see; nil allows all names. Shards are read independently, so a page is not a consistent
 // snapshot.
-func List[T any, P message.Of[T]](ctx context.Context, n Node, query fsm.Call, req ListRequest, patterns []string,
+func List[T any, P message.Pointer[T]](ctx context.Context, n Node, query fsm.Call, req ListRequest, patterns []string,
 	add func(key string, row P),
 ) (next string, _ error) {
 	size, err := PageSize(req.GetPageSize())
@@ -42,11 +42,11 @@ func List[T any, P message.Of[T]](ctx context.Context, n Node, query fsm.Call, r
 	if err != nil {
 		return "", ErrPageToken
 	}
-	if len(from) > MaxField+1 { // a token is the last key of the previous page plus a NUL
+	if len(from) > MaxFieldBytes+1 { // a token is the last key of the previous page plus a NUL
 		return "", ErrPageToken
 	}
 
-	var page message.Listed
+	var page message.ListResponse
 	for _, keys := range rangesOf(patterns, max(req.GetPrefix(), string(from)), req.GetPrefix()+maxKeySentinel) {
 		keys.Limit = size - len(page.Rows)
 		part, err := listRange(ctx, n, query, keys)
@@ -76,21 +76,21 @@ func List[T any, P message.Of[T]](ctx context.Context, n Node, query fsm.Call, r
 }
 
 // rangesOf returns the keys in [lower, upper) that match one of the patterns, as sorted, disjoint ranges.
-func rangesOf(patterns []string, lower, upper string) (ranges []message.Range) {
+func rangesOf(patterns []string, lower, upper string) (ranges []message.ListRequest) {
 	if patterns == nil {
 		patterns = []string{"*"}
 	}
 
-	var allowed []message.Range
+	var allowed []message.ListRequest
 	for _, pattern := range patterns {
 		if prefix, wild := strings.CutSuffix(pattern, "*"); wild {
-			allowed = append(allowed, message.Range{Lower: prefix, Upper: prefix + maxKeySentinel})
+			allowed = append(allowed, message.ListRequest{Lower: prefix, Upper: prefix + maxKeySentinel})
 		} else {
-			allowed = append(allowed, message.Range{Lower: pattern, Upper: pattern + "\x00"})
+			allowed = append(allowed, message.ListRequest{Lower: pattern, Upper: pattern + "\x00"})
 		}
 	}
 
-	slices.SortFunc(allowed, func(a, b message.Range) int { return strings.Compare(a.Lower, b.Lower) })
+	slices.SortFunc(allowed, func(a, b message.ListRequest) int { return strings.Compare(a.Lower, b.Lower) })
 	for _, r := range allowed {
 		r.Lower = max(r.Lower, lower)
 		r.Upper = min(r.Upper, upper)
@@ -105,14 +105,14 @@ func rangesOf(patterns []string, lower, upper string) (ranges []message.Range) {
 
 // listRange returns the first rows of a key range across all shards. It merges each shard's response as it arrives, so
 // the merge holds at most one page and one response.
-func listRange(ctx context.Context, n Node, query fsm.Call, keys message.Range) (merged message.Listed, _ error) {
+func listRange(ctx context.Context, n Node, query fsm.Call, keys message.ListRequest) (merged message.ListResponse, _ error) {
 	query.Body = keys.Append(nil)
 
 	// The merged rows are complete up to this key: neither a shard nor the merge has omitted an earlier row. Returning rows
 	// beyond it would leave a gap.
 	completeUpTo := maxKeySentinel
 	err := EachPage(ctx, n, query, func(c fsm.Call) fsm.Call { return c }, func(_ uint32, body []byte) (fsm.Call, bool, error) {
-		var l message.Listed
+		var l message.ListResponse
 		if err := l.Decode(body); err != nil {
 			return query, false, err
 		}
@@ -121,7 +121,7 @@ func listRange(ctx context.Context, n Node, query fsm.Call, keys message.Range) 
 		}
 
 		rows := append(merged.Rows, l.Rows...)
-		slices.SortFunc(rows, func(a, b message.ListedRow) int { return strings.Compare(a.Key, b.Key) })
+		slices.SortFunc(rows, func(a, b message.ListRow) int { return strings.Compare(a.Key, b.Key) })
 
 		kept := 0
 		size := 0
@@ -134,7 +134,7 @@ func listRange(ctx context.Context, n Node, query fsm.Call, keys message.Range) 
 			completeUpTo = rows[kept-1].Key
 		}
 
-		merged = message.Listed{Rows: rows[:kept], More: merged.More || l.More || kept < len(rows)}
+		merged = message.ListResponse{Rows: rows[:kept], More: merged.More || l.More || kept < len(rows)}
 		return query, false, nil
 	})
 

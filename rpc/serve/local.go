@@ -35,7 +35,7 @@ func (l Local) Call(ctx context.Context, method string, req proto.Message) (prot
 
 // Stream is like Table.Stream, but falls back to the Default principal.
 func (l Local) Stream(method string, st grpc.ServerStream) error {
-	return l.Table.Stream(method, StreamWith(l.withDefaultPrincipal(st.Context()), st))
+	return l.Table.Stream(method, StreamWithContext(l.withDefaultPrincipal(st.Context()), st))
 }
 
 // Invoke implements grpc.ClientConnInterface.

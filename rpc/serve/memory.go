@@ -44,9 +44,9 @@ func WithResponseCopies(ctx context.Context, copies int64) context.Context {
 }
 
 // executeBudgeted is like execute, but charges the memory for parsing the request and for building and encoding the
-// response to the request's budget.Claim.
+// response to the request's budget.Reservation.
 func (o *operation) executeBudgeted(ctx context.Context, req proto.Message) (proto.Message, error) {
-	claim := budget.From(ctx)
+	claim := budget.FromContext(ctx)
 	reserved := jsonMemory(req)
 	if o.returnsPage {
 		reserved += PageMemory
@@ -61,17 +61,17 @@ func (o *operation) executeBudgeted(ctx context.Context, req proto.Message) (pro
 	resp, err := o.execute(ctx, req)
 	copies, _ := ctx.Value(copiesKey{}).(int64)
 	if err != nil || copies == 0 {
-		claim.Add(-reserved)
+		claim.ForceReserve(-reserved)
 		return resp, err
 	}
 
 	// Replace the estimate with the actual size of the response.
 	size := int64(codec.Size(resp))
-	claim.Add(size - reserved)
+	claim.ForceReserve(size - reserved)
 
 	encodingBytes := size * (copies - 1)
-	if encodingBytes <= budget.Small {
-		claim.Add(encodingBytes)
+	if encodingBytes <= budget.MaxSmallReservation {
+		claim.ForceReserve(encodingBytes)
 		return resp, nil
 	}
 
@@ -84,7 +84,7 @@ func (o *operation) executeBudgeted(ctx context.Context, req proto.Message) (pro
 		return nil, err
 	}
 	if err != nil {
-		claim.Add(encodingBytes)
+		claim.ForceReserve(encodingBytes)
 	}
 	return resp, nil
 }

@@ -34,11 +34,11 @@ type Node interface {
 	Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error)
 	// Query runs linearizable queries. It returns one result per call, and the log position of the state that it read.
 	Query(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error)
-	// Catalog executes a catalog command and then waits, like SpreadCatalog, until all live nodes have applied it.
+	// Catalog executes a catalog command and then waits, like AwaitCatalogPropagation, until all live nodes have applied it.
 	Catalog(ctx context.Context, call fsm.Call) ([]byte, error)
-	// SpreadCatalog waits until all live nodes have applied the catalog entry with the given index, or until a short
+	// AwaitCatalogPropagation waits until all live nodes have applied the catalog entry with the given index, or until a short
 	// timeout expires. It is the second half of Catalog, for a command that was proposed through Do or Propose.
-	SpreadCatalog(ctx context.Context, index uint64)
+	AwaitCatalogPropagation(ctx context.Context, index uint64)
 	// CatalogView returns a view of this node's replica of the catalog, which may be stale. The caller must close it.
 	CatalogView() kv.View
 	// WatchCatalog calls f after this node's replica of the catalog changes, until stop is called. Calls do not
@@ -69,15 +69,15 @@ type Node interface {
 	// Broadcast sends a request on a topic to all members that are not known to be dead, and reports whether all of them
 	// responded.
 	Broadcast(ctx context.Context, topic string, request []byte) bool
-	// AskAny returns the response of any one other member to a request on a topic. It works before the topology is known.
-	AskAny(ctx context.Context, topic string, request []byte) (response []byte, ok bool)
-	// HandleGather registers the handler for Gather, Broadcast and AskAny requests on a topic. Topics start with the
+	// CallAny returns the response of any one other member to a request on a topic. It works before the topology is known.
+	CallAny(ctx context.Context, topic string, request []byte) (response []byte, ok bool)
+	// HandleGather registers the handler for Gather, Broadcast and CallAny requests on a topic. Topics start with the
 	// name of the data type.
 	HandleGather(topic string, handler func(request []byte) ([]byte, error))
-	// AskLeader sends a request to the node that leads a group. It retries after fsm.ErrNotLeader and after a leader
+	// CallLeader sends a request to the node that leads a group. It retries after fsm.ErrNotLeader and after a leader
 	// change until ctx is done, so the handler may run more than once. longPoll means that a slow response is expected.
-	AskLeader(ctx context.Context, group uint32, topic string, request []byte, longPoll bool) ([]byte, error)
-	// HandleLeader registers the handler for AskLeader requests on a topic.
+	CallLeader(ctx context.Context, group uint32, topic string, request []byte, longPoll bool) ([]byte, error)
+	// HandleLeader registers the handler for CallLeader requests on a topic.
 	HandleLeader(topic string, handler func(ctx context.Context, group uint32, request []byte) ([]byte, error))
 }
 
@@ -115,7 +115,7 @@ func AwaitCatalog(ctx context.Context, n Node) error {
 		return nil
 	}
 
-	_, leader, err := n.Query(ctx, CatalogGroup, []fsm.Call{{Op: fsm.OpHalf}})
+	_, leader, err := n.Query(ctx, CatalogGroup, []fsm.Call{{Op: fsm.OpSplitState}})
 	for err == nil && local.Applied().Index < leader.Index {
 		err = sleep.For(ctx, 10*time.Millisecond)
 	}
@@ -136,7 +136,7 @@ func IsPublic(ctx context.Context) bool {
 	}
 
 	// The node's background work has no principal either, but unlike a request it has no memory claim.
-	return budget.From(ctx).Account().Public
+	return budget.FromContext(ctx).Account().Public
 }
 
 var errPublicWrite = fmt.Errorf("writes without an API key are paused: %w", fsm.ErrDiskFull)

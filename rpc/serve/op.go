@@ -40,7 +40,7 @@ type Op struct {
 	newRequest      func() proto.Message // returns an empty request for gRPC and REST
 	handle          func(context.Context, proto.Message) (proto.Message, error)
 	newFrameRequest func() proto.Message // returns an empty request for frames
-	plan            func(proto.Message, Who) (Step, error)
+	plan            func(proto.Message, RequestIdentity) (Step, error)
 	stream          func(grpc.ServerStream) error
 	newResponse     func() proto.Message // returns an empty response; set by Table.Add
 	http            Handler
@@ -51,7 +51,7 @@ type Op struct {
 	names func(request any) []string
 
 	// Auditing; see audit.go.
-	getter     Getter
+	getter     AuditGetter
 	plainNames bool
 }
 
@@ -64,14 +64,14 @@ func (o Op) Since(level int) Op {
 // Request is a message that has a routing key, which selects its shard. The RoutingKey method is written by hand next
 // to the generated code, so that the SDK and the server share it.
 type Request[Q any] interface {
-	message.Of[Q]
+	message.Pointer[Q]
 	RoutingKey() string
 }
 
 // Direct declares an operation that passes its request to the state machine and returns the result, both unchanged. The
 // state machine must have an operation with the same number. check validates the request and may be nil.
 func Direct[Q any, P Request[Q]](method string, number uint8, role Access, class AuditClass, check func(P) error) Op {
-	return Planned(method, number, role, class, func(req P, _ Who) (Step, error) {
+	return Planned(method, number, role, class, func(req P, _ RequestIdentity) (Step, error) {
 		if check != nil {
 			if err := check(req); err != nil {
 				return Step{}, err
@@ -89,7 +89,7 @@ const maxDirectBytes = 192 << 10
 // operation can call it after filling in its request. It returns an Invalid error if req is too large, has unknown
 // fields or has an invalid routing key.
 func DirectStep[Q any, P Request[Q]](number uint8, req P) (Step, error) {
-	if message.HasUnknown(req.ProtoReflect()) { // replicas would halt on an unknown field
+	if message.HasUnknownFields(req.ProtoReflect()) { // replicas would halt on an unknown field
 		return Step{}, Invalidf("the request has a field that this node does not know")
 	}
 
@@ -108,17 +108,17 @@ func DirectStep[Q any, P Request[Q]](number uint8, req P) (Step, error) {
 	return Step{Slot: routing.Slot(key), Call: fsm.Call{Op: number, Body: body}}, nil
 }
 
-// Ask sends req unchanged to the state machine of the shard that owns its routing key, and decodes the response. It is for
+// ExecuteDirect sends req unchanged to the state machine of the shard that owns its routing key, and decodes the response. It is for
 // code inside the node, so it bypasses authorization and the Hook. A command is deduplicated under the identity of the
 // request in ctx, if there is one; see Run.
-func Ask[R any, PR messageOf[R], Q any, PQ Request[Q]](ctx context.Context, n Node, typeID, number uint8, req PQ) (PR, error) {
+func ExecuteDirect[R any, PR messageOf[R], Q any, PQ Request[Q]](ctx context.Context, n Node, typeID, number uint8, req PQ) (PR, error) {
 	step, err := DirectStep(number, req)
 	if err != nil {
 		return nil, err
 	}
 
 	resp := PR(new(R))
-	step.Finish = func(d Done) (proto.Message, error) {
+	step.FastPath = func(d StepResult) (proto.Message, error) {
 		if err := d.Err(); err != nil {
 			return nil, err
 		}
@@ -134,7 +134,7 @@ func Ask[R any, PR messageOf[R], Q any, PQ Request[Q]](ctx context.Context, n No
 // Planned declares an operation that consists of a single Step, which plan builds from the request, for example by
 // looking up a setting, generating a token or encrypting data. plan runs again on every retry, but if an earlier
 // attempt was executed, the step receives that attempt's result; see Done.Replayed.
-func Planned[Q any, P messageOf[Q]](method string, number uint8, role Access, class AuditClass, plan func(P, Who) (Step, error)) Op {
+func Planned[Q any, P messageOf[Q]](method string, number uint8, role Access, class AuditClass, plan func(P, RequestIdentity) (Step, error)) Op {
 	o := Op{Method: method, Number: number, Access: role, Audit: class}
 	return planned(o, plan)
 }
@@ -146,9 +146,9 @@ type messageOf[T any] interface {
 }
 
 // planned returns o with plan as its planning function. It keeps the request type for gRPC and REST if o already has one.
-func planned[Q any, P messageOf[Q]](o Op, plan func(P, Who) (Step, error)) Op {
+func planned[Q any, P messageOf[Q]](o Op, plan func(P, RequestIdentity) (Step, error)) Op {
 	o.newFrameRequest = func() proto.Message { return P(new(Q)) }
-	o.plan = func(m proto.Message, w Who) (Step, error) { return plan(m.(P), w) }
+	o.plan = func(m proto.Message, w RequestIdentity) (Step, error) { return plan(m.(P), w) }
 	if o.newRequest == nil {
 		o.newRequest = o.newFrameRequest
 	}
@@ -176,7 +176,7 @@ func Handled[Q, R any, PQ messageOf[Q], PR messageOf[R]](method string, number u
 
 // InFrames returns a copy of the handled operation o that is executed as a planned step when it arrives in a frame,
 // where it has its own request type and the given number.
-func InFrames[Q any, P messageOf[Q]](o Op, number uint8, plan func(P, Who) (Step, error)) Op {
+func InFrames[Q any, P messageOf[Q]](o Op, number uint8, plan func(P, RequestIdentity) (Step, error)) Op {
 	o.Number = number
 	return planned(o, plan)
 }

@@ -44,8 +44,8 @@ type Listener struct {
 	Addr string
 	// Public makes this an unauthenticated HTTP port for browsers.
 	Public *PublicPort
-	// Foreign makes this a port for a third-party protocol that has no authentication of its own.
-	Foreign *ForeignPort
+	// ThirdParty makes this a port for a third-party protocol that has no authentication of its own.
+	ThirdParty *ThirdPartyPort
 	// Signed makes this a port for an HTTP protocol with signed requests, such as SQS.
 	Signed *SignedPort
 }
@@ -58,8 +58,8 @@ type SignedPort struct {
 	// Signature extracts a request's signature, or returns nil if the request is unsigned. The signature's Verify
 	// function may call body.
 	Signature func(r *http.Request, body func() ([]byte, error)) (*access.Signature, error)
-	// Respond handles an authenticated request. The principal is in the request's context.
-	Respond func(Local, http.ResponseWriter, *http.Request) error
+	// Handle handles an authenticated request. The principal is in the request's context.
+	Handle func(Local, http.ResponseWriter, *http.Request) error
 	// Reject writes the response for an error, whether it comes from Respond or from the node.
 	Reject func(http.ResponseWriter, error)
 }
@@ -116,22 +116,22 @@ func (p *PublicPort) HasCertificates() bool {
 	return p != nil && len(p.Certificates)+len(p.ACME.Domains) > 0
 }
 
-// ForeignPort serves a third-party protocol that has no authentication. All its clients act as one API key. The type
+// ThirdPartyPort serves a third-party protocol that has no authentication. All its clients act as one API key. The type
 // must define the flags --NAME-key-file and --NAME-open, because error messages refer to them.
-type ForeignPort struct {
+type ThirdPartyPort struct {
 	// Area is what the protocol gives access to.
 	Area access.Area
 	// KeyFile is the path of the file that contains the API key. The file is reloaded when it changes.
 	KeyFile string
-	// Open allows clients on other machines to connect without a client certificate.
-	Open bool
+	// AllowRemote allows clients on other machines to connect without a client certificate.
+	AllowRemote bool
 	// Serve starts the server. stop is called during shutdown while the shards still have a quorum, and must return
 	// when its context is done.
-	Serve func(ForeignEnv) (stop func(context.Context))
+	Serve func(ThirdPartyEnv) (stop func(context.Context))
 }
 
-// ForeignEnv is what a node provides to the server of a ForeignPort.
-type ForeignEnv struct {
+// ThirdPartyEnv is what a node provides to the server of a ThirdPartyPort.
+type ThirdPartyEnv struct {
 	Listener net.Listener
 	Node     Node
 	// Local calls the node's operations in-process.
@@ -143,19 +143,19 @@ type ForeignEnv struct {
 	Principal func(context.Context) (*access.Principal, error)
 }
 
-// mustAgreeAnnotation is the key of the pflag annotation that MustAgree sets.
+// mustAgreeAnnotation is the key of the pflag annotation that MarkClusterWide sets.
 const mustAgreeAnnotation = "holdfast-must-agree"
 
-// MustAgree marks flags that must have the same value on all nodes; a mismatch makes the cluster unhealthy. The values
+// MarkClusterWide marks flags that must have the same value on all nodes; a mismatch makes the cluster unhealthy. The values
 // are visible to anyone who may read the cluster's status.
-func MustAgree(flags *pflag.FlagSet, names ...string) {
+func MarkClusterWide(flags *pflag.FlagSet, names ...string) {
 	for _, name := range names {
 		flags.Lookup(name).Annotations = map[string][]string{mustAgreeAnnotation: nil}
 	}
 }
 
-// IsMustAgree reports whether a flag was passed to MustAgree.
-func IsMustAgree(f *pflag.Flag) bool {
+// IsClusterWide reports whether a flag was passed to MarkClusterWide.
+func IsClusterWide(f *pflag.Flag) bool {
 	_, marked := f.Annotations[mustAgreeAnnotation]
 	return marked
 }

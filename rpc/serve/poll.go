@@ -5,13 +5,13 @@ import (
 	"time"
 )
 
-// Extender extends a request's deadline by wait. A server provides one to implement LongPoll.
-type Extender func(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc)
+// DeadlineExtender extends a request's deadline by wait. A server provides one to implement LongPoll.
+type DeadlineExtender func(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc)
 
 type extenderKey struct{}
 
-// WithExtender returns a context in which LongPoll uses e.
-func WithExtender(ctx context.Context, e Extender) context.Context {
+// WithDeadlineExtender returns a context in which LongPoll uses e.
+func WithDeadlineExtender(ctx context.Context, e DeadlineExtender) context.Context {
 	return context.WithValue(ctx, extenderKey{}, e)
 }
 
@@ -20,16 +20,16 @@ func WithExtender(ctx context.Context, e Extender) context.Context {
 // must limit the number of concurrent long polls itself, and end them when Env.Draining is closed.
 func LongPoll(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc) {
 	ctx, cancel := extend(ctx, wait)
-	ctx, stop := WhileValid(ctx)
+	ctx, stop := CancelOnRevocation(ctx)
 	return ctx, func() {
 		stop()
 		cancel()
 	}
 }
 
-// UntilClosed returns a context that is also canceled when a channel, such as Env.Draining, is closed. The caller must
+// CancelOnClose returns a context that is also canceled when a channel, such as Env.Draining, is closed. The caller must
 // call the cancel function, which stops the goroutine that watches the channel.
-func UntilClosed(ctx context.Context, closed <-chan struct{}) (context.Context, context.CancelFunc) {
+func CancelOnClose(ctx context.Context, closed <-chan struct{}) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(ctx)
 	go func() {
 		defer cancel()
@@ -42,7 +42,7 @@ func UntilClosed(ctx context.Context, closed <-chan struct{}) (context.Context, 
 }
 
 func extend(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc) {
-	if e, ok := ctx.Value(extenderKey{}).(Extender); ok {
+	if e, ok := ctx.Value(extenderKey{}).(DeadlineExtender); ok {
 		return e(ctx, wait)
 	}
 	return context.WithTimeout(ctx, wait+RequestTimeout)

@@ -22,8 +22,8 @@ func ReadRestore(n Node) (fsm.Restore, error) {
 func AwaitDeliveries(ctx context.Context, n Node, typeID uint8) (dropBefore fsm.Time, _ error) {
 	for {
 		state, err := ReadRestore(n)
-		restored, _ := state.Of(typeID)
-		if err == nil && !restored.Held && !state.Fences(typeID) {
+		restored, _ := state.ForType(typeID)
+		if err == nil && !restored.Held && !state.IsFenced(typeID) {
 			// Ignore a cutoff in the future, which is possible after shard time was reset. It would drop new work.
 			if restored.DropBefore != 0 && restored.DropBefore > n.Now(CatalogGroup) {
 				return 0, nil
@@ -37,8 +37,8 @@ func AwaitDeliveries(ctx context.Context, n Node, typeID uint8) (dropBefore fsm.
 	}
 }
 
-// HeldWork describes work that is on hold after a restore until an operator resumes it.
-type HeldWork struct {
+// PausedWork describes work that is on hold after a restore until an operator resumes it.
+type PausedWork struct {
 	// Kind is the sort of resource that has the work, as a noun such as "queue". Name identifies the resource.
 	Kind, Name string
 	// Waiting is the number of pending tasks or messages, or nil if they are not counted.

@@ -69,7 +69,7 @@ func (r Router) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.Fra
 	return out, err
 }
 
-// Propose implements Node. It only forwards frames that have a single call and a one-shot client ID (see fsm.OneShot).
+// Propose implements Node. It only forwards frames that have a single call and a one-shot client ID (see fsm.OneShotClientID).
 // Other clients number their frames per shard, so their sequence numbers are meaningless in another shard.
 func (r Router) Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
 	out, err := r.Groups.Propose(ctx, group, f)
@@ -160,12 +160,12 @@ func (r Router) target(ctx context.Context, group uint32, result fsm.Result) (ui
 	if !moved {
 		return group, nil
 	}
-	return ShardAfter(ctx, r.Groups, group, slots.First)
+	return NextShard(ctx, r.Groups, group, slots.First)
 }
 
-// ShardAfter returns the shard to try next for a slot, after group has been tried. It refreshes the topology if
+// NextShard returns the shard to try next for a slot, after group has been tried. It refreshes the topology if
 // necessary, and returns group only if that shard still owns the slot.
-func ShardAfter(ctx context.Context, n Groups, group uint32, slot uint16) (uint32, error) {
+func NextShard(ctx context.Context, n Groups, group uint32, slot uint16) (uint32, error) {
 	shard, err := ShardAt(n, slot)
 	if err != nil {
 		return 0, err

@@ -25,12 +25,12 @@ type Scope uint8
 
 // The scopes.
 const (
-	WholeArea Scope = iota // all names in the area; the default
-	Named                  // the names in the request; see On and OnAll
-	Filtered               // at least one name, and the operation checks the rest; see Op.Filtered
-	AnyArea                // any name in any area; see Op.InAnyArea
-	AnyCaller              // none, but the client must have a principal; see Op.ForAnyCaller
-	Public                 // none, and no credential is needed; see Op.Public
+	WholeArea    Scope = iota // all names in the area; the default
+	Named                     // the names in the request; see On and OnAll
+	Filtered                  // at least one name, and the operation checks the rest; see Op.Filtered
+	AnyArea                   // any name in any area; see Op.InAnyArea
+	AnyPrincipal              // none, but the client must have a principal; see Op.ForAnyPrincipal
+	Public                    // none, and no credential is needed; see Op.Public
 )
 
 // Rule is the authorization requirement of an operation: the client must have Role in Area, for the resource names that Scope
@@ -80,9 +80,9 @@ func (o Op) InAnyArea() Op {
 	return o
 }
 
-// ForAnyCaller returns a copy of o that requires a principal but no grant.
-func (o Op) ForAnyCaller() Op {
-	o.scope = AnyCaller
+// ForAnyPrincipal returns a copy of o that requires a principal but no grant.
+func (o Op) ForAnyPrincipal() Op {
+	o.scope = AnyPrincipal
 	return o
 }
 
@@ -92,8 +92,8 @@ func (o Op) Public() Op {
 	return o
 }
 
-// In returns a copy of o that is authorized against the given area instead of its type's area.
-func (o Op) In(area access.Area) Op {
+// InArea returns a copy of o that is authorized against the given area instead of its type's area.
+func (o Op) InArea(area access.Area) Op {
 	o.area = area
 	return o
 }
@@ -121,7 +121,7 @@ func (r *Rule) allowsAll(p *access.Principal) bool {
 	switch {
 	case p.MayAll(r.Role, r.Area, ""), r.Scope == Public:
 		return true
-	case r.Scope == AnyCaller:
+	case r.Scope == AnyPrincipal:
 		return p != nil
 	case r.Scope == AnyArea:
 		return p != nil && slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return g.Role >= r.Role })
@@ -186,7 +186,7 @@ func Allow(ctx context.Context, name string) error {
 
 // Allow returns an error unless the principal has the current operation's role for the resource name. It is the equivalent of
 // the function Allow for the plan function of a Planned operation, which has no context.
-func (w Who) Allow(name string) error { return w.rule.allow(w.Principal, name) }
+func (w RequestIdentity) Allow(name string) error { return w.rule.allow(w.Principal, name) }
 
 // ErrNoCredential is the error for a request that needs a credential and has none.
 var ErrNoCredential = Errorf(Unauthenticated, `the request needs a credential: send an API key as "Authorization: Bearer KEY"`)
@@ -209,25 +209,25 @@ func IsDenial(err error) bool {
 	return k == PermissionDenied || k == Unauthenticated
 }
 
-// credentialCheckInterval is how often WhileValid rechecks a credential.
+// credentialCheckInterval is how often CancelOnRevocation rechecks a credential.
 const credentialCheckInterval = time.Second
 
 // errCredentialInvalid is retryable, because the client may already have a new credential.
 var errCredentialInvalid = Errorf(Unavailable, "the credential has expired, or was revoked or changed: connect again")
 
-// CheckValid returns an error if the client's credential has expired or has been revoked or changed. Call it after
+// CheckCredential returns an error if the client's credential has expired or has been revoked or changed. Call it after
 // reading the request body: a malicious client can authenticate with its headers and delay the body until after its key
 // is revoked.
-func CheckValid(ctx context.Context) error {
+func CheckCredential(ctx context.Context) error {
 	if p := access.From(ctx); p != nil && p.Valid != nil && !p.Valid() {
 		return errCredentialInvalid
 	}
 	return nil
 }
 
-// WhileValid returns a context that is canceled when the client's credential becomes invalid. It checks once per
+// CancelOnRevocation returns a context that is canceled when the client's credential becomes invalid. It checks once per
 // second.
-func WhileValid(ctx context.Context) (context.Context, context.CancelFunc) {
+func CancelOnRevocation(ctx context.Context) (context.Context, context.CancelFunc) {
 	p := access.From(ctx)
 	if p == nil || p.Valid == nil {
 		return ctx, func() {}

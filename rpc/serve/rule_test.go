@@ -69,7 +69,7 @@ func opOn(typeID, method uint32, name string) *corepb.Op {
 // wantReasons sends ops as p, always under the same frame identity, and checks each result's error reason (empty for success).
 func wantReasons(t *testing.T, c *servetest.Cluster, p *access.Principal, ops []*corepb.Op, want ...string) {
 	t.Helper()
-	resp := c.As(p).Frames(&corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: c.Of("a").ID, Seq: 1, Ops: servetest.Packed(ops...)})[0]
+	resp := c.As(p).Frames(&corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: c.ShardForKey("a").ID, Seq: 1, Ops: servetest.Packed(ops...)})[0]
 	var got []string
 	for _, result := range resp.Results {
 		got = append(got, result.Reason)
@@ -80,7 +80,7 @@ func wantReasons(t *testing.T, c *servetest.Cluster, p *access.Principal, ops []
 	}
 }
 
-func wantRemaining(t *testing.T, c servetest.Caller, want float64, header ...string) {
+func wantRemaining(t *testing.T, c servetest.Client, want float64, header ...string) {
 	t.Helper()
 	if _, resp := c.REST("POST", "/api/v1/ratelimit/check", `{"client_id":"a"}`, header...); resp["remaining_quota"] != want {
 		t.Errorf("got %v, want %v remaining", resp, want)
@@ -127,7 +127,7 @@ func TestEachPrincipalHasItsOwnIdempotencyKeys(t *testing.T) {
 func TestRequestWithoutPrincipalIsUnauthenticated(t *testing.T) {
 	withRules(t, func(t *testing.T, c *servetest.Cluster, _ *atomic.Int32) {
 		for _, op := range c.Conn.Operations() {
-			if req, _, err := c.Conn.Request(op.Method); err == nil {
+			if req, _, err := c.Conn.NewRequest(op.Method); err == nil {
 				if _, err := c.Conn.Table.Call(t.Context(), op.Method, req); serve.KindOf(err) != serve.Unauthenticated {
 					t.Errorf("%s: got %v, want UNAUTHENTICATED", op.Method, err)
 				}
@@ -140,8 +140,8 @@ func TestAnOperationWithoutARuleIsRejected(t *testing.T) {
 	handle := func(http.ResponseWriter, *http.Request) error { return nil }
 	for want, op := range map[string]serve.Op{
 		"has no Area":      serve.HTTP("GET /a", serve.Read, serve.Traffic, handle),
-		"has no Access":    serve.HTTP("GET /a", 0, serve.Traffic, handle).In(access.Links),
-		"cannot be public": serve.Handled("A", 0, serve.Read, serve.Traffic, stub).In(access.Links).Public(),
+		"has no Access":    serve.HTTP("GET /a", 0, serve.Traffic, handle).InArea(access.Links),
+		"cannot be public": serve.Handled("A", 0, serve.Read, serve.Traffic, stub).InArea(access.Links).Public(),
 	} {
 		_, err := serve.Open(serve.Env{}, serve.Type{Open: func(serve.Env) (*serve.Service, error) { return &serve.Service{Ops: []serve.Op{op}}, nil }})
 		if err == nil || !strings.Contains(err.Error(), want) {

@@ -22,7 +22,7 @@ type Settings[T any, P messageOf[T]] struct {
 	node  Node
 	kind  string
 	level int          // feature level that all members need before a value is stored
-	valid func(P) bool // SettingKind.Valid
+	valid func(P) bool // SettingKind.Validate
 
 	stop func()                       // stops watching the catalog
 	list atomic.Pointer[[]Setting[P]] // the cache, sorted by name; replaced, never modified
@@ -47,15 +47,15 @@ type SettingKind[T any, P messageOf[T]] struct {
 	Name string
 	// Level is the feature level in which the kind was added, if that is later than the level of its data type.
 	Level int
-	// Valid validates each value before it is stored or restored. If it is nil, every value that can be decoded is
+	// Validate validates each value before it is stored or restored. If it is nil, every value that can be decoded is
 	// accepted.
-	Valid func(P) bool
-	// Delivers reports whether a value makes the cluster call external services, as a webhook does. A restore puts such calls
+	Validate func(P) bool
+	// CallsExternal reports whether a value makes the cluster call external services, as a webhook does. A restore puts such calls
 	// on hold; see AwaitDeliveries. It may be nil.
-	Delivers func(P) bool
-	// Renew modifies a value as it is restored from a backup, so that the restored cluster does not share a secret with
+	CallsExternal func(P) bool
+	// RegenerateSecrets modifies a value as it is restored from a backup, so that the restored cluster does not share a secret with
 	// the original one. It may be nil.
-	Renew func(P)
+	RegenerateSecrets func(P)
 }
 
 // AnySettingKind is a SettingKind with its message type erased.
@@ -63,10 +63,10 @@ type AnySettingKind interface {
 	// Kind returns SettingKind.Name.
 	Kind() string
 	// Inspect decodes and validates a stored value, and reports whether it makes the cluster call external services (see
-	// SettingKind.Delivers). The message is nil if the value is invalid.
+	// SettingKind.CallsExternal). The message is nil if the value is invalid.
 	Inspect(value []byte) (_ proto.Message, delivers bool)
-	// Renewed returns the encoding of a valid value after SettingKind.Renew has replaced its secrets.
-	Renewed(value []byte) ([]byte, error)
+	// WithNewSecrets returns the encoding of a valid value after SettingKind.RegenerateSecrets has replaced its secrets.
+	WithNewSecrets(value []byte) ([]byte, error)
 }
 
 // Kind implements AnySettingKind.
@@ -78,15 +78,15 @@ func (k SettingKind[T, P]) Inspect(value []byte) (_ proto.Message, delivers bool
 	if proto.Unmarshal(value, m) != nil {
 		return nil, false
 	}
-	if k.Valid != nil && !k.Valid(m) {
+	if k.Validate != nil && !k.Validate(m) {
 		return nil, false
 	}
-	return m, k.Delivers != nil && k.Delivers(m)
+	return m, k.CallsExternal != nil && k.CallsExternal(m)
 }
 
-// Renewed implements AnySettingKind.
-func (k SettingKind[T, P]) Renewed(value []byte) ([]byte, error) {
-	if k.Renew == nil {
+// WithNewSecrets implements AnySettingKind.
+func (k SettingKind[T, P]) WithNewSecrets(value []byte) ([]byte, error) {
+	if k.RegenerateSecrets == nil {
 		return value, nil
 	}
 
@@ -94,7 +94,7 @@ func (k SettingKind[T, P]) Renewed(value []byte) ([]byte, error) {
 	if err := proto.Unmarshal(value, m); err != nil {
 		return nil, fmt.Errorf("decode a %s: %w", k.Name, err)
 	}
-	k.Renew(m)
+	k.RegenerateSecrets(m)
 	return proto.Marshal(m)
 }
 
@@ -114,7 +114,7 @@ func (k SettingKind[T, P]) Open(env Env) (*Settings[T, P], error) {
 		return nil, fmt.Errorf("no type declares the settings %q, so a backup with them could not be restored: add them to Type.Settings", kind)
 	}
 
-	s := &Settings[T, P]{node: env.Node, kind: kind, level: max(k.Level, env.Types.settingLevel(kind)), valid: k.Valid}
+	s := &Settings[T, P]{node: env.Node, kind: kind, level: max(k.Level, env.Types.settingLevel(kind)), valid: k.Validate}
 	s.list.Store(new([]Setting[P]))
 
 	s.stop = env.Node.WatchCatalog(func() {
@@ -170,10 +170,10 @@ func (s *Settings[T, P]) refresh() error {
 // All returns the settings, ordered by name. The caller must not change the slice.
 func (s *Settings[T, P]) All() []Setting[P] { return *s.list.Load() }
 
-// CheckShare returns an fsm.Exhausted error if a tenant has used up its fair share and may not add a setting. That is
+// CheckFairShare returns an fsm.Exhausted error if a tenant has used up its fair share and may not add a setting. That is
 // the case once it owns at least as many settings as can still be added. owns reports whether a setting belongs to the
 // tenant. Pass nil for a client with access to the whole area, which is exempt.
-func (s *Settings[T, P]) CheckShare(owns func(Setting[P]) bool) error {
+func (s *Settings[T, P]) CheckFairShare(owns func(Setting[P]) bool) error {
 	list := s.All()
 	own := 0
 	for _, setting := range list {
@@ -363,10 +363,10 @@ func (s *Settings[T, P]) editOnce(ctx context.Context, c Caller, edit catalog.Se
 		return err
 	}
 
-	if _, err := Only(out); err != nil {
+	if _, err := SingleResult(out); err != nil {
 		return err
 	}
 
-	s.node.SpreadCatalog(ctx, out.Index)
+	s.node.AwaitCatalogPropagation(ctx, out.Index)
 	return nil
 }

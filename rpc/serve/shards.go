@@ -17,11 +17,11 @@ import (
 const maxParallelShards = 16
 
 // SlotsOf returns the slots of a shard according to the node's topology.
-func SlotsOf(n Node, shard uint32) (slots fsm.Slots, ok bool) {
+func SlotsOf(n Node, shard uint32) (slots fsm.SlotRange, ok bool) {
 	if t := n.Topology(); t != nil {
 		for i := range t.Shards {
 			if s := &t.Shards[i]; s.ID == shard {
-				return fsm.Slots{First: s.First, Last: s.Last}, true
+				return fsm.SlotRange{First: s.First, Last: s.Last}, true
 			}
 		}
 	}
@@ -41,19 +41,19 @@ func HasSplit(n Node, shard uint32) bool {
 	}
 
 	replica, ok := n.Replica(shard)
-	return ok && replica.Applied().Half.Index != 0
+	return ok && replica.Applied().LastSplit.Index != 0
 }
 
 // QueryShard runs a query that covers a whole shard, such as a scan. It returns the result and the slots that the result
 // covers. If the shard has split in the meantime, that range is smaller than the topology showed, and QueryShard updates the
 // topology before it returns.
-func QueryShard(ctx context.Context, n Node, shard uint32, query fsm.Call) (body []byte, covered fsm.Slots, err error) {
+func QueryShard(ctx context.Context, n Node, shard uint32, query fsm.Call) (body []byte, covered fsm.SlotRange, err error) {
 	covered, ok := SlotsOf(n, shard)
 	if !ok {
 		return nil, covered, ErrNoTopology
 	}
 
-	results, _, err := n.Query(ctx, shard, []fsm.Call{query, {Op: fsm.OpHalf}})
+	results, _, err := n.Query(ctx, shard, []fsm.Call{query, {Op: fsm.OpSplitState}})
 	if err == nil {
 		err = results[0].Err()
 	}
@@ -64,7 +64,7 @@ func QueryShard(ctx context.Context, n Node, shard uint32, query fsm.Call) (body
 		return nil, covered, err
 	}
 
-	half, err := fsm.DecodeHalf(results[1].Body)
+	half, err := fsm.DecodeSplitState(results[1].Body)
 	if err == nil && !half.Slots().Covers(covered) {
 		covered = half.Slots()
 		err = n.CatchUp(ctx, shard)
@@ -74,7 +74,7 @@ func QueryShard(ctx context.Context, n Node, shard uint32, query fsm.Call) (body
 
 // visitShards calls visit concurrently for each shard in a range of slots. The range must start and end on shard boundaries.
 // Splits cannot invalidate such a range, because they only add boundaries, and a shard keeps its first slot.
-func visitShards(n Node, slots fsm.Slots, visit func(shard uint32, owned fsm.Slots) error) error {
+func visitShards(n Node, slots fsm.SlotRange, visit func(shard uint32, owned fsm.SlotRange) error) error {
 	t := n.Topology()
 	if t == nil {
 		return ErrNoTopology
@@ -88,7 +88,7 @@ func visitShards(n Node, slots fsm.Slots, visit func(shard uint32, owned fsm.Slo
 	for i := range t.Shards {
 		if s := &t.Shards[i]; slots.Has(s.First) {
 			uncovered -= int(s.Last-s.First) + 1
-			visits.Go(func() error { return visit(s.ID, fsm.Slots{First: s.First, Last: s.Last}) })
+			visits.Go(func() error { return visit(s.ID, fsm.SlotRange{First: s.First, Last: s.Last}) })
 		}
 	}
 
@@ -141,13 +141,13 @@ func EachPage[C any](ctx context.Context, n Node, first C, query func(C) fsm.Cal
 	var firstErrOnce sync.Once
 	var firstErr error
 
-	var readRange func(fsm.Slots, C) error
-	readPages := func(shard uint32, owned fsm.Slots, cursor C) error {
+	var readRange func(fsm.SlotRange, C) error
+	readPages := func(shard uint32, owned fsm.SlotRange, cursor C) error {
 		for more := true; more; {
 			body, covered, err := QueryShard(ctx, n, shard, query(cursor))
 			if err == nil && covered.Last < owned.Last {
 				// The shard has split. Read the slots that it gave away, from the same cursor.
-				err = readRange(fsm.Slots{First: covered.Last + 1, Last: owned.Last}, cursor)
+				err = readRange(fsm.SlotRange{First: covered.Last + 1, Last: owned.Last}, cursor)
 			}
 			if err != nil {
 				return err
@@ -166,8 +166,8 @@ func EachPage[C any](ctx context.Context, n Node, first C, query func(C) fsm.Cal
 		return nil
 	}
 
-	readRange = func(slots fsm.Slots, cursor C) error {
-		return visitShards(n, slots, func(shard uint32, owned fsm.Slots) error {
+	readRange = func(slots fsm.SlotRange, cursor C) error {
+		return visitShards(n, slots, func(shard uint32, owned fsm.SlotRange) error {
 			err := readPages(shard, owned, cursor)
 			if err == nil {
 				return nil
@@ -179,15 +179,15 @@ func EachPage[C any](ctx context.Context, n Node, first C, query func(C) fsm.Cal
 		})
 	}
 
-	return readRange(fsm.Slots{Last: math.MaxUint16}, first)
+	return readRange(fsm.SlotRange{Last: math.MaxUint16}, first)
 }
 
 // AllShards calls visit concurrently, once for each shard, and returns the first error after all calls have returned. A
 // shard that splits off before its parent's visit has finished is visited too. Its slots may then be covered twice, so
 // visit must be idempotent.
 func AllShards(ctx context.Context, n Node, visit func(ctx context.Context, shard uint32) error) error {
-	var visitWithChildren func(uint32, fsm.Slots) error
-	visitWithChildren = func(shard uint32, owned fsm.Slots) error {
+	var visitWithChildren func(uint32, fsm.SlotRange) error
+	visitWithChildren = func(shard uint32, owned fsm.SlotRange) error {
 		if err := visit(ctx, shard); err != nil {
 			return err
 		}
@@ -195,12 +195,12 @@ func AllShards(ctx context.Context, n Node, visit func(ctx context.Context, shar
 			return err
 		}
 		if kept, _ := SlotsOf(n, shard); kept.Last < owned.Last {
-			return visitShards(n, fsm.Slots{First: kept.Last + 1, Last: owned.Last}, visitWithChildren)
+			return visitShards(n, fsm.SlotRange{First: kept.Last + 1, Last: owned.Last}, visitWithChildren)
 		}
 		return nil
 	}
 
-	return visitShards(n, fsm.Slots{Last: math.MaxUint16}, visitWithChildren)
+	return visitShards(n, fsm.SlotRange{Last: math.MaxUint16}, visitWithChildren)
 }
 
 // BySlot partitions items by shard, preserving their order, and calls send concurrently for the parts. If send returns

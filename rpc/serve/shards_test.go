@@ -27,7 +27,7 @@ func (n staleNode) Query(_ context.Context, _ uint32, calls []fsm.Call) ([]fsm.R
 func (staleNode) CatchUp(context.Context, uint32) error { return fsm.ErrNotLeader }
 
 func TestQueryShardFailsIfTheNodeCannotCatchUpWithASplit(t *testing.T) {
-	half := fsm.Half{Index: 7, Division: fsm.Division{Child: 2, At: 0x8000, Whole: fsm.Slots{Last: 0xffff}}}
+	half := fsm.SplitState{Index: 7, SplitSpec: fsm.SplitSpec{Child: 2, At: 0x8000, Whole: fsm.SlotRange{Last: 0xffff}}}
 	n := staleNode{half: fsm.Result{Body: half.Append(nil)}}
 	if _, covered, err := serve.QueryShard(t.Context(), n, 1, fsm.Call{}); !errors.Is(err, fsm.ErrNotLeader) {
 		t.Errorf("got slots %v and error %v, want %v", covered, err, fsm.ErrNotLeader)

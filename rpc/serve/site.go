@@ -21,7 +21,7 @@ type Web struct {
 	// TrustedProxies are the networks whose X-Forwarded-For header is trusted.
 	TrustedProxies []netip.Prefix
 	// Visitors determines the device and the country that a request comes from, from its User-Agent header and address.
-	Visitors *visitor.Reader
+	Visitors *visitor.Classifier
 	// Addresses lists every host:port on which the node serves HTTP.
 	Addresses []string
 	// TLS is true if the API listener uses TLS.

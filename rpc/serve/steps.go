@@ -48,8 +48,8 @@ func (ops *Operations) Authorize(p *access.Principal, number uint32, request []b
 	return o.authorize(p, req)
 }
 
-// Denied reports the denial of an operation in a frame to the Hook.
-func (ops *Operations) Denied(ctx context.Context, number uint32, err error) {
+// ReportDenial reports the denial of an operation in a frame to the Hook.
+func (ops *Operations) ReportDenial(ctx context.Context, number uint32, err error) {
 	_ = ops.byNumber[number].reportDenial(ctx, nil, err)
 }
 
@@ -57,8 +57,8 @@ func (ops *Operations) unknownMethod(number uint32) error {
 	return Invalidf("no method %d of data type %d", number, ops.id)
 }
 
-// Begin returns a Batch for this type's operations in a frame. n is the total number of operations in the frame.
-func (ops *Operations) Begin(n int) Batch {
+// NewBatch returns a Batch for this type's operations in a frame. n is the total number of operations in the frame.
+func (ops *Operations) NewBatch(n int) Batch {
 	b, _ := ops.batchPool.Get().(*stepBatch)
 	if b == nil {
 		b = &stepBatch{dataType: ops}
@@ -85,7 +85,7 @@ type framedStep struct {
 }
 
 // Prepare implements Batch.
-func (b *stepBatch) Prepare(i int, number uint32, request []byte, w Who) (_ fsm.Call, err error) {
+func (b *stepBatch) Prepare(i int, number uint32, request []byte, w RequestIdentity) (_ fsm.Call, err error) {
 	defer b.dataType.table.recoverPanic(&err)
 
 	o := b.dataType.byNumber[number]
@@ -113,12 +113,12 @@ func (b *stepBatch) Prepare(i int, number uint32, request []byte, w Who) (_ fsm.
 	// A handled operation puts only a no-op placeholder into the frame. It runs in Complete, once the frame has been
 	// executed.
 	if o.plan == nil {
-		s.Step = Step{Complete: func(ctx context.Context, _ Done) (proto.Message, error) {
+		s.Step = Step{SlowPath: func(ctx context.Context, _ StepResult) (proto.Message, error) {
 			req, err := o.decodeFrameRequest(request)
 			if err != nil {
 				return nil, err
 			}
-			return o.handle(WithWho(ctx, w), req)
+			return o.handle(WithIdentity(ctx, w), req)
 		}}
 		return fsm.Noop(), nil
 	}
@@ -154,14 +154,16 @@ func (b *stepBatch) Prepare(i int, number uint32, request []byte, w Who) (_ fsm.
 	return call, nil
 }
 
-// Touched returns the range of slots that a call reads or writes, and whether the data type can determine it; see
-// fsm.Type.Touched.
-func (ops *Operations) Touched(c fsm.Call) (fsm.Slots, bool) { return ops.state.Touched(c) }
+// TouchedSlots returns the range of slots that a call reads or writes, and whether the data type can determine it; see
+// fsm.Type.TouchedSlots.
+func (ops *Operations) TouchedSlots(c fsm.Call) (fsm.SlotRange, bool) {
+	return ops.state.TouchedSlots(c)
+}
 
 // shardChecksSlots reports whether the shard verifies by itself that it owns the slots of a call, and returns fsm.Moved
 // otherwise.
 func (ops *Operations) shardChecksSlots(shard uint32, c fsm.Call) bool {
-	_, ok := ops.Touched(c)
+	_, ok := ops.TouchedSlots(c)
 	return ok && HasSplit(ops.table.node, shard)
 }
 
@@ -179,19 +181,19 @@ func (o *operation) decodeFrameRequest(request []byte) (proto.Message, error) {
 	return req, nil
 }
 
-// Finish implements Batch.
-func (b *stepBatch) Finish(dst []byte, i int, d Done) (_ []byte, later bool, err error) {
+// FastPath implements Batch.
+func (b *stepBatch) FastPath(dst []byte, i int, d StepResult) (_ []byte, later bool, err error) {
 	defer b.dataType.table.recoverPanic(&err)
 
 	s := &b.steps[i]
 	if s.hookRequest != nil || s.needsComplete(d) {
 		return dst, true, nil
 	}
-	if s.Finish == nil {
+	if s.FastPath == nil {
 		return append(dst, d.Body...), false, d.Err()
 	}
 
-	m, err := s.Finish(d)
+	m, err := s.FastPath(d)
 	if err != nil {
 		return dst, false, err
 	}
@@ -200,14 +202,14 @@ func (b *stepBatch) Finish(dst []byte, i int, d Done) (_ []byte, later bool, err
 	return dst, false, err
 }
 
-// Complete implements Batch.
-func (b *stepBatch) Complete(ctx context.Context, i int, d Done) (_ proto.Message, err error) {
+// SlowPath implements Batch.
+func (b *stepBatch) SlowPath(ctx context.Context, i int, d StepResult) (_ proto.Message, err error) {
 	defer b.dataType.table.recoverPanic(&err)
 
 	s := &b.steps[i]
 	ctx = WithRule(ctx, &s.op.rule)
 	if s.hookRequest == nil {
-		return s.Complete(ctx, d)
+		return s.SlowPath(ctx, d)
 	}
 
 	c := s.op.describe(s.hookRequest)
@@ -217,9 +219,9 @@ func (b *stepBatch) Complete(ctx context.Context, i int, d Done) (_ proto.Messag
 	return b.dataType.table.hook.Around(ctx, c, func(ctx context.Context) (proto.Message, error) {
 		switch {
 		case s.needsComplete(d):
-			return s.Complete(ctx, d)
-		case s.Finish != nil:
-			return s.Finish(d)
+			return s.SlowPath(ctx, d)
+		case s.FastPath != nil:
+			return s.FastPath(d)
 		case d.Err() != nil:
 			return nil, d.Err()
 		}
@@ -231,8 +233,8 @@ func (b *stepBatch) Complete(ctx context.Context, i int, d Done) (_ proto.Messag
 	})
 }
 
-// End implements Batch.
-func (b *stepBatch) End() {
+// Release implements Batch.
+func (b *stepBatch) Release() {
 	clear(b.steps)
 	b.dataType.batchPool.Put(b)
 }

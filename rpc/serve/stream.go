@@ -21,14 +21,14 @@ func (t *Table) Stream(method string, st grpc.ServerStream) error {
 		return err
 	}
 
-	ctx, cancel := WhileValid(st.Context())
+	ctx, cancel := CancelOnRevocation(st.Context())
 	defer cancel()
 
 	_, err := o.around(ctx, nil, func(ctx context.Context) (proto.Message, error) {
 		if err := o.checkLevel(); err != nil {
 			return nil, err
 		}
-		return nil, o.stream(guardedStream{StreamWith(ctx, st), o, access.From(ctx)})
+		return nil, o.stream(guardedStream{StreamWithContext(ctx, st), o, access.From(ctx)})
 	})
 
 	if errors.Is(context.Cause(ctx), errCredentialInvalid) {
@@ -54,8 +54,8 @@ func (s guardedStream) RecvMsg(m any) error {
 	return StatusOf(s.op.authorize(s.principal, m))
 }
 
-// StreamWith returns st with its context replaced by ctx.
-func StreamWith(ctx context.Context, st grpc.ServerStream) grpc.ServerStream {
+// StreamWithContext returns st with its context replaced by ctx.
+func StreamWithContext(ctx context.Context, st grpc.ServerStream) grpc.ServerStream {
 	return contextStream{st, ctx}
 }
 

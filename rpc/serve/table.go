@@ -46,7 +46,7 @@ type operation struct {
 	rule        Rule
 	fullName    string      // full gRPC method name, if any
 	returnsPage bool        // see isList
-	watched     atomic.Bool // result of Hook.Watches
+	watched     atomic.Bool // result of Hook.Intercepts
 }
 
 // Operations holds the operations of one data type, indexed by their numbers in frames.
@@ -191,7 +191,7 @@ func (t *Table) Add(env Env, typ *Type) error {
 
 	// This covers the operations of all types, because the hook may be added after the types that it watches.
 	for _, o := range t.all {
-		o.watched.Store(t.hook != nil && t.hook.Watches(o.info()))
+		o.watched.Store(t.hook != nil && t.hook.Intercepts(o.info()))
 	}
 	return nil
 }
@@ -273,8 +273,8 @@ func (t *Table) Close() {
 	}
 }
 
-// Request returns an empty request message for a method, and the method's Op.Repair function, which may be nil.
-func (t *Table) Request(method string) (m proto.Message, repair func([]byte) []byte, err error) {
+// NewRequest returns an empty request message for a method, and the method's Op.Repair function, which may be nil.
+func (t *Table) NewRequest(method string) (m proto.Message, repair func([]byte) []byte, err error) {
 	o := t.methods[method]
 	if o == nil || o.newRequest == nil {
 		return nil, nil, noMethod(method)
@@ -309,7 +309,7 @@ func (t *Table) Call(ctx context.Context, method string, req proto.Message) (pro
 		return nil, StatusOf(noMethod(method))
 	}
 
-	if err := CheckValid(ctx); err != nil {
+	if err := CheckCredential(ctx); err != nil {
 		return nil, StatusOf(err)
 	}
 
@@ -333,7 +333,7 @@ func (o *operation) execute(ctx context.Context, req proto.Message) (proto.Messa
 		return o.handle(ctx, req)
 	}
 
-	step, err := o.plan(req, WhoOf(ctx))
+	step, err := o.plan(req, IdentityOf(ctx))
 	if err != nil {
 		return nil, err
 	}
@@ -342,8 +342,8 @@ func (o *operation) execute(ctx context.Context, req proto.Message) (proto.Messa
 		return nil, err
 	}
 
-	if step.Finish == nil {
-		step.Finish = func(d Done) (proto.Message, error) {
+	if step.FastPath == nil {
+		step.FastPath = func(d StepResult) (proto.Message, error) {
 			if err := d.Err(); err != nil {
 				return nil, err
 			}
@@ -432,7 +432,7 @@ func Run(ctx context.Context, n Node, req proto.Message, step Step, typeID uint8
 	}
 
 	call := step.call(typeID)
-	var d Done
+	var d StepResult
 
 	switch {
 	case call.Op == 0:
@@ -443,7 +443,7 @@ func Run(ctx context.Context, n Node, req proto.Message, step Step, typeID uint8
 			return nil, err
 		}
 		d.Result = results[0]
-		d.At = applied.Time
+		d.ExecutedAt = applied.Time
 	default:
 		c, err := CallerOf(ctx, n, req)
 		if err != nil {
@@ -460,13 +460,13 @@ func Run(ctx context.Context, n Node, req proto.Message, step Step, typeID uint8
 		if err != nil {
 			return nil, err
 		}
-		d = Done{Result: out.Results[0], At: out.Time, Replayed: out.Replayed}
+		d = StepResult{Result: out.Results[0], ExecutedAt: out.Time, Replayed: out.Replayed}
 	}
 
 	if step.needsComplete(d) {
-		return step.Complete(ctx, d)
+		return step.SlowPath(ctx, d)
 	}
-	return step.Finish(d)
+	return step.FastPath(d)
 }
 
 // call returns the step's call with its type set.

@@ -76,7 +76,7 @@ func TestOperationIsUnavailableBelowItsFeatureLevel(t *testing.T) {
 
 // A shard rejects a frame as a whole, so an unsupported command must not be put into a frame with other commands.
 func TestTooNewCommandIsRejectedWithoutFailingItsFrame(t *testing.T) {
-	plan := func(*pb.ClusterMapRequest, serve.Who) (serve.Step, error) {
+	plan := func(*pb.ClusterMapRequest, serve.RequestIdentity) (serve.Step, error) {
 		return serve.Step{Shard: 1, Call: fsm.Call{Op: 1}}, nil
 	}
 
@@ -92,7 +92,7 @@ func TestTooNewCommandIsRejectedWithoutFailingItsFrame(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		call, err := table.Type(9).Begin(1).Prepare(0, 1, nil, serve.Who{Frame: &pb.PackedFrame{Shard: 1}})
+		call, err := table.Type(9).NewBatch(1).Prepare(0, 1, nil, serve.RequestIdentity{Frame: &pb.PackedFrame{Shard: 1}})
 		if (err == nil) != want || (call.Op == 1) != want || (err != nil && serve.KindOf(err) != serve.Unavailable) {
 			t.Errorf("level %d: got call %v and error %v, want success: %v", level, call, err, want)
 		}

@@ -34,10 +34,10 @@ type Type struct {
 	Services []protoreflect.FullName
 	// REST registers the handlers that grpc-gateway generated for these services.
 	REST []Gateway
-	// Respond is called before a successful REST response is written, and may modify the message, the headers and the status,
+	// ModifyResponse is called before a successful REST response is written, and may modify the message, the headers and the status,
 	// for example to add rate limit headers. It is called for the responses of all types, so it must check the message's
 	// type. It may be nil.
-	Respond func(context.Context, http.ResponseWriter, proto.Message) error
+	ModifyResponse func(context.Context, http.ResponseWriter, proto.Message) error
 	// JSON customizes the REST encoding of the type's messages. It may be nil.
 	JSON JSON
 	// Protocol declares an additional read-only HTTP protocol on the API listener, such as OFREP for flags. Its handler is
@@ -53,10 +53,10 @@ type Type struct {
 	IngestEndpoints []string
 	// Settings are the kinds of settings that the type stores in the catalog.
 	Settings []AnySettingKind
-	// PausedByLoad is true if the type pauses its own work when it is restored from a backup: State.Load marks the restored
+	// PausesOnRestore is true if the type pauses its own work when it is restored from a backup: State.Load marks the restored
 	// rows as paused, as it does for queues. Such a type does not need AwaitDeliveries to hold its calls to external
 	// services.
-	PausedByLoad bool
+	PausesOnRestore bool
 	// Metrics assigns Prometheus metrics to the type, which determines the clients that may see them. Metrics whose names
 	// start with holdfast_AREA_ belong to the type by default. List a family if it has another prefix, or if tenants may see
 	// the series of their own resources.
@@ -67,8 +67,8 @@ type Type struct {
 	Open func(Env) (*Service, error)
 }
 
-// States returns the state machines that the types have in shards and in the catalog's group.
-func States(types []Type) (shards, catalog []fsm.Type) {
+// StateMachines returns the state machines that the types have in shards and in the catalog's group.
+func StateMachines(types []Type) (shards, catalog []fsm.Type) {
 	for i := range types {
 		if t := types[i].State; t.ID != 0 {
 			shards = append(shards, t)
@@ -116,13 +116,13 @@ type Route struct {
 	// from web pages of any origin; see Service.Redeem. Otherwise the operation must be Public and verify its requests
 	// itself.
 	Ticket bool
-	// Optional makes the ticket optional on a route that has Ticket set: a request without any credential also reaches the
+	// TicketOptional makes the ticket optional on a route that has Ticket set: a request without any credential also reaches the
 	// operation, which must be Public and decide for itself what such a client may access.
-	Optional bool
-	// OwnIdempotency declares that the operation deduplicates requests itself, without storing idempotency records in shards.
+	TicketOptional bool
+	// HandlesIdempotency declares that the operation deduplicates requests itself, without storing idempotency records in shards.
 	// The Idempotency-Key header of a request with a ticket is then passed on. Otherwise it is removed, because ticket
 	// holders could fill shards with records that last 24 hours.
-	OwnIdempotency bool
+	HandlesIdempotency bool
 	// AnyOrigin allows cross-origin requests from any web page to a route without Ticket.
 	AnyOrigin bool
 }
@@ -145,9 +145,9 @@ type Env struct {
 	API grpc.ClientConnInterface
 	// Table has the operations of all types. It must not be used before the first request.
 	Table *Table
-	// Reserved reports whether a URL's first path segment, such as "v1", is unavailable to a Site because the node's routes
+	// IsReservedPath reports whether a URL's first path segment, such as "v1", is unavailable to a Site because the node's routes
 	// use it, or could use it with other flags or in a later version. It must not be called before the first request.
-	Reserved func(segment string) bool
+	IsReservedPath func(segment string) bool
 	// Types are the declarations of all data types and administrative services on the node.
 	Types Types
 	// Options holds the options that the node was started with; see OptionsOf.
@@ -194,10 +194,10 @@ type Service struct {
 	// Effects, if set, lists the background activities, such as schedules and webhooks, whose creator's name satisfies by.
 	// Operators use it to find and stop what an API key has left running. On error, it also returns the partial result.
 	Effects func(ctx context.Context, by func(principal string) bool) ([]Effect, error)
-	// HeldWork lists the pending outbound work, such as webhook deliveries, that a restore has put on hold, so that an
+	// PausedWork lists the pending outbound work, such as webhook deliveries, that a restore has put on hold, so that an
 	// operator can review it before resuming. On error, it also returns the partial result. Types that call external services
 	// must set it.
-	HeldWork func(context.Context) ([]HeldWork, error)
+	PausedWork func(context.Context) ([]PausedWork, error)
 	// RotateSigningKey switches to a new key for signing tickets. Earlier keys remain valid for verification unless
 	// revokePrevious is true. rotated is false if the type has no key yet. Types that sign tickets implement it with
 	// ticket.Keeper.Rotate, and the others leave it nil.
@@ -205,8 +205,8 @@ type Service struct {
 	// HealthIssues optionally returns this node's contribution to the cluster's health report. It must not wait for
 	// other nodes.
 	HealthIssues func() []HealthIssue
-	// Leave is called when the node begins to shut down, while it still serves requests. It may be nil.
-	Leave func(context.Context)
+	// BeforeShutdown is called when the node begins to shut down, while it still serves requests. It may be nil.
+	BeforeShutdown func(context.Context)
 	// Close is called once the service is no longer in use. It may be nil.
 	Close func()
 }
@@ -220,8 +220,8 @@ type HealthIssue struct {
 	Advice string
 }
 
-// ThisNode is a placeholder in HealthIssue.Advice. It is replaced with the names of the nodes that report the issue.
-const ThisNode = "{node}"
+// NodePlaceholder is a placeholder in HealthIssue.Advice. It is replaced with the names of the nodes that report the issue.
+const NodePlaceholder = "{node}"
 
 // Gateway registers the REST handlers of a gRPC service.
 type Gateway func(context.Context, *runtime.ServeMux, grpc.ClientConnInterface) error
@@ -242,40 +242,40 @@ type Step struct {
 	// Call is the command or query. Its Type defaults to the operation's data type. It is fsm.Noop if Finish or
 	// Complete produces the response without calling the shard.
 	Call fsm.Call
-	// Finish is the fast path for converting the shard's result into the response. It must not block, because for a frame it
+	// FastPath is the fast path for converting the shard's result into the response. It must not block, because for a frame it
 	// runs in the shard's callback. If it is nil, the result body is the encoded response.
-	Finish func(Done) (proto.Message, error)
-	// Complete, if set, is the slow path for producing the response, and may block. By default, it is called instead of
+	FastPath func(StepResult) (proto.Message, error)
+	// SlowPath, if set, is the slow path for producing the response, and may block. By default, it is called instead of
 	// Finish in two cases. The first is that the step was not executed (see Done.Executed), usually because the operation is
 	// slow or needs other shards and so has no Call. The second is that the result was replayed, which lets an operation
 	// build a new response if the lost one contained secrets.
-	Complete func(context.Context, Done) (proto.Message, error)
-	// Unfinished, if set, chooses between the two paths instead of the default rule. It reports whether the result needs more
-	// work: Complete is called if so, and Finish otherwise. If Call touches several slots, Unfinished must handle fsm.Moved,
+	SlowPath func(context.Context, StepResult) (proto.Message, error)
+	// NeedsSlowPath, if set, chooses between the two paths instead of the default rule. It reports whether the result needs more
+	// work: Complete is called if so, and Finish otherwise. If Call touches several slots, NeedsSlowPath must handle fsm.Moved,
 	// which means that a split has put them in different shards.
-	Unfinished func(Done) bool
+	NeedsSlowPath func(StepResult) bool
 }
 
-// Done is the outcome of a Step: the result that the shard returned, and when and how it was produced. The step has not
+// StepResult is the outcome of a Step: the result that the shard returned, and when and how it was produced. The step has not
 // necessarily succeeded or even been executed; see Err and Executed.
-type Done struct {
+type StepResult struct {
 	fsm.Result
-	// At is the shard time at which the step was executed.
-	At fsm.Time
+	// ExecutedAt is the shard time at which the step was executed.
+	ExecutedAt fsm.Time
 	// Replayed is true if the result comes from the idempotency record of an earlier attempt of the same request.
 	Replayed bool
 }
 
 // Executed reports whether a shard executed the step. If not, none ever will: either the step had no call, or its slots
 // now belong to different shards.
-func (d Done) Executed() bool { return d.Code != fsm.Skipped && d.Code != fsm.Moved }
+func (d StepResult) Executed() bool { return d.Code != fsm.Skipped && d.Code != fsm.Moved }
 
 // Err returns the step's error, or nil if it succeeded.
 //
 // fsm.Skipped becomes an Unavailable error. It occurs when an operation was rejected on the first attempt of its frame,
 // and so replaced with a no-op, but passes on a retry. The shard replays the no-op's result, so the client must use a
 // new frame.
-func (d Done) Err() error {
+func (d StepResult) Err() error {
 	if d.Code == fsm.Skipped {
 		return Errorf(Unavailable, "the request was rejected on an earlier attempt and had no effect: send it as a new request")
 	}
@@ -284,11 +284,11 @@ func (d Done) Err() error {
 
 // needsComplete reports whether Complete must be called instead of Finish. The decision is based on the result rather than the
 // request, because a retry may be planned under different policies while the outcome of the first attempt still stands.
-func (s *Step) needsComplete(d Done) bool {
-	if s.Unfinished != nil {
-		return s.Unfinished(d)
+func (s *Step) needsComplete(d StepResult) bool {
+	if s.NeedsSlowPath != nil {
+		return s.NeedsSlowPath(d)
 	}
-	return s.Complete != nil && (d.Replayed || !d.Executed())
+	return s.SlowPath != nil && (d.Replayed || !d.Executed())
 }
 
 // Batch converts one data type's operations in a frame into calls, and their results into responses. Package rpc/frames uses
@@ -298,16 +298,16 @@ type Batch interface {
 	// Prepare decodes operation i of the frame and returns its call for the frame's shard. It returns fsm.Noop if the
 	// response is already known or the operation needs other shards. If HasSplit is true for the frame's shard, the
 	// call may touch slots of another shard; it is then forwarded before Finish is called.
-	Prepare(i int, number uint32, request []byte, w Who) (fsm.Call, error)
-	// Finish appends the encoded response of operation i to dst. It must not block. If the response needs blocking work,
-	// Finish returns later = true instead, and the caller must call Complete.
-	Finish(dst []byte, i int, d Done) (response []byte, later bool, err error)
-	// Complete returns the response of an operation that Finish has deferred, for example because it is slow or needs other
+	Prepare(i int, number uint32, request []byte, w RequestIdentity) (fsm.Call, error)
+	// FastPath appends the encoded response of operation i to dst. It must not block. If the response needs blocking work,
+	// FastPath returns later = true instead, and the caller must call Complete.
+	FastPath(dst []byte, i int, d StepResult) (response []byte, later bool, err error)
+	// SlowPath returns the response of an operation that Finish has deferred, for example because it is slow or needs other
 	// shards. It may block.
-	Complete(ctx context.Context, i int, d Done) (proto.Message, error)
-	// End returns the batch to its pool, after which it must not be used. If Complete was called, End is not, and the batch
+	SlowPath(ctx context.Context, i int, d StepResult) (proto.Message, error)
+	// Release returns the batch to its pool, after which it must not be used. If Complete was called, Release is not, and the batch
 	// is left to the garbage collector.
-	End()
+	Release()
 }
 
 // Cap describes a capacity limit that all clients share. The node exports its usage as metrics. Every cap must have a
@@ -330,12 +330,12 @@ type Effect struct {
 	Scope string
 	// Kind is the sort of effect, as a noun such as "schedule". Name identifies the effect among those of its kind.
 	Kind, Name string
-	// By is the name of the principal that created the effect.
-	By string
+	// CreatedBy is the name of the principal that created the effect.
+	CreatedBy string
 	// Paused is true if the effect is currently stopped.
 	Paused bool
 	// Pause stops the effect. It requires the Admin role.
 	Pause func(context.Context) error
-	// Cancels is true if the effect cannot be resumed after Pause.
-	Cancels bool
+	// Irreversible is true if the effect cannot be resumed after Pause.
+	Irreversible bool
 }

@@ -33,8 +33,8 @@ func (t *Type) isData() bool {
 	return t.Area != "" && t.Area != access.Everything && t.Area.HasNames()
 }
 
-// Data returns the data types, omitting administrative services.
-func (all Types) Data() Types {
+// DataTypes returns the data types, omitting administrative services.
+func (all Types) DataTypes() Types {
 	return slices.DeleteFunc(slices.Clone(all), func(t Type) bool { return !t.isData() })
 }
 
@@ -45,7 +45,7 @@ func (all Types) AtLevel(level int) Types {
 
 // DataAreas returns the areas of the data types.
 func (all Types) DataAreas() (areas []access.Area) {
-	for _, t := range all.Data() {
+	for _, t := range all.DataTypes() {
 		areas = append(areas, t.Area)
 	}
 	return areas
@@ -59,14 +59,14 @@ func (all Types) Areas() []access.Area {
 // Titles returns the titles of the data types in the form "a, b and c".
 func (all Types) Titles() string {
 	var titles []string
-	for _, t := range all.Data() {
+	for _, t := range all.DataTypes() {
 		titles = append(titles, t.Title)
 	}
-	return Enumerate(titles, "and")
+	return JoinWords(titles, "and")
 }
 
-// Enumerate joins words into an English list such as "a, b or c", with conjunction before the last word.
-func Enumerate[S ~string](words []S, conjunction string) string {
+// JoinWords joins words into an English list such as "a, b or c", with conjunction before the last word.
+func JoinWords[S ~string](words []S, conjunction string) string {
 	var b strings.Builder
 	for i, word := range words {
 		switch {
@@ -85,56 +85,56 @@ func Enumerate[S ~string](words []S, conjunction string) string {
 func (all Types) ParseGrant(text string) (access.Grant, error) {
 	g, err := access.ParseGrant(text)
 	if areas := append(all.Areas(), access.Everything); err == nil && !slices.Contains(areas, g.Area) {
-		return access.Grant{}, fmt.Errorf("unknown area %.64q: use %s", g.Area, Enumerate(areas, "or"))
+		return access.Grant{}, fmt.Errorf("unknown area %.64q: use %s", g.Area, JoinWords(areas, "or"))
 	}
 	return g, err
 }
 
-// Part is a section of a backup that can be restored independently.
-type Part struct {
+// BackupPart is a section of a backup that can be restored independently.
+type BackupPart struct {
 	// Name selects the part in backup restore --type.
 	Name string
 	// ID is the type ID of the part's state machine. API keys use the catalog's ID.
 	ID uint8
 }
 
-// Parts is a list of parts, sorted by ID.
-type Parts []Part
+// BackupParts is a list of parts, sorted by ID.
+type BackupParts []BackupPart
 
-// Parts returns a part for each type that stores something.
-func (all Types) Parts() (parts Parts) {
+// BackupParts returns a part for each type that stores something.
+func (all Types) BackupParts() (parts BackupParts) {
 	for _, t := range all {
 		name := string(t.Area)
 		if !t.isData() && t.Catalog.ID != 0 { // the audit log and approvals share an area
 			name = t.Catalog.Name
 		}
 		if t.ID() != 0 {
-			parts = append(parts, Part{name, t.ID()})
+			parts = append(parts, BackupPart{name, t.ID()})
 		}
 	}
 
-	slices.SortFunc(parts, func(a, b Part) int { return cmp.Compare(a.ID, b.ID) })
+	slices.SortFunc(parts, func(a, b BackupPart) int { return cmp.Compare(a.ID, b.ID) })
 	return parts
 }
 
 // Names returns the names of the parts.
-func (parts Parts) Names() (names []string) {
+func (parts BackupParts) Names() (names []string) {
 	for _, p := range parts {
 		names = append(names, p.Name)
 	}
 	return names
 }
 
-// With returns the parts whose ID is in ids.
-func (parts Parts) With(ids []uint8) Parts {
-	return slices.DeleteFunc(slices.Clone(parts), func(p Part) bool { return !slices.Contains(ids, p.ID) })
+// FilterByID returns the parts whose ID is in ids.
+func (parts BackupParts) FilterByID(ids []uint8) BackupParts {
+	return slices.DeleteFunc(slices.Clone(parts), func(p BackupPart) bool { return !slices.Contains(ids, p.ID) })
 }
 
 // IDs returns the IDs of the named parts in ascending order, or an error if a name is unknown.
-func (parts Parts) IDs(names []string) (ids []uint8, _ error) {
+func (parts BackupParts) IDs(names []string) (ids []uint8, _ error) {
 	for _, name := range names {
 		if !slices.Contains(parts.Names(), name) {
-			return nil, fmt.Errorf("no data type %.64q: use %s", name, Enumerate(parts.Names(), "or"))
+			return nil, fmt.Errorf("no data type %.64q: use %s", name, JoinWords(parts.Names(), "or"))
 		}
 	}
 
@@ -147,7 +147,7 @@ func (parts Parts) IDs(names []string) (ids []uint8, _ error) {
 }
 
 // SettingOwners returns the owning type of each kind of setting, for catalog.Type.
-func (all Types) SettingOwners() (owners catalog.Owners) {
+func (all Types) SettingOwners() (owners catalog.SettingOwners) {
 	for _, t := range all {
 		for _, kind := range t.Settings {
 			owners = append(owners, catalog.SettingOwner{Kind: kind.Kind(), TypeID: t.ID()})
@@ -193,7 +193,7 @@ type MetricFamily struct {
 
 // MetricFamily returns a metric's family and area. Metrics that belong to no data type are in access.Cluster.
 func (all Types) MetricFamily(metric string) (MetricFamily, access.Area) {
-	for _, t := range all.Data() {
+	for _, t := range all.DataTypes() {
 		standard := MetricFamily{Prefix: "holdfast_" + string(t.Area) + "_"}
 		for _, family := range append(slices.Clone(t.Metrics), standard) {
 			if strings.HasPrefix(metric, family.Prefix) {
@@ -225,7 +225,7 @@ func (all Types) Check() error {
 		lacks(t.level() > fsm.Level, "a Level that this build has: raise fsm.Level")
 	}
 
-	parts := all.Parts()
+	parts := all.BackupParts()
 	for i := 1; i < len(parts); i++ {
 		if parts[i-1].ID == parts[i].ID {
 			errs = append(errs, fmt.Errorf("%s and %s both have the number %d", parts[i-1].Name, parts[i].Name, parts[i].ID))

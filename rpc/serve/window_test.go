@@ -19,7 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-// forge returns a frame whose first operation has the client id fsm.OneShot(hash). It runs XXH3 for 32 bytes backwards.
+// forge returns a frame whose first operation has the client id fsm.OneShotClientID(hash). It runs XXH3 for 32 bytes backwards.
 func forge(hash xxh3.Uint128, shard uint32) *corepb.PackedFrame {
 	var p1, p2, p4 uint64 = 0x9e3779b185ebca87, 0xc2b2ae3d27d4eb4f, 0x85ebca77c2b2ae63
 	const secret0, secret2, secret3 = 0xbe4ba423396cfeb8, 0xdb979083e96dd4de, 0x1f67b3b7a4a44072
@@ -55,24 +55,24 @@ func forge(hash xxh3.Uint128, shard uint32) *corepb.PackedFrame {
 func TestAForgedFrameCannotReachTheResultOfAnIdempotencyKey(t *testing.T) {
 	withRules(t, func(t *testing.T, c *servetest.Cluster, _ *atomic.Int32) {
 		bank := servetest.Principal(t, "bank", "write")
-		shard := c.Of("a").ID
+		shard := c.ShardForKey("a").ID
 		wantRemaining(t, c.As(bank), 9, "Idempotency-Key", "order-1")
 
 		ctx := metadata.NewIncomingContext(access.With(t.Context(), bank), metadata.Pairs(serve.HeaderIdempotency, "order-1"))
 		hash := xxh3.HashString128(serve.IdempotencyKey(ctx))
 		req := forge(hash, shard)
 
-		id := serve.OperationClient([16]byte(req.Client), shard, req.Seq, 0)
-		if id != fsm.OneShot(hash.Bytes()) {
+		id := serve.OperationClientID([16]byte(req.Client), shard, req.Seq, 0)
+		if id != fsm.OneShotClientID(hash.Bytes()) {
 			t.Fatalf("forged the id %x for the hash %x", id, hash.Bytes())
 		}
 
-		out, err := serve.Framed(c, serve.Who{Frame: req}).Propose(t.Context(), shard, serve.CallID{Number: 1}, fsm.Noop())
+		out, err := serve.FrameCaller(c, serve.RequestIdentity{Frame: req}).Propose(t.Context(), shard, serve.CallID{Number: 1}, fsm.Noop())
 		if err != nil || out.Replayed {
 			t.Errorf("got %+v, %v, want no stored result", out, err)
 		}
 
-		id = serve.PrivateClient(id) // this frame would overwrite the result
+		id = serve.ScopedClientID(id) // this frame would overwrite the result
 		c.Frames(&corepb.PackedFrame{Client: id[:], Shard: shard, Seq: 1 + fsm.MaxWindow, AckUpTo: 1, Ops: servetest.Packed(opOn(9, wholeOp, ""))})
 		wantRemaining(t, c.As(bank), 9, "Idempotency-Key", "order-1")
 	})
@@ -86,7 +86,7 @@ func TestReadOnlyPrincipalsCannotExhaustClientRecords(t *testing.T) {
 		flood := func() (recorded int) {
 			for ; recorded < 2000; recorded++ {
 				sent++
-				req := &corepb.PackedFrame{Client: fmt.Appendf(nil, "%16d", sent), Shard: c.Of("a").ID, Seq: 1, Ops: servetest.Packed(ops...)}
+				req := &corepb.PackedFrame{Client: fmt.Appendf(nil, "%16d", sent), Shard: c.ShardForKey("a").ID, Seq: 1, Ops: servetest.Packed(ops...)}
 				if c.As(reader).Frames(req)[0].Error.GetReason() == corepb.FrameError_REASON_OVERLOADED {
 					break
 				}

@@ -67,7 +67,7 @@ func write(t *testing.T, dir string, hour int, ring Ring, rows []row) (_ *Manife
 	w := begin(t, dir, hour, ring, rows)
 	m, err := w.Commit(map[uint8]string{6: "links"})
 	check(t, errors.Join(err, w.Close()))
-	return m, w.Written()
+	return m, w.BytesWritten()
 }
 
 func verify(t *testing.T, dir, id string, ring Ring) error {
@@ -250,7 +250,7 @@ func TestAnInterruptedBackupLeavesOnlyChunksThatPruneDeletes(t *testing.T) {
 	want(t, "Prune during a read", err, ErrBusy)
 	check(t, b.Close())
 
-	for _, freed := range []int64{w.Written() + 1, 0} {
+	for _, freed := range []int64{w.BytesWritten() + 1, 0} {
 		if p, err := Prune(t.Context(), dir, Retention{}, false); err != nil || p.FreedBytes != freed {
 			t.Errorf("got %+v, %v; want %d bytes freed", p, err, freed)
 		}

@@ -51,7 +51,7 @@ func EachRow(rows []byte, f func(key, value []byte) error) error {
 	for d := wire.NewDecoder(rows); len(d.Rest()) > 0; {
 		key := d.Bytes(d.Count(1))
 		value := d.Bytes(d.Count(1))
-		if d.Bad() || len(key) == 0 {
+		if d.Failed() || len(key) == 0 {
 			return fmt.Errorf("%w: malformed row", ErrCorrupt)
 		}
 

@@ -20,8 +20,8 @@ type Retention struct {
 	Daily int
 }
 
-// Pruned is the result of Prune.
-type Pruned struct {
+// PruneResult is the result of Prune.
+type PruneResult struct {
 	Kept    []string `json:"kept"`
 	Removed []string `json:"removed"`
 	// FreedBytes is the size of the deleted chunks.
@@ -30,9 +30,9 @@ type Pruned struct {
 
 // Prune deletes the backups that the policy does not retain, and then garbage-collects unreferenced chunks and partial
 // files. It deletes nothing if dryRun is set, if the directory is in use (ErrBusy), or if a manifest cannot be read.
-func Prune(ctx context.Context, dir string, keep Retention, dryRun bool) (Pruned, error) {
+func Prune(ctx context.Context, dir string, keep Retention, dryRun bool) (PruneResult, error) {
 	if _, err := os.Stat(filepath.Join(dir, manifestsDir)); err != nil {
-		return Pruned{}, fmt.Errorf("%w: %w", ErrNotFound, err)
+		return PruneResult{}, fmt.Errorf("%w: %w", ErrNotFound, err)
 	}
 
 	lock := newLock(dir, os.O_RDWR|os.O_CREATE)
@@ -40,15 +40,15 @@ func Prune(ctx context.Context, dir string, keep Retention, dryRun bool) (Pruned
 
 	locked, err := lock.TryLock()
 	if err != nil {
-		return Pruned{}, fmt.Errorf("lock %s: %w", dir, err)
+		return PruneResult{}, fmt.Errorf("lock %s: %w", dir, err)
 	}
 	if !locked {
-		return Pruned{}, ErrBusy
+		return PruneResult{}, ErrBusy
 	}
 
 	p, needed, err := keep.plan(dir)
 	if err != nil {
-		return Pruned{}, err
+		return PruneResult{}, err
 	}
 
 	remove := os.Remove
@@ -58,13 +58,13 @@ func Prune(ctx context.Context, dir string, keep Retention, dryRun bool) (Pruned
 
 	for _, id := range p.Removed {
 		if err := remove(manifestPath(dir, id)); err != nil {
-			return Pruned{}, err
+			return PruneResult{}, err
 		}
 	}
 
 	// Make the removals durable first, so that a power loss cannot bring back a manifest whose chunks are gone.
 	if err := durable.SyncDir(os.Open, filepath.Join(dir, manifestsDir)); err != nil {
-		return Pruned{}, err
+		return PruneResult{}, err
 	}
 
 	chunks, _ := fs.Glob(os.DirFS(dir), chunksDir+"/??/*") // fails only for an invalid pattern
@@ -94,19 +94,19 @@ func Prune(ctx context.Context, dir string, keep Retention, dryRun bool) (Pruned
 }
 
 // plan partitions the backups into kept and removed, newest first. It also returns the set of chunks that are still needed.
-func (r Retention) plan(dir string) (Pruned, map[string]bool, error) {
+func (r Retention) plan(dir string) (PruneResult, map[string]bool, error) {
 	ids, err := IDs(dir)
 	if err != nil && !errors.Is(err, ErrNotFound) {
-		return Pruned{}, nil, err
+		return PruneResult{}, nil, err
 	}
 
-	p := Pruned{Kept: []string{}, Removed: []string{}}
+	p := PruneResult{Kept: []string{}, Removed: []string{}}
 	needed := make(map[string]bool)
 	days := make(map[string]bool)
 	for age := range ids {
 		m, _, err := readManifest(dir, ids[len(ids)-1-age])
 		if err != nil {
-			return Pruned{}, nil, fmt.Errorf("nothing was deleted; repair or remove this manifest first: %w", err)
+			return PruneResult{}, nil, fmt.Errorf("nothing was deleted; repair or remove this manifest first: %w", err)
 		}
 
 		day := m.Created.Format(time.DateOnly)

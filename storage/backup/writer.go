@@ -187,8 +187,8 @@ func (w *Writer) flush() error {
 	return nil
 }
 
-// Written returns the size of the chunks that were added to the directory.
-func (w *Writer) Written() int64 { return w.written }
+// BytesWritten returns the size of the chunks that were added to the directory.
+func (w *Writer) BytesWritten() int64 { return w.written }
 
 // Commit completes the backup and makes it durable. names maps data type IDs to their names.
 func (w *Writer) Commit(names map[uint8]string) (*Manifest, error) {

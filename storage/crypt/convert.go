@@ -49,7 +49,7 @@ func Open(ctx context.Context, o Options) (*Keys, error) {
 
 	if k == nil {
 		// Make sure that KeysFile has not merely been lost, or the files would be encrypted a second time.
-		if err := o.walk(ctx, func(path string) error { return CheckPlain(o.FS, path) }); err != nil {
+		if err := o.walk(ctx, func(path string) error { return CheckUnencrypted(o.FS, path) }); err != nil {
 			return nil, err
 		}
 
@@ -92,9 +92,9 @@ func Open(ctx context.Context, o Options) (*Keys, error) {
 	return k, nil
 }
 
-// CheckPlain returns an error if the file at path has an encryption header. It is meant for directories without a
+// CheckUnencrypted returns an error if the file at path has an encryption header. It is meant for directories without a
 // KeysFile, where such a file means that KeysFile was lost. A missing file is not an error.
-func CheckPlain(disk vfs.FS, path string) error {
+func CheckUnencrypted(disk vfs.FS, path string) error {
 	start, err := readStart(disk, path, int64(len(magic)))
 	switch {
 	case errors.Is(err, fs.ErrNotExist):

@@ -63,10 +63,10 @@ type View interface {
 	Close() error
 }
 
-// Divide assigns a row to the halves of a shard that splits at slot at. stays reports whether the parent keeps the row
-// unchanged. moves reports whether the child gets the row, with the value inherited. Both may be true. Divide must be a
+// DivideFunc assigns a row to the halves of a shard that splits at slot at. stays reports whether the parent keeps the row
+// unchanged. moves reports whether the child gets the row, with the value inherited. Both may be true. DivideFunc must be a
 // pure function, because it can be called for the same row any number of times.
-type Divide func(at uint16, key, value []byte) (stays bool, inherited []byte, moves bool)
+type DivideFunc func(at uint16, key, value []byte) (stays bool, inherited []byte, moves bool)
 
 // Pair is a key with its value.
 type Pair struct{ Key, Value []byte }
@@ -75,7 +75,7 @@ type Pair struct{ Key, Value []byte }
 type Split struct {
 	Child  uint32 // group ID of the new shard
 	At     uint16 // the slot that is passed to Divide
-	Divide Divide
+	Divide DivideFunc
 	// Lower is written to the parent and Upper to the child, atomically with the split.
 	Lower, Upper []Pair
 	// Discard drops the rows that would move to the child, and leaves the shard Child untouched.

@@ -9,7 +9,7 @@ import (
 )
 
 // Durability reports which entries have reached the disk when StoreLogs does not wait for the sync. Raft's guarantees
-// hold only for those entries; see Log.Defer.
+// hold only for those entries; see Log.DeferSyncs.
 type Durability interface {
 	// Durable returns an index up to which all entries are on disk, or math.MaxUint64 if the whole log is.
 	Durable() uint64
@@ -22,7 +22,7 @@ type Durability interface {
 // deferred implements Durability for one group, by tracking the writes that may not have been synced yet.
 type deferred struct {
 	syncer  *syncer
-	enabled atomic.Bool // set by Log.Defer
+	enabled atomic.Bool // set by Log.DeferSyncs
 
 	mu      sync.Mutex     // guards pending
 	pending []pendingWrite // oldest first

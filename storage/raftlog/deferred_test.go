@@ -38,7 +38,7 @@ func deferredLog(t *testing.T, fs vfs.FS) (raftlog.Log, raftlog.Durability) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return l, l.Defer()
+	return l, l.DeferSyncs()
 }
 
 func TestADeferredLogReportsWhenEntriesAreOnDisk(t *testing.T) {
@@ -163,7 +163,7 @@ func TestAPowerCutLosesNoEntryThatWasReportedAsDurable(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		d := l.Defer()
+		d := l.DeferSyncs()
 		promised := make(chan uint64, 1000)
 		written := uint64(0)
 		for range 1 + rng.IntN(100) {
@@ -224,7 +224,7 @@ func TestClosingTheLogNotifiesAllWaiters(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		d := l.Defer()
+		d := l.DeferSyncs()
 		if err := l.StoreLogs(commands(1, 1, 1)); err != nil {
 			t.Fatal(err)
 		}

@@ -5,7 +5,7 @@
 // # Write path
 //
 // StoreLogs appends a batch to the WAL without syncing it. One goroutine, the syncer, syncs the WAL on behalf of all
-// groups (group commit). By default StoreLogs waits for that sync. After Log.Defer it returns early for command entries,
+// groups (group commit). By default StoreLogs waits for that sync. After Log.DeferSyncs it returns early for command entries,
 // and the caller must consult Durability before it acknowledges or applies them. Stable values are synced before Set returns.
 // The exception is a vote's term, which is only staged in memory and then written atomically with the vote's candidate. A
 // failed write or sync exits the process, because the on-disk state is then unknown.

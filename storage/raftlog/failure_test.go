@@ -142,7 +142,7 @@ func (l *workload) member(s *raftlog.Store, group uint32, h *storagetest.History
 
 	var durable raftlog.Durability
 	if group == 0 {
-		durable = log.Defer()
+		durable = log.DeferSyncs()
 	}
 
 	for term := from; term <= to; term++ {

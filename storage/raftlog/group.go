@@ -138,8 +138,8 @@ func (g *group) GetLog(index uint64, out *raft.Log) error {
 // StoreLog implements raft.LogStore.
 func (g *group) StoreLog(l *raft.Log) error { return g.StoreLogs([]*raft.Log{l}) }
 
-// Defer implements Log.
-func (g *group) Defer() Durability {
+// DeferSyncs implements Log.
+func (g *group) DeferSyncs() Durability {
 	g.deferred.enabled.Store(true)
 	return &g.deferred
 }
@@ -291,7 +291,7 @@ func (g *group) read(key []byte) ([]byte, error) {
 // then writes both atomically.
 func (g *group) SetUint64(key []byte, v uint64) error {
 	value := binary.BigEndian.AppendUint64(nil, v)
-	if string(key) == KeyVoteTerm && !inject.On(inject.VoteApart) {
+	if string(key) == KeyVoteTerm && !inject.On(inject.NonAtomicVote) {
 		g.stableMu.Lock()
 		g.stagedVoteTerm = value
 		g.stableMu.Unlock()

@@ -31,14 +31,14 @@ import (
 type Log interface {
 	raft.LogStore
 	raft.StableStore
-	// Defer switches the log to deferred syncs: StoreLogs then returns as soon as command entries are written, before
+	// DeferSyncs switches the log to deferred syncs: StoreLogs then returns as soon as command entries are written, before
 	// they are durable. This lets a leader replicate entries in parallel with its own sync (Ongaro, "Consensus:
 	// Bridging Theory and Practice", §10.2.1).
 	//
 	// Until the returned Durability reports an entry as durable, a follower must not acknowledge it, the state machine
-	// must not apply it, and the leader must not announce it as committed. Defer returns nil if the implementation
+	// must not apply it, and the leader must not announce it as committed. DeferSyncs returns nil if the implementation
 	// always syncs in StoreLogs.
-	Defer() Durability
+	DeferSyncs() Durability
 	// Destroy durably deletes the group's entries and stable values. The Log must not be used afterwards.
 	Destroy() error
 	Close() error
@@ -228,7 +228,7 @@ func (s *Store) Close() error {
 func (s *Store) Reclaim(ctx context.Context) error {
 	s.paced.Suspend()
 	defer s.paced.Resume()
-	return reclaim.Deleted(ctx, s.db)
+	return reclaim.CompactTombstones(ctx, s.db)
 }
 
 // SyncPending implements Provider.

@@ -23,7 +23,7 @@ func TestSyncPendingReturnsTheAgeOfTheOldestUnfinishedWrite(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		l.Defer()
+		l.DeferSyncs()
 		expect := func(want time.Duration, when string) {
 			t.Helper()
 			synctest.Wait()

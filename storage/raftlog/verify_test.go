@@ -166,7 +166,7 @@ func TestATornWriteIsNotMistakenForCorruption(t *testing.T) {
 				t.Fatalf("seed %d: %v", seed, err)
 			}
 
-			l.Defer()
+			l.DeferSyncs()
 			last, _ := l.LastIndex()
 			for i := range uint64(rng.IntN(60)) {
 				if err := l.StoreLogs([]*raft.Log{{Index: last + 1 + i, Term: 1, Data: make([]byte, rng.IntN(3000))}}); err != nil {

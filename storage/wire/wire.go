@@ -27,8 +27,8 @@ func (d *Decoder) Fail() {
 	d.b = nil
 }
 
-// Bad reports whether the input was malformed or too short.
-func (d *Decoder) Bad() bool { return d.bad }
+// Failed reports whether the input was malformed or too short.
+func (d *Decoder) Failed() bool { return d.bad }
 
 // Rest returns the bytes that were not read yet.
 func (d *Decoder) Rest() []byte { return d.b }
@@ -118,9 +118,9 @@ func (d *Decoder) Count(size int) int {
 	return int(n)
 }
 
-// End returns an error that wraps ErrCorrupt if the input was malformed or has unread bytes. what names the decoded
+// Finish returns an error that wraps ErrCorrupt if the input was malformed or has unread bytes. what names the decoded
 // object in the error message.
-func (d *Decoder) End(what string) error {
+func (d *Decoder) Finish(what string) error {
 	if d.bad || len(d.b) != 0 {
 		return fmt.Errorf("%w: %s", ErrCorrupt, what)
 	}

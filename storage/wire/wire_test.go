@@ -42,11 +42,11 @@ func TestDecodingReturnsWhatWasEncoded(t *testing.T) {
 		if d.Byte() != 7 || string(d.Rest()) != "\x08\x09" {
 			t.Errorf("the rest is %v, want the bytes 8 and 9", d.Rest())
 		}
-		if err := d.End("it"); !errors.Is(err, ErrCorrupt) {
+		if err := d.Finish("it"); !errors.Is(err, ErrCorrupt) {
 			t.Errorf("End with two unread bytes: error %v, want ErrCorrupt", err)
 		}
-		if string(d.Bytes(2)) != "\x08\x09" || d.Bad() || d.End("it") != nil {
-			t.Errorf("at the end: %v", d.End("it"))
+		if string(d.Bytes(2)) != "\x08\x09" || d.Failed() || d.Finish("it") != nil {
+			t.Errorf("at the end: %v", d.Finish("it"))
 		}
 	})
 }
@@ -72,12 +72,12 @@ func TestADecoderDoesNotRecoverFromAFailure(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			d := NewDecoder([]byte(tt.input))
-			if got := tt.read(&d); got != tt.zero || !d.Bad() {
-				t.Errorf("read %v, bad: %t; want %v, bad: true", got, d.Bad(), tt.zero)
+			if got := tt.read(&d); got != tt.zero || !d.Failed() {
+				t.Errorf("read %v, bad: %t; want %v, bad: true", got, d.Failed(), tt.zero)
 			}
 
 			d.Skip([]byte("\x01more")) // must not reset the failure
-			if err := d.End("it"); !errors.Is(err, ErrCorrupt) {
+			if err := d.Finish("it"); !errors.Is(err, ErrCorrupt) {
 				t.Errorf("End: error %v, want ErrCorrupt", err)
 			}
 		})

@@ -23,7 +23,7 @@ type (
 // Create adds a backup to a directory on this machine. conn is the result of Client.Conn, and needs the grant admin:*.
 // After an error, earlier backups are intact, and Create can be called again.
 func Create(ctx context.Context, conn grpc.ClientConnInterface, dir string, o Options) (Result, error) {
-	return save.To(ctx, dir, func(ctx context.Context, req *pb.BackupRequest, receive func(*pb.BackupPart) error) error {
+	return save.ToDir(ctx, dir, func(ctx context.Context, req *pb.BackupRequest, receive func(*pb.BackupPart) error) error {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
 

@@ -47,7 +47,7 @@ func Check(ctx context.Context, conn grpc.ClientConnInterface, afterBackup func(
 	}
 	defer func() { _ = os.RemoveAll(dir) }() // a leftover is only a temporary folder
 
-	if _, err := backup.Create(ctx, conn, dir, backup.Options{Plain: true}); err != nil {
+	if _, err := backup.Create(ctx, conn, dir, backup.Options{AllowUnencrypted: true}); err != nil {
 		return nil, fmt.Errorf("back up: %w", err)
 	}
 	if afterBackup != nil {
@@ -74,7 +74,7 @@ func Check(ctx context.Context, conn grpc.ClientConnInterface, afterBackup func(
 	if err != nil {
 		return original, fmt.Errorf("restore: %w", err)
 	}
-	if err := restored.Between(original, original); err != nil {
+	if err := restored.CheckBetween(original, original); err != nil {
 		return original, fmt.Errorf("the restored cluster differs from the backup: %w", err)
 	}
 	return original, nil
@@ -120,7 +120,7 @@ func restore(ctx context.Context, b *stored.Backup) (_ Rows, err error) {
 
 func startCopy(ctx context.Context, host *network.Host, b *stored.Backup) (*process.Process, error) {
 	const grpcPort, peerPort, gossipPort, httpPort = 7400, 7401, 7402, 7480
-	packets, err := host.Packets(gossipPort)
+	packets, err := host.ListenGossip(gossipPort)
 	if err != nil {
 		return nil, err
 	}
@@ -194,9 +194,9 @@ func checkInvariants(id uint32, group *shard.Group) error {
 	defer view.Close()
 
 	first, last := catalog.SplitSlots(id-1, copyShards)
-	types, _ := serve.States(all.Types)
+	types, _ := serve.StateMachines(all.Types)
 	for _, t := range types {
-		if err := t.CheckBackup(view, fsm.Slots{First: first, Last: last}, group.Applied().Time); err != nil {
+		if err := t.CheckBackup(view, fsm.SlotRange{First: first, Last: last}, group.Applied().Time); err != nil {
 			return fmt.Errorf("restored shard %d: %s: %w", id, t.Name, err)
 		}
 	}

@@ -168,10 +168,10 @@ func edited[T any, P message[T]](value []byte, edit func(P)) ([]byte, error) {
 	return m.MarshalVT()
 }
 
-// Between returns an error unless r could be the state of the cluster at some moment between before and after. A row that
+// CheckBetween returns an error unless r could be the state of the cluster at some moment between before and after. A row that
 // is identical in both, or absent from both, must be so in r too. In particular, if before equals after, r must equal
 // them.
-func (r Rows) Between(before, after Rows) error {
+func (r Rows) CheckBetween(before, after Rows) error {
 	var wrong []Row
 	for row, hash := range before {
 		later, stays := after[row]

@@ -21,7 +21,7 @@ func TestBetweenAllowsDifferencesOnlyInChangedRows(t *testing.T) {
 		"a stable row differs":    {Rows{stable: 2, changing: 1}, true},
 		"an unknown row":          {Rows{stable: 1, {Key: "e"}: 1}, true},
 	} {
-		if err := test.rows.Between(before, after); (err != nil) != test.wantErr {
+		if err := test.rows.CheckBetween(before, after); (err != nil) != test.wantErr {
 			t.Errorf("%s: got error %v, want an error: %v", name, err, test.wantErr)
 		}
 	}

@@ -14,7 +14,7 @@ func TestOptionalInterfacesAreImplementedCompletely(t *testing.T) {
 		reflect.TypeFor[models.Sweeper](), reflect.TypeFor[models.Observer](), reflect.TypeFor[models.ResponseChecker](),
 		reflect.TypeFor[models.LocalJudge](), reflect.TypeFor[models.InvariantChecker](), reflect.TypeFor[models.Preparer](),
 		reflect.TypeFor[models.FailureAllower](), reflect.TypeFor[models.Overloader](), reflect.TypeFor[models.Finisher](),
-		reflect.TypeFor[models.Judge](), reflect.TypeFor[models.Excuser](), reflect.TypeFor[models.Sequencer](),
+		reflect.TypeFor[models.Judge](), reflect.TypeFor[models.UnverifiableCounter](), reflect.TypeFor[models.Sequencer](),
 		reflect.TypeFor[models.Stepper](),
 		reflect.TypeFor[models.Marker](),
 	}

@@ -30,25 +30,25 @@ type Pair struct {
 	// Describe formats a result for error messages. If it is nil, the bytes are printed.
 	Describe func(op uint8, body []byte) any
 
-	t                   Fatal
+	t                   TB
 	modelType           models.Type
 	machineType         fsm.Type
-	reg, uncachedReg    *fsm.Registry   // the second registry has a minimal row cache
-	store, restartStore *fsmtest.Memory // of the long-lived and of the reopened state machine
-	machine             *fsm.Machine    // the long-lived state machine
-	seq                 uint64          // sequence number of the last frame that Do sent
+	reg, uncachedReg    *fsm.Registry        // the second registry has a minimal row cache
+	store, restartStore *fsmtest.MemoryStore // of the long-lived and of the reopened state machine
+	machine             *fsm.Machine         // the long-lived state machine
+	seq                 uint64               // sequence number of the last frame that Do sent
 }
 
-// Fatal is the part of *testing.T and *rapid.T that a Pair needs to fail a test.
-type Fatal interface {
+// TB is the part of *testing.T and *rapid.T that a Pair needs to fail a test.
+type TB interface {
 	Fatal(args ...any)
 	Fatalf(format string, args ...any)
 }
 
 // New returns an empty shard.
-func New(t Fatal, machine fsm.Type, model models.Type) *Pair {
+func New(t TB, machine fsm.Type, model models.Type) *Pair {
 	p := &Pair{
-		t: t, modelType: model, machineType: machine, store: fsmtest.NewMemory(), restartStore: fsmtest.NewMemory(),
+		t: t, modelType: model, machineType: machine, store: fsmtest.NewMemoryStore(), restartStore: fsmtest.NewMemoryStore(),
 		Model: models.NewShard([]models.Type{model}, 1), Now: 1_700_000_000_123,
 	}
 
@@ -128,7 +128,7 @@ func (p *Pair) Read(op uint8, body []byte) fsm.Result {
 	}
 
 	for range 2 { // the first response may come from the store, the second one comes from memory
-		if !p.reg.Point(calls) {
+		if !p.reg.AllPointQueries(calls) {
 			break
 		}
 		if got, _, err := p.machine.Query(calls); err != nil || !reflect.DeepEqual(got, want) {
@@ -183,7 +183,7 @@ func (p *Pair) Drain() (left int) {
 // compareFrame checks the state machine's outcome for a frame against the model, and returns the frame's executed commands.
 // It returns nil if the frame was rejected.
 func (p *Pair) compareFrame(f *fsm.Frame, out *fsm.FrameOutcome) []models.Execution {
-	done := p.Model.Done(models.FrameID{Client: f.Client, Seq: f.Seq})
+	done := p.Model.Executions(models.FrameID{Client: f.Client, Seq: f.Seq})
 	if out.Code != fsm.OK {
 		if len(done) > 0 && done[0].Index == p.Model.Index {
 			p.t.Fatalf("frame %d: rejected with %s, executed by the model", f.Seq, out.Code)
@@ -224,7 +224,7 @@ func (p *Pair) compareQuery(op uint8, body []byte, request proto.Message) {
 	result := p.Read(op, body)
 	in := &history.Op{Input: models.Request{Type: p.modelType.Name, Op: op, Message: request}}
 
-	want, ok := p.Model.Of(in).Query(p.Model.Now, in)
+	want, ok := p.Model.ModelFor(in).Query(p.Model.Now, in)
 	if !ok {
 		p.t.Fatalf("the model cannot evaluate query %d", op)
 	}

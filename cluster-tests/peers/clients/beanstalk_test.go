@@ -63,7 +63,7 @@ func TestBeanstalk(t *testing.T) {
 	t.Run("same replies as beanstalkd", func(t *testing.T) { compareWithBeanstalkd(t, addr) }) // must run first, because it compares server-wide counters
 	t.Run("go-beanstalk", func(t *testing.T) { useGoBeanstalk(t, addr) })
 	t.Run("jackd", func(t *testing.T) {
-		testenv.NeedProgram(t, "npm")
+		testenv.RequireBinary(t, "npm")
 		into := t.TempDir()
 		must(t, os.CopyFS(into, os.DirFS("testdata/jackd")))
 		run(t, into, "npm", "ci", "--prefer-offline", "--no-audit", "--no-fund")

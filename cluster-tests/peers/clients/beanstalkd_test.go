@@ -32,7 +32,7 @@ var (
 func startBeanstalkd(t *testing.T) (addr string) {
 	if version, _ := exec.CommandContext(t.Context(), "beanstalkd", "-v").Output(); string(version) != "beanstalkd 1.12\n" {
 		t.Logf("found the version %q", version)
-		testenv.Missing(t, "beanstalkd 1.12")
+		testenv.SkipMissing(t, "beanstalkd 1.12")
 	}
 
 	cmd := exec.CommandContext(t.Context(), "beanstalkd", "-l", "127.0.0.1", "-p", "0", "-V", "-z", fmt.Sprint(maxJobSize))

@@ -9,7 +9,7 @@ import (
 )
 
 func TestExpressRateLimitStore(t *testing.T) {
-	testenv.NeedProgram(t, "npm")
+	testenv.RequireBinary(t, "npm")
 	dir := t.TempDir()
 	for _, name := range []string{"package.json", "package-lock.json", "store.mjs", "store.test.mjs"} {
 		text, err := os.ReadFile("../../../examples/counters/" + name)

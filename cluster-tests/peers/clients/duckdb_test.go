@@ -136,7 +136,7 @@ func runQueries(t *testing.T, api *activity.Activity, cases []queryCase) (texts 
 }
 
 func duckDB(t *testing.T, dir, sql string) string {
-	testenv.NeedProgram(t, "duckdb")
+	testenv.RequireBinary(t, "duckdb")
 	cmd := exec.CommandContext(t.Context(), "duckdb", "-list", "-noheader", "-bail")
 	cmd.Dir, cmd.Stdin = dir, strings.NewReader(sql)
 	out, err := cmd.CombinedOutput()

@@ -95,7 +95,7 @@ func TestMonitoring(t *testing.T) {
 	})
 
 	t.Run("promtool", func(t *testing.T) {
-		testenv.NeedProgram(t, "promtool")
+		testenv.RequireBinary(t, "promtool")
 		lint := exec.CommandContext(t.Context(), "promtool", "check", "metrics")
 		lint.Stdin = bytes.NewReader(s.text)
 		if out, err := lint.CombinedOutput(); err != nil {

@@ -13,7 +13,7 @@ import (
 
 // startPushService starts web-push-testing, which checks the VAPID token of each message and decrypts it as a browser would.
 func startPushService(t *testing.T) *node {
-	testenv.NeedProgram(t, "npm")
+	testenv.RequireBinary(t, "npm")
 	dir := t.TempDir()
 	must(t, os.CopyFS(dir, os.DirFS("testdata/webpush")))
 	run(t, dir, "npm", "ci", "--prefer-offline", "--no-audit", "--no-fund")

@@ -80,7 +80,7 @@ func evalResultOf[T any](details openfeature.GenericEvaluationDetails[T], err er
 func installNode(t *testing.T) (dir string) {
 	into := t.TempDir()
 	t.Run("install the providers for Node.js", func(t *testing.T) {
-		testenv.NeedProgram(t, "npm")
+		testenv.RequireBinary(t, "npm")
 		if err := os.CopyFS(into, os.DirFS("testdata")); err != nil {
 			t.Fatal(err)
 		}

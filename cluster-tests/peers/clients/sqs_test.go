@@ -56,7 +56,7 @@ func useSQS(t *testing.T, nodes []*node) *sqs.Client {
 
 // useCeleryEnv puts Celery's directory first in PATH, to use the Python and Node.js installed there. sqs-consumer needs Node.js 22.
 func useCeleryEnv(t *testing.T) {
-	testenv.NeedProgram(t, "celery")
+	testenv.RequireBinary(t, "celery")
 	path, err := exec.LookPath("celery")
 	must(t, err)
 	t.Setenv("PATH", filepath.Dir(path)+string(os.PathListSeparator)+os.Getenv("PATH"))

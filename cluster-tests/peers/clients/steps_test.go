@@ -153,8 +153,8 @@ trailer <</Root 1 0 R>>
 `
 
 func TestVideoTranscodingAndDocumentTextSearch(t *testing.T) {
-	testenv.NeedProgram(t, "ffmpeg")
-	testenv.NeedProgram(t, "pdftotext")
+	testenv.RequireBinary(t, "ffmpeg")
+	testenv.RequireBinary(t, "pdftotext")
 	p := startWorker(t, &files.Space{Steps: []string{"video", "text"}})
 	dir := t.TempDir()
 	run(t, dir, "ffmpeg", "-f", "lavfi", "-i", "testsrc=duration=1:size=161x121:rate=10", "-c:v", "libvpx", "odd.webm")

@@ -20,8 +20,8 @@ import (
 )
 
 func TestSuggestRecallOnMillionRealPhrases(t *testing.T) {
-	testenv.NeedProgram(t, "npm")
-	testenv.NeedProgram(t, "codespell")
+	testenv.RequireBinary(t, "npm")
+	testenv.RequireBinary(t, "codespell")
 	all, err := phrases.Million(t.Context(), "../../models/types/suggest/phrases/testdata")
 	must(t, err)
 

@@ -38,7 +38,7 @@ func freePort(t *testing.T) string {
 
 // startProgram runs a program, with its children, until stop is called or the test ends.
 func startProgram(t *testing.T, program string, args ...string) (stop func()) {
-	testenv.NeedProgram(t, program)
+	testenv.RequireBinary(t, program)
 	cmd := exec.Command(program, args...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	must(t, cmd.Start())
@@ -160,7 +160,7 @@ func (k *killingProxy) Write(p []byte) (int, error) {
 
 // npmInstall copies source to a temporary directory, installs its npm dependencies there, and returns the directory.
 func npmInstall(t *testing.T, source string) (dir string) {
-	testenv.NeedProgram(t, "npm")
+	testenv.RequireBinary(t, "npm")
 	dir = t.TempDir()
 	must(t, os.CopyFS(dir, os.DirFS(source)))
 	run(t, dir, "npm", "ci", "--prefer-offline", "--no-audit", "--no-fund")

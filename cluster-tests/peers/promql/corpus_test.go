@@ -38,7 +38,7 @@ func runCorpus(t *testing.T, compact bool) {
 	engine := promqltest.NewTestEngine(t, false, 0, promqltest.DefaultMaxSamplesPerQuery)
 	promqltest.RunBuiltinTestsWithStorage(withoutStartTimes{t}, engine, func(t testing.TB) storage.Storage {
 		count++
-		d, err := c.databases.Create(t.Context(), fmt.Sprint("test", count))
+		d, err := c.databases.GetOrCreate(t.Context(), fmt.Sprint("test", count))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -117,7 +117,7 @@ func (a *appender) Append(_ storage.SeriesRef, all labels.Labels, _, t int64, v 
 	}
 
 	a.batch.Now, a.names[all.Get("__name__")] = s.T, true // as if each sample arrived on time
-	a.batch.SeriesOf(all)
+	a.batch.StartSeriesFromLabels(all)
 	a.batch.Add(s)
 	return 0, nil
 }

@@ -1,7 +1,7 @@
 // Package disk simulates a disk in memory. It can lose unsynced data, return errors, fill up and be slow.
 //
-// It also checks durability. Disk.Logs wraps the Raft logs and records every entry, term and vote that they report as
-// durable (a promise). When a log is reopened after a crash, anything promised but missing is reported by Disk.Lost.
+// It also checks durability. Disk.WrapLog wraps the Raft logs and records every entry, term and vote that they report as
+// durable (a promise). When a log is reopened after a crash, anything promised but missing is reported by Disk.DurabilityViolations.
 package disk
 
 import (
@@ -30,11 +30,11 @@ type Disk struct {
 	syncLatency    time.Duration
 	failures       int
 	delayed        int
-	syncs          int    // number of Raft log syncs
-	logBytes       int    // total size of the Raft entries written
-	cut            func() // cuts the power
-	cutKind        Write  // the kind of write that counts towards the power cut
-	writesUntilCut int    // writes remaining until the power cut
+	syncs          int       // number of Raft log syncs
+	logBytes       int       // total size of the Raft entries written
+	cut            func()    // cuts the power
+	cutKind        WriteKind // the kind of write that counts towards the power cut
+	writesUntilCut int       // writes remaining until the power cut
 }
 
 // The errors of a broken disk and of a full one.
@@ -96,8 +96,8 @@ func (d *Disk) Failures() int {
 	return d.failures
 }
 
-// Delayed returns how many writes a slow or stalled disk has delayed.
-func (d *Disk) Delayed() int {
+// DelayedWrites returns how many writes a slow or stalled disk has delayed.
+func (d *Disk) DelayedWrites() int {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.delayed

@@ -93,13 +93,13 @@ func TestFailingDiskReturnsErrorForTablesAndIsFatalForWAL(t *testing.T) {
 func TestSlowAndStalledDisksDelayWrites(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := New()
-		store, err := raftlog.Open(raftlog.Options{FS: d, Dir: "raft", LogBytes: 256 << 10, BeforeSync: d.Wait})
+		store, err := raftlog.Open(raftlog.Options{FS: d, Dir: "raft", LogBytes: 256 << 10, BeforeSync: d.WaitForSync})
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer store.Close()
 
-		p := d.Logs(store)
+		p := d.WrapLog(store)
 		log, err := p.Open(1)
 		if err != nil {
 			t.Fatal(err)
@@ -116,7 +116,7 @@ func TestSlowAndStalledDisksDelayWrites(t *testing.T) {
 			t.Errorf("StoreLog on a healthy disk took %v, want 0s", took)
 		}
 
-		if n := d.Delayed(); n != 0 {
+		if n := d.DelayedWrites(); n != 0 {
 			t.Errorf("Delayed() on a healthy disk = %d, want 0", n)
 		}
 
@@ -153,7 +153,7 @@ func TestSlowAndStalledDisksDelayWrites(t *testing.T) {
 		if took := timeStore(4); took != 3*time.Second {
 			t.Errorf("StoreLog during overlapping stalls took %v, want 3s", took)
 		}
-		if n := d.Delayed(); n != 3 {
+		if n := d.DelayedWrites(); n != 3 {
 			t.Errorf("Delayed() = %d, want 3", n)
 		}
 	})

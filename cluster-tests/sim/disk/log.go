@@ -39,9 +39,9 @@ func (d *Disk) Stall() (end func()) {
 	}
 }
 
-// Wait blocks for the simulated duration of a Raft log sync. The caller invokes it outside Pebble, because Pebble syncs with
+// WaitForSync blocks for the simulated duration of a Raft log sync. The caller invokes it outside Pebble, because Pebble syncs with
 // mutexes held, and under synctest a goroutine blocked on a mutex keeps virtual time from advancing.
-func (d *Disk) Wait() {
+func (d *Disk) WaitForSync() {
 	d.mu.Lock()
 	d.syncs++
 	slow := d.syncLatency
@@ -70,8 +70,8 @@ func (d *Disk) Wait() {
 	}
 }
 
-// Logs wraps the Raft logs on this disk to record what they report as durable.
-func (d *Disk) Logs(p raftlog.Provider) raftlog.Provider { return &logs{Provider: p, d: d} }
+// WrapLog wraps the Raft logs on this disk to record what they report as durable.
+func (d *Disk) WrapLog(p raftlog.Provider) raftlog.Provider { return &logs{Provider: p, d: d} }
 
 type logs struct {
 	raftlog.Provider
@@ -102,9 +102,9 @@ type raftLog struct {
 	pending []*uint64 // the last entry of each write that is not promised yet, in the order of writing
 }
 
-// Defer implements raftlog.Log.
-func (l *raftLog) Defer() raftlog.Durability {
-	if l.durability = l.Log.Defer(); l.durability == nil {
+// DeferSyncs implements raftlog.Log.
+func (l *raftLog) DeferSyncs() raftlog.Durability {
+	if l.durability = l.Log.DeferSyncs(); l.durability == nil {
 		return nil
 	}
 	return (*durability)(l)
@@ -246,8 +246,8 @@ func (d *Disk) count(entries []*raft.Log) {
 	}
 }
 
-// Logged returns how often the current process has synced its Raft logs, and how many bytes their entries had.
-func (d *Disk) Logged() (syncs, bytes int) {
+// LogStats returns how often the current process has synced its Raft logs, and how many bytes their entries had.
+func (d *Disk) LogStats() (syncs, bytes int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.syncs, d.logBytes

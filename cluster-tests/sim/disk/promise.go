@@ -86,9 +86,9 @@ func (p *promises) check(group uint32, l raftlog.Log) error {
 	return nil
 }
 
-// Applied checks that an entry is durable on this disk before the replica applies it. The entry's commit may depend on this
+// CheckDurable checks that an entry is durable on this disk before the replica applies it. The entry's commit may depend on this
 // replica's copy.
-func (d *Disk) Applied(group uint32, index uint64) {
+func (d *Disk) CheckDurable(group uint32, index uint64) {
 	d.promises.change(group, func(one *promise) {
 		if one.last < index {
 			d.promises.lost = append(d.promises.lost, fmt.Errorf("group %d: entry %d is applied, but only those up to %d are on disk", group, index, one.last))
@@ -96,25 +96,25 @@ func (d *Disk) Applied(group uint32, index uint64) {
 	})
 }
 
-// Lost returns what was reported as durable but missing after a restart, or used before it was durable.
-func (d *Disk) Lost() []error {
+// DurabilityViolations returns what was reported as durable but missing after a restart, or used before it was durable.
+func (d *Disk) DurabilityViolations() []error {
 	d.promises.mu.Lock()
 	defer d.promises.mu.Unlock()
 	return slices.Clone(d.promises.lost)
 }
 
-// Write is a kind of write of a Raft log.
-type Write int
+// WriteKind is a kind of write of a Raft log.
+type WriteKind int
 
 // Writes at which the power can be cut.
 const (
-	Entries Write = iota
-	Votes         // a vote takes two writes, the term and the candidate
+	Entries WriteKind = iota
+	Votes             // a vote takes two writes, the term and the candidate
 )
 
 // CutAt calls cut once, immediately after the nth write of the given kind from now is reported as stored. cut is expected
 // to cut the power. A nil cut cancels the trigger.
-func (d *Disk) CutAt(what Write, n int, cut func()) {
+func (d *Disk) CutAt(what WriteKind, n int, cut func()) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.cutKind = what
@@ -123,7 +123,7 @@ func (d *Disk) CutAt(what Write, n int, cut func()) {
 }
 
 // stored counts a completed write and triggers the power cut requested by CutAt when the count reaches zero.
-func (d *Disk) stored(what Write) {
+func (d *Disk) stored(what WriteKind) {
 	d.mu.Lock()
 	cut := d.cut
 	if what != d.cutKind {

@@ -22,7 +22,7 @@ func openLog(t *testing.T, d *Disk, fs vfs.FS) (raftlog.Log, func()) {
 		t.Fatal(err)
 	}
 
-	l, err := d.Logs(p).Open(1)
+	l, err := d.WrapLog(p).Open(1)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -64,14 +64,14 @@ func TestLostReportsMissingDurableData(t *testing.T) {
 	_, closeLog = openLog(t, d, d)
 
 	closeLog()
-	if lost := d.Lost(); len(lost) > 0 {
+	if lost := d.DurabilityViolations(); len(lost) > 0 {
 		t.Fatalf("Lost() = %v, want none", lost)
 	}
 
 	_, closeLog = openLog(t, d, vfs.NewMem()) // on an empty disk, everything is lost
 	closeLog()
 
-	text := errors.Join(d.Lost()...).Error()
+	text := errors.Join(d.DurabilityViolations()...).Error()
 	for _, what := range []string{"term 3 was stored", "the vote {3 n1/1} was stored", "entries up to 4 were stored"} {
 		if !strings.Contains(text, what) {
 			t.Errorf("Lost() does not mention %q: %s", what, text)
@@ -113,7 +113,7 @@ func TestDurableRecordsIndexBeforeReturning(t *testing.T) {
 	l, closeLog := openLog(t, d, d)
 	defer closeLog()
 
-	durability := l.Defer()
+	durability := l.DeferSyncs()
 	for index := uint64(1); index <= 1000; index++ {
 		if err := l.StoreLog(&raft.Log{Index: index, Term: 1, Type: raft.LogCommand}); err != nil {
 			t.Fatal(err)
@@ -125,13 +125,13 @@ func TestDurableRecordsIndexBeforeReturning(t *testing.T) {
 				for durability.Durable() < index {
 					runtime.Gosched()
 				}
-				d.Applied(1, index)
+				d.CheckDurable(1, index)
 			})
 		}
 		readers.Wait()
 	}
 
-	if lost := d.Lost(); len(lost) > 0 {
+	if lost := d.DurabilityViolations(); len(lost) > 0 {
 		t.Errorf("Lost() returned %d errors, want none; first: %v", len(lost), lost[0])
 	}
 }

@@ -32,13 +32,13 @@ type Link struct{ From, To string }
 type Quality struct {
 	// Latency is the shortest delay, and Jitter how much longer it may be.
 	Latency, Jitter time.Duration
-	// Loss and Repeat are the percentages of packets that are dropped and duplicated.
-	Loss, Repeat int
+	// Loss and Duplicate are the percentages of packets that are dropped and duplicated.
+	Loss, Duplicate int
 }
 
 // Stats counts the faults that the network caused.
 type Stats struct {
-	Lost, Repeated, Refused, Resets uint64
+	Lost, Duplicated, Refused, Resets uint64
 }
 
 // linkState is the current condition of a link.
@@ -71,7 +71,7 @@ type Host struct {
 	down      bool
 	silent    bool // it lost power, so others are not notified
 	listeners map[int]*listener
-	packets   map[int]*Packets
+	packets   map[int]*GossipTransport
 	nextPort  int
 }
 
@@ -87,7 +87,7 @@ func (n *Network) Host(ip string) *Host {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 
-	h := &Host{n: n, ip: ip, listeners: make(map[int]*listener), packets: make(map[int]*Packets), nextPort: 40000}
+	h := &Host{n: n, ip: ip, listeners: make(map[int]*listener), packets: make(map[int]*GossipTransport), nextPort: 40000}
 	old := n.hosts[ip]
 	n.hosts[ip] = h
 
@@ -192,8 +192,8 @@ func (n *Network) Heal(l Link) {
 	}
 }
 
-// Stopped returns how many packets, dials and reads the cuts of a link have blocked so far. Every attempt counts.
-func (n *Network) Stopped(l Link) int {
+// BlockedCount returns how many packets, dials and reads the cuts of a link have blocked so far. Every attempt counts.
+func (n *Network) BlockedCount(l Link) int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.link(l).blocked
@@ -289,8 +289,8 @@ func (n *Network) Chance(percent int) bool {
 	return n.chance(percent)
 }
 
-// Within returns a random duration in [0, longest].
-func (n *Network) Within(longest time.Duration) time.Duration {
+// RandomDuration returns a random duration in [0, longest].
+func (n *Network) RandomDuration(longest time.Duration) time.Duration {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return time.Duration(n.rng.Int64N(int64(longest) + 1))

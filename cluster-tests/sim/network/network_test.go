@@ -116,7 +116,7 @@ func TestCutsAreReferenceCounted(t *testing.T) {
 		link := Link{a.IP(), b.IP()}
 		n.Cut(link)
 		n.Cut(link)
-		if stopped := n.Stopped(link); stopped != 0 {
+		if stopped := n.BlockedCount(link); stopped != 0 {
 			t.Errorf("got %d stopped before anything was sent", stopped)
 		}
 
@@ -127,7 +127,7 @@ func TestCutsAreReferenceCounted(t *testing.T) {
 		if got, err := read(t, accepted); !errors.As(err, &timeout) || !timeout.Timeout() {
 			t.Errorf("Read after one Heal = %q, %v, want a timeout", got, err)
 		}
-		if n.Stopped(link) == 0 {
+		if n.BlockedCount(link) == 0 {
 			t.Error("nothing was stopped")
 		}
 
@@ -208,16 +208,16 @@ func TestPacketLossAndDuplication(t *testing.T) {
 	}{
 		"good":      {Quality{}, 100, 100},
 		"lossy":     {Quality{Loss: 50}, 20, 80},
-		"repeating": {Quality{Repeat: 50}, 120, 180},
+		"repeating": {Quality{Duplicate: 50}, 120, 180},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			n := New(1)
-			from, err := n.Host("10.0.0.1").Packets(1)
+			from, err := n.Host("10.0.0.1").ListenGossip(1)
 			if err != nil {
 				t.Fatal(err)
 			}
 
-			to, err := n.Host("10.0.0.2").Packets(1)
+			to, err := n.Host("10.0.0.2").ListenGossip(1)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -10,9 +10,9 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// Packets is a gossip endpoint: a UDP-like port and a stream listener with the same port number. It implements
+// GossipTransport is a gossip endpoint: a UDP-like port and a stream listener with the same port number. It implements
 // memberlist.Transport.
-type Packets struct {
+type GossipTransport struct {
 	h        *Host
 	port     int
 	listener net.Listener
@@ -23,16 +23,16 @@ type Packets struct {
 	once     sync.Once
 }
 
-var _ memberlist.Transport = (*Packets)(nil)
+var _ memberlist.Transport = (*GossipTransport)(nil)
 
-// Packets opens a gossip endpoint on port.
-func (h *Host) Packets(port int) (*Packets, error) {
+// ListenGossip opens a gossip endpoint on port.
+func (h *Host) ListenGossip(port int) (*GossipTransport, error) {
 	l, err := h.Listen(port)
 	if err != nil {
 		return nil, err
 	}
 
-	p := &Packets{
+	p := &GossipTransport{
 		h: h, port: port, listener: l, packets: make(chan *memberlist.Packet, 256), streams: make(chan net.Conn), done: make(chan struct{}),
 	}
 
@@ -43,7 +43,7 @@ func (h *Host) Packets(port int) (*Packets, error) {
 	return p, nil
 }
 
-func (p *Packets) accept() {
+func (p *GossipTransport) accept() {
 	for {
 		c, err := p.listener.Accept()
 		if err != nil {
@@ -60,12 +60,12 @@ func (p *Packets) accept() {
 }
 
 // FinalAdvertiseAddr implements memberlist.Transport.
-func (p *Packets) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
+func (p *GossipTransport) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
 	return net.ParseIP(p.h.ip), p.port, nil
 }
 
 // WriteTo implements memberlist.Transport. The packet may be lost, arrive twice, or arrive after a later one.
-func (p *Packets) WriteTo(b []byte, addr string) (time.Time, error) {
+func (p *GossipTransport) WriteTo(b []byte, addr string) (time.Time, error) {
 	to, err := net.ResolveUDPAddr("udp", addr)
 	if err != nil {
 		return time.Time{}, fmt.Errorf("send to %s: %w", addr, err)
@@ -89,8 +89,8 @@ func (p *Packets) WriteTo(b []byte, addr string) (time.Time, error) {
 	}
 
 	copies := 1
-	if n.chance(s.quality.Repeat) {
-		n.stats.Repeated++
+	if n.chance(s.quality.Duplicate) {
+		n.stats.Duplicated++
 		copies = 2
 	}
 
@@ -119,20 +119,20 @@ func (n *Network) deliver(from string, port int, to *net.UDPAddr, b []byte) {
 }
 
 // PacketCh implements memberlist.Transport.
-func (p *Packets) PacketCh() <-chan *memberlist.Packet { return p.packets }
+func (p *GossipTransport) PacketCh() <-chan *memberlist.Packet { return p.packets }
 
 // DialTimeout implements memberlist.Transport.
-func (p *Packets) DialTimeout(addr string, timeout time.Duration) (net.Conn, error) {
+func (p *GossipTransport) DialTimeout(addr string, timeout time.Duration) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	return p.h.Dial(ctx, addr)
 }
 
 // StreamCh implements memberlist.Transport.
-func (p *Packets) StreamCh() <-chan net.Conn { return p.streams }
+func (p *GossipTransport) StreamCh() <-chan net.Conn { return p.streams }
 
 // Shutdown implements memberlist.Transport.
-func (p *Packets) Shutdown() error {
+func (p *GossipTransport) Shutdown() error {
 	p.once.Do(func() {
 		close(p.done)
 		_ = p.listener.Close()

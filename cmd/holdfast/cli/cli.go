@@ -132,7 +132,7 @@ func Run(ctx context.Context, root *cobra.Command, args []string) int {
 	root.SetArgs(args)
 	cmd, err := root.ExecuteContextC(ctx)
 	if err == nil {
-		return ExitDone
+		return ExitOK
 	}
 
 	code := ExitCode(err)
@@ -143,7 +143,7 @@ func Run(ctx context.Context, root *cobra.Command, args []string) int {
 
 	if !errors.Is(err, ErrDenied) {
 		stderr := root.ErrOrStderr()
-		fmt.Fprintln(stderr, "holdfast:", WithoutSecrets(stripSDKPrefix(err.Error())))
+		fmt.Fprintln(stderr, "holdfast:", RedactSecrets(stripSDKPrefix(err.Error())))
 
 		switch code {
 		case ExitUsage:

@@ -14,10 +14,10 @@ import (
 // completeTimeout is how long a shell waits for names.
 const completeTimeout = 2 * time.Second
 
-// Names tells shell completion how to list the names for the first argument of some commands, and for some flags.
-type Names struct {
-	// Below is the parent of the commands, such as "queue schedule". Placeholder is the argument in their usage lines.
-	Below, Placeholder string
+// NameCompletion tells shell completion how to list the names for the first argument of some commands, and for some flags.
+type NameCompletion struct {
+	// Parent is the parent of the commands, such as "queue schedule". Placeholder is the argument in their usage lines.
+	Parent, Placeholder string
 	// Method is the full name of a list method, whose response must have the list as its first field. Field is the field of each
 	// list element that holds the name, or empty for a list of strings.
 	Method, Field string
@@ -25,25 +25,25 @@ type Names struct {
 	Flags []string
 }
 
-// Complete sets up shell completion for top and its subcommands. Entries whose Below is outside top contribute only their Flags.
+// RegisterCompletion sets up shell completion for top and its subcommands. Entries whose Below is outside top contribute only their Flags.
 // Later entries override earlier ones. It panics if a command, a method or a field does not exist.
-func (c *CLI) Complete(top *cobra.Command, all []Names) {
+func (c *CLI) RegisterCompletion(top *cobra.Command, all []NameCompletion) {
 	for _, n := range all {
 		c.completeFlags(top, n)
-		words := strings.Fields(n.Below)
+		words := strings.Fields(n.Parent)
 		if words[0] != top.Name() {
 			continue
 		}
 
 		parent, rest, err := top.Find(words[1:])
 		if err != nil || len(rest) > 0 {
-			panic("there is no command " + n.Below)
+			panic("there is no command " + n.Parent)
 		}
 		completeBelow(parent, n.Placeholder, c.completion(n))
 	}
 }
 
-func (c *CLI) completeFlags(cmd *cobra.Command, n Names) {
+func (c *CLI) completeFlags(cmd *cobra.Command, n NameCompletion) {
 	for _, name := range n.Flags {
 		if cmd.Flags().Lookup(name) != nil || cmd.PersistentFlags().Lookup(name) != nil {
 			_ = cmd.RegisterFlagCompletionFunc(name, c.completion(n)) // it fails only if the flag has a function already
@@ -77,7 +77,7 @@ func completeBelow(parent *cobra.Command, placeholder string, complete cobra.Com
 }
 
 // completion returns a function that offers the names on the first page of a list.
-func (c *CLI) completion(n Names) cobra.CompletionFunc {
+func (c *CLI) completion(n NameCompletion) cobra.CompletionFunc {
 	method := methodNamed(n.Method)
 	list := method.Output().Fields().Get(0)
 	nameOf := protoreflect.Value.String
@@ -92,7 +92,7 @@ func (c *CLI) completion(n Names) cobra.CompletionFunc {
 		ctx, cancel := context.WithTimeout(cmd.Context(), completeTimeout)
 		defer cancel()
 
-		err := c.With(ctx, func(ctx context.Context, cl *client.Client) error {
+		err := c.WithClient(ctx, func(ctx context.Context, cl *client.Client) error {
 			return cl.Conn().Invoke(ctx, "/"+n.Method, request.Interface(), response.Interface())
 		})
 		if err != nil {

@@ -18,8 +18,8 @@ const connectTimeout = 5 * time.Second
 // CallTimeout bounds a call to the cluster.
 const CallTimeout = 30 * time.Second
 
-// With connects to the cluster, calls do, and closes the connection.
-func (c *CLI) With(ctx context.Context, do func(context.Context, *client.Client) error) error {
+// WithClient connects to the cluster, calls do, and closes the connection.
+func (c *CLI) WithClient(ctx context.Context, do func(context.Context, *client.Client) error) error {
 	return c.withTimeout(ctx, CallTimeout, do)
 }
 

@@ -91,8 +91,8 @@ func (c *credentials) config(ctx context.Context) (client.Config, error) {
 	return cfg, nil
 }
 
-// VisitorTLS returns the configuration for HTTP requests without a credential, or nil if the flags do not ask for TLS.
-func (c *CLI) VisitorTLS(ctx context.Context) (*tls.Config, error) {
+// PublicTLSConfig returns the configuration for HTTP requests without a credential, or nil if the flags do not ask for TLS.
+func (c *CLI) PublicTLSConfig(ctx context.Context) (*tls.Config, error) {
 	cfg, err := c.credentials.config(ctx)
 	if err != nil {
 		return nil, err

@@ -30,7 +30,7 @@ func (d *Duration) String() string {
 	if *d == 0 {
 		return "0" // so that the help shows no default
 	}
-	return DurationText(time.Duration(*d))
+	return FormatDuration(time.Duration(*d))
 }
 
 // Type implements pflag.Value.

@@ -14,7 +14,7 @@ import (
 
 // Scripts depend on the exit codes.
 const (
-	ExitDone        = 0
+	ExitOK          = 0
 	ExitRejected    = 1 // rejected, denied or failed
 	ExitUsage       = 2 // the command line is wrong
 	ExitUnreachable = 3 // the cluster did not respond in time; the command may have taken effect
@@ -112,6 +112,6 @@ func stripSDKPrefix(message string) string { return sdkPrefix.ReplaceAllString(m
 // secrets matches session tokens and API keys, complete or truncated.
 var secrets = regexp.MustCompile(`\bhf[srk]_[\w-]+`)
 
-// WithoutSecrets removes session tokens and API keys from a message. Otherwise the error for a mistyped command line could put them
+// RedactSecrets removes session tokens and API keys from a message. Otherwise the error for a mistyped command line could put them
 // into a log.
-func WithoutSecrets(text string) string { return secrets.ReplaceAllString(text, "(a token)") }
+func RedactSecrets(text string) string { return secrets.ReplaceAllString(text, "(a token)") }

@@ -259,7 +259,7 @@ func fieldText(name string, value any) string {
 		return at.Format(time.RFC3339) // without fractions of a second
 	}
 	if bytes, err := strconv.ParseFloat(text, 64); err == nil && bytes > 0 && isSize(name) {
-		return BytesText(bytes)
+		return FormatBytes(bytes)
 	}
 
 	ms, err := strconv.ParseInt(text, 10, 64)
@@ -267,7 +267,7 @@ func fieldText(name string, value any) string {
 	case err != nil || !strings.HasSuffix(name, "_ms"):
 		return text
 	case !strings.HasSuffix(name, "_at_ms"):
-		return DurationText(time.Duration(ms) * time.Millisecond)
+		return FormatDuration(time.Duration(ms) * time.Millisecond)
 	case ms == 0:
 		return ""
 	}

@@ -30,7 +30,7 @@ func TestNumbersArePrintedWithoutExponent(t *testing.T) {
 func TestLongProgressLineIsTruncatedAndErased(t *testing.T) {
 	var out strings.Builder
 	p := &Progress{w: &out, label: "waiting"}
-	p.Say(strings.Repeat("ä", 100))
+	p.SetMessage(strings.Repeat("ä", 100))
 
 	line := strings.TrimPrefix(out.String(), "\r")
 	if n := utf8.RuneCountInString(line); n != textWidth || !strings.HasPrefix(line, "waiting: ") {
@@ -46,7 +46,7 @@ func TestLongProgressLineIsTruncatedAndErased(t *testing.T) {
 
 func TestUnknownSizeIsDash(t *testing.T) {
 	for size, want := range map[float64]string{0: "-", 1: "1 B", 1000: "1000 B", 1536: "1.5 KiB", 20 << 30: "20 GiB"} {
-		if got := BytesText(size); got != want {
+		if got := FormatBytes(size); got != want {
 			t.Errorf("%v is %q, want %q", size, got, want)
 		}
 	}

@@ -46,8 +46,8 @@ func fillPage(ctx context.Context, conn grpc.ClientConnInterface, method string,
 	return nil
 }
 
-// AddMore appends a row that shows the --page-token for the next page, unless token is empty.
-func (t *Table) AddMore(token string) {
+// AddNextPageHint appends a row that shows the --page-token for the next page, unless token is empty.
+func (t *Table) AddNextPageHint(token string) {
 	if token != "" {
 		t.Add("more: --page-token " + token)
 	}

@@ -68,8 +68,8 @@ func (p *Progress) Set(n, total int64) {
 	p.draw()
 }
 
-// Say shows a line of text instead of a bar, for a wait of unknown length.
-func (p *Progress) Say(text string) {
+// SetMessage shows a line of text instead of a bar, for a wait of unknown length.
+func (p *Progress) SetMessage(text string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.text = p.label + ": " + text

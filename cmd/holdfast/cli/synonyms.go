@@ -8,8 +8,8 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// AlsoAs adds aliases for some of a command's flags. The map goes from each alias to the flag's real name.
-func AlsoAs(cmd *cobra.Command, names map[string]string) {
+// AliasFlags adds aliases for some of a command's flags. The map goes from each alias to the flag's real name.
+func AliasFlags(cmd *cobra.Command, names map[string]string) {
 	previous := cmd.Flags().GetNormalizeFunc()
 	cmd.Flags().SetNormalizeFunc(func(f *pflag.FlagSet, name string) pflag.NormalizedName {
 		return previous(f, cmp.Or(names[name], name))
@@ -37,7 +37,7 @@ func acceptSynonyms(cmd *cobra.Command) {
 		for _, name := range group {
 			names[name] = defined[0]
 		}
-		AlsoAs(cmd, names)
+		AliasFlags(cmd, names)
 	}
 
 	for _, sub := range cmd.Commands() {
@@ -45,9 +45,9 @@ func acceptSynonyms(cmd *cobra.Command) {
 	}
 }
 
-// ArgFor returns an argument validator for a command whose only argument is an alternative to the named flag. If the argument is
+// ArgOrFlag returns an argument validator for a command whose only argument is an alternative to the named flag. If the argument is
 // given, the validator sets the flag to it.
-func ArgFor(flag string) cobra.PositionalArgs {
+func ArgOrFlag(flag string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		switch {
 		case len(args) == 0:

@@ -8,16 +8,16 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 )
 
-// TimeText formats a time for a table; nil is empty.
-func TimeText(t *timestamppb.Timestamp) string {
+// FormatTime formats a time for a table; nil is empty.
+func FormatTime(t *timestamppb.Timestamp) string {
 	if t == nil {
 		return ""
 	}
 	return t.AsTime().Format(time.RFC3339)
 }
 
-// UntilText returns the time left until t; nil is empty.
-func UntilText(t *timestamppb.Timestamp) string {
+// FormatTimeUntil returns the time left until t; nil is empty.
+func FormatTimeUntil(t *timestamppb.Timestamp) string {
 	if t == nil {
 		return ""
 	}
@@ -27,16 +27,16 @@ func UntilText(t *timestamppb.Timestamp) string {
 
 	switch left := max(time.Until(t.AsTime()), 0); {
 	case left > 48*time.Hour:
-		return DurationText(left.Round(time.Hour))
+		return FormatDuration(left.Round(time.Hour))
 	case left > time.Minute:
-		return DurationText(left.Round(time.Second))
+		return FormatDuration(left.Round(time.Second))
 	default:
 		return left.Round(time.Millisecond).String()
 	}
 }
 
-// DurationText formats a duration without parts that are zero: 1m instead of 1m0s.
-func DurationText(d time.Duration) string {
+// FormatDuration formats a duration without parts that are zero: 1m instead of 1m0s.
+func FormatDuration(d time.Duration) string {
 	switch {
 	case d >= 24*time.Hour && d%(24*time.Hour) == 0:
 		return fmt.Sprintf("%dd", d/(24*time.Hour))
@@ -48,8 +48,8 @@ func DurationText(d time.Duration) string {
 	return d.String()
 }
 
-// BytesText formats a size. Zero means that the size is unknown and becomes a dash.
-func BytesText(n float64) string {
+// FormatBytes formats a size. Zero means that the size is unknown and becomes a dash.
+func FormatBytes(n float64) string {
 	if n == 0 {
 		return "-"
 	}

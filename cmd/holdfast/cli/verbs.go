@@ -16,9 +16,9 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 )
 
-// Verb describes a command that makes one gRPC call. Methods and fields are named as in the .proto file, whose generated code must
-// be linked into the binary. CLI.Parent panics if a name does not exist.
-type Verb struct {
+// RPCCommand describes a command that makes one gRPC call. Methods and fields are named as in the .proto file, whose generated code must
+// be linked into the binary. CLI.CommandGroup panics if a name does not exist.
+type RPCCommand struct {
 	Use, Short, Example string
 	// Method is the full name of a unary method, such as holdfast.links.v1.Links/Create.
 	Method string
@@ -52,8 +52,8 @@ type Verb struct {
 	Wait time.Duration
 }
 
-// Parent returns a command with a subcommand for each verb.
-func (c *CLI) Parent(use, short string, verbs ...Verb) *cobra.Command {
+// CommandGroup returns a command with a subcommand for each verb.
+func (c *CLI) CommandGroup(use, short string, verbs ...RPCCommand) *cobra.Command {
 	parent := &cobra.Command{Use: use, Short: short}
 	var examples []string
 	for _, v := range verbs {
@@ -74,7 +74,7 @@ func methodNamed(name string) protoreflect.MethodDescriptor {
 	return d.(protoreflect.MethodDescriptor)
 }
 
-func (c *CLI) command(v Verb) *cobra.Command {
+func (c *CLI) command(v RPCCommand) *cobra.Command {
 	method := methodNamed(v.Method)
 	request := newMessage(method.Input())
 	var args []*field
@@ -125,7 +125,7 @@ func (c *CLI) command(v Verb) *cobra.Command {
 	return cmd
 }
 
-func (c *CLI) printResponse(v *Verb, response proto.Message, list string) error {
+func (c *CLI) printResponse(v *RPCCommand, response proto.Message, list string) error {
 	b, err := toJSON(response)
 	if err == nil && v.Rewrite != nil {
 		b, err = v.Rewrite(response, b)
@@ -212,7 +212,7 @@ func listOf(response protoreflect.MessageDescriptor, columns []string) string {
 // messageTable returns a table with one row for the response, or one for each message in its list.
 func messageTable(response []byte, list string, columns []string) (*Table, error) {
 	if len(columns) == 0 {
-		return Done(), nil
+		return DoneTable(), nil
 	}
 
 	var all map[string]any
@@ -243,12 +243,12 @@ func messageTable(response []byte, list string, columns []string) (*Table, error
 	}
 
 	next, _ := all["next_page_token"].(string)
-	t.AddMore(next)
+	t.AddNextPageHint(next)
 	return t, nil
 }
 
-// Done returns the table of a command that has no other result.
-func Done() *Table { return &Table{Rows: [][]string{{"done"}}} }
+// DoneTable returns the table of a command that has no other result.
+func DoneTable() *Table { return &Table{Rows: [][]string{{"done"}}} }
 
 // vertical turns the first row of a table into lines of a name and a value.
 func vertical(t *Table) *Table {

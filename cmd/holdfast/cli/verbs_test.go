@@ -15,25 +15,25 @@ import (
 // newRules builds commands from a table, for the existing Policies service.
 func newRules(c *cli.CLI) *cobra.Command {
 	columns := []string{"name", "rate_limit", "time_window", "active", "created_at"}
-	return c.Parent("rules", "Rate-limit policies, from a table",
-		cli.Verb{
+	return c.CommandGroup("rules", "Rate-limit policies, from a table",
+		cli.RPCCommand{
 			Use: "create NAME", Short: "Create a policy", Example: "  holdfast rules create api --rate-limit 5 --time-window 60\n  holdfast rules create api",
 			Method: "holdfast.v1.Policies/CreatePolicy", Args: []string{"name"}, Columns: columns,
 			Flags: map[string]string{"rate_limit": "tokens per window", "time_window": "length of the window in seconds", "active": "apply the policy", "algorithm": "how to count"},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "get POLICY", Short: "Show a policy", Example: "  holdfast rules get api",
 			Method: "holdfast.v1.Policies/GetPolicy", Args: []string{"policy_id"}, Columns: columns,
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "list", Short: "List all policies", Example: "  holdfast rules list",
 			Method: "holdfast.v1.Policies/ListPolicies", Columns: columns, Flags: map[string]string{"page_size": "policies to list", "page_token": "where to go on"},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "assign POLICY CLIENT...", Short: "Assign clients to a policy", Example: "  holdfast rules assign api alice bob",
 			Method: "holdfast.v1.Policies/AssignClients", Args: []string{"policy_id", "client_ids"}, Columns: []string{"assigned"},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "delete POLICY", Short: "Delete a policy", Example: "  holdfast rules delete api",
 			Method: "holdfast.v1.Policies/DeletePolicy", Args: []string{"policy_id"},
 		},
@@ -114,7 +114,7 @@ func TestHelpOfVerbs(t *testing.T) {
 }
 
 func TestVerbWithUnknownNamePanics(t *testing.T) {
-	for name, v := range map[string]cli.Verb{
+	for name, v := range map[string]cli.RPCCommand{
 		"method":   {Method: "holdfast.v1.Policies/Nope"},
 		"argument": {Method: "holdfast.v1.Policies/GetPolicy", Args: []string{"nope"}},
 		"flag":     {Method: "holdfast.v1.Policies/GetPolicy", Flags: map[string]string{"nope": ""}},
@@ -126,7 +126,7 @@ func TestVerbWithUnknownNamePanics(t *testing.T) {
 					t.Errorf("got panic %q, want one that names the unknown %s", text, name)
 				}
 			}()
-			new(cli.CLI).Parent("x", "", v)
+			new(cli.CLI).CommandGroup("x", "", v)
 		})
 	}
 }

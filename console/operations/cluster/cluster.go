@@ -30,7 +30,7 @@ const (
 // section returns a section whose views all refresh every second and share their refreshes among viewers.
 func section(title string, views ...page.View) page.Section {
 	for i := range views {
-		views[i].Live = page.Numbers
+		views[i].Live = page.EverySecond
 		views[i].Shared = true
 	}
 	return page.Section{Title: title, Area: access.Cluster, Templates: templates, Funcs: template.FuncMap{"seconds": graph.Seconds}, Views: views}

@@ -105,7 +105,7 @@ func listMoves(r *page.Request) (any, error) {
 	}
 
 	d.loadEvents(r, maxEvents)
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		d.Plan, err = pb.NewClusterClient(r.Conn).Plan(ctx, &pb.PlanRequest{})
 		return err
 	})

@@ -17,7 +17,7 @@ import (
 
 const (
 	// statusTimeout is how long a page waits for the status of other nodes.
-	statusTimeout = page.Patience - 100*time.Millisecond
+	statusTimeout = page.LoadTimeout - 100*time.Millisecond
 	// maxLagEntries is the number of log entries by which a voter may lag and still count as healthy.
 	maxLagEntries = 1000
 )
@@ -73,7 +73,7 @@ func shardName(id uint32) string {
 
 // load fetches the cluster status, waits for all other calls of the page, and fills in Nodes and Shards.
 func (s *state) load(r *page.Request) error {
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 		defer cancel()
 		s.Status, err = pb.NewClusterClient(r.Conn).Status(ctx, &pb.ClusterStatusRequest{})
@@ -90,7 +90,7 @@ func (s *state) load(r *page.Request) error {
 		s.Nodes = append(s.Nodes, n)
 		byID[n.NodeId] = n
 		if n.Down() {
-			r.Silent(n.Name)
+			r.AddUnresponsiveNodes(n.Name)
 		}
 	}
 

@@ -50,9 +50,9 @@ type reports struct {
 
 func load(r *page.Request) (any, error) {
 	d := &reports{}
-	r.Need(func(ctx context.Context) error {
+	r.GoRequired(func(ctx context.Context) error {
 		resp, err := pb.NewMonitorClient(r.Conn).Inspect(ctx, &pb.InspectRequest{})
-		r.Silent(resp.GetSilent()...)
+		r.AddUnresponsiveNodes(resp.GetSilent()...)
 		d.All = resp.GetNodes()
 		d.selected = slices.DeleteFunc(slices.Clone(d.All), func(n *pb.NodeReport) bool { return cmp.Or(r.Get("node"), n.Name) != n.Name })
 		return err

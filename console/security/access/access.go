@@ -25,13 +25,13 @@ func Section() page.Section {
 		Views: []page.View{
 			{Path: "keys", Title: "Keys", Template: "keys", Tab: true, Live: page.Catalog, Load: listKeys},
 			{Path: "key", Title: "Key", Template: "key", Live: page.Catalog, Load: showKey},
-			{Path: "logins", Title: "Logins", Template: "logins", Tab: true, Live: page.Numbers, Load: listLogins},
+			{Path: "logins", Title: "Logins", Template: "logins", Tab: true, Live: page.EverySecond, Load: listLogins},
 			{Path: "roles", Title: "Roles", Template: "roles", Tab: true, Load: showRoles},
 			{Path: "audit", Title: "Audit log", Template: "audit", Tab: true, Load: listRecords},
 			{Path: "audit-retention", Title: "Audit log retention", Template: "retention", Load: showRetention},
-			{Path: "approvals", Title: "Approvals", Template: "approvals", Tab: true, Live: page.Numbers, Load: listApprovals},
-			{Path: "approval", Title: "Request", Template: "approval", Live: page.Numbers, Load: showApproval},
-			{Path: "protections", Title: "Protections", Template: "protections", Tab: true, Live: page.Numbers, Load: listProtections},
+			{Path: "approvals", Title: "Approvals", Template: "approvals", Tab: true, Live: page.EverySecond, Load: listApprovals},
+			{Path: "approval", Title: "Request", Template: "approval", Live: page.EverySecond, Load: showApproval},
+			{Path: "protections", Title: "Protections", Template: "protections", Tab: true, Live: page.EverySecond, Load: listProtections},
 		},
 		Actions: []page.Action{
 			{Path: "key-create", Plan: planCreate, Do: createKey},
@@ -82,7 +82,7 @@ func command(r *page.Request, words []string, fields ...string) string {
 // callOnce makes the only RPC of a page and waits for the response.
 func callOnce[Q, R any](r *page.Request, call func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (none R, _ error) {
 	var resp R
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		resp, err = call(ctx, req)
 		return err
 	})

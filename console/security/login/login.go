@@ -61,7 +61,7 @@ func (l *Login) Identify(w http.ResponseWriter, r *http.Request) (*http.Request,
 		return l.env.IdentifyRequest(r)
 	case r.Method == http.MethodPost:
 		use = keys.Change
-	case page.Background(r):
+	case page.IsBackground(r):
 		use = keys.Refresh
 	}
 
@@ -104,7 +104,7 @@ type form struct {
 }
 
 func (l *Login) form(r *page.Request, next string, again bool, problem error) form {
-	f := form{Next: page.Local(next), Again: again, Exposed: !isSecure(r.HTTP) && !isLoopback(r.HTTP), Problem: page.Message(problem)}
+	f := form{Next: page.LocalURL(next), Again: again, Exposed: !isSecure(r.HTTP) && !isLoopback(r.HTTP), Problem: page.Message(problem)}
 	if issuer, err := url.Parse(l.logins.Issuer()); err == nil {
 		f.Provider = issuer.Host
 	}
@@ -120,7 +120,7 @@ func (l *Login) show(r *page.Request) (any, error) {
 	again := r.Get("again") != ""
 	if token != "" && next != "" && !again && r.HTTP.Method == http.MethodGet {
 		if _, err := l.logins.Check(r.Context(), token, keys.Refresh); err == nil { // another tab has logged in
-			return page.Redirect(page.Local(next)), nil
+			return page.Redirect(page.LocalURL(next)), nil
 		}
 	}
 	return l.form(r, next, again, nil), nil
@@ -137,7 +137,7 @@ func (l *Login) logInWithKey(r *page.Request) (page.Done, error) {
 		return page.Done{}, err
 	}
 	l.replaceLogin(r, token, isSecure(r.HTTP))
-	return page.Done{To: page.Local(r.Get("next"))}, nil
+	return page.Done{To: page.LocalURL(r.Get("next"))}, nil
 }
 
 // replaceLogin revokes the browser's previous login and sets the cookie for the new one, so that a stolen cookie gains nothing from a

@@ -46,7 +46,7 @@ func callbackURL(r *http.Request) string {
 // redirectToProvider redirects to the OIDC provider. It handles a link rather than a form, because the content security policy does not
 // let forms navigate to another site.
 func (l *Login) redirectToProvider(r *page.Request) (any, error) {
-	a := oidcAttempt{keys.NewFlow(callbackURL(r.HTTP), r.Get("again") != ""), page.Local(r.Get("next"))}
+	a := oidcAttempt{keys.NewFlow(callbackURL(r.HTTP), r.Get("again") != ""), page.LocalURL(r.Get("next"))}
 	to, err := l.logins.ProviderURL(r.Context(), a.Flow)
 	if err != nil {
 		return l.form(r, a.Next, a.Again, err), nil
@@ -79,5 +79,5 @@ func (l *Login) handleCallback(r *page.Request) (any, error) {
 	}
 
 	l.replaceLogin(r, token, isSecure(r.HTTP) || strings.HasPrefix(a.Callback, "https:"))
-	return page.Redirect(page.Local(a.Next)), nil
+	return page.Redirect(page.LocalURL(a.Next)), nil
 }

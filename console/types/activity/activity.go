@@ -25,10 +25,10 @@ func Section() page.Section {
 		Funcs: map[string]any{"activityPages": projectPages},
 		Views: []page.View{
 			{Path: "activity", Title: "Projects", Template: "activity-projects", Tab: true, Load: listProjects},
-			{Path: "activity-traffic", Title: "Traffic", Template: "activity-traffic", Tab: true, Live: page.Numbers, Shared: true, Load: traffic},
+			{Path: "activity-traffic", Title: "Traffic", Template: "activity-traffic", Tab: true, Live: page.EverySecond, Shared: true, Load: traffic},
 			{Path: "activity-trend", Title: "Trend", Template: "activity-trend", Load: showTrend},
 			{Path: "activity-funnel", Title: "Funnel", Template: "activity-funnel", Load: showFunnel},
-			{Path: "activity-live", Title: "Live events", Template: "activity-live", Live: page.Numbers, Load: showLive},
+			{Path: "activity-live", Title: "Live events", Template: "activity-live", Live: page.EverySecond, Load: showLive},
 			{Path: "activity-person", Title: "Person", Template: "activity-person", Load: showPerson},
 			{Path: "activity-project", Title: "Project", Template: "activity-project", Load: showProject},
 		},
@@ -105,7 +105,7 @@ func traffic(r *page.Request) (any, error) {
 func search(r *page.Request, text string) ([]page.Hit, error) {
 	project, err := api(r).GetProject(r.Context(), &pb.ActivityRequest{Project: text})
 	if err != nil {
-		return nil, page.UnlessAbsent(err)
+		return nil, page.IgnoreNotFound(err)
 	}
 	return []page.Hit{{Kind: "Activity project", Title: project.Project, URL: page.URL("activity-trend", "project", project.Project)}}, nil
 }

@@ -21,7 +21,7 @@ const pageSize, maxHits = 50, 4
 func Section() page.Section {
 	return page.Section{
 		Title: "Counters", Area: counters.Area, Templates: templates, Search: search,
-		Views: []page.View{{Path: "counters", Title: "Counters", Template: "counters", Live: page.Numbers, Load: list}},
+		Views: []page.View{{Path: "counters", Title: "Counters", Template: "counters", Live: page.EverySecond, Load: list}},
 		Actions: []page.Action{
 			{Path: "counter-change", Do: change},
 			{Path: "counter-delete", Plan: planRemove, Do: remove},
@@ -31,7 +31,7 @@ func Section() page.Section {
 
 func list(r *page.Request) (any, error) {
 	var found *pb.ListResponse
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		req := &pb.ListRequest{Prefix: r.Text("prefix"), PageSize: pageSize, PageToken: r.Get("cursor")}
 		found, err = pb.NewCountersClient(r.Conn).List(ctx, req)
 		return err
@@ -46,7 +46,7 @@ func search(r *page.Request, text string) (hits []page.Hit, _ error) {
 	for _, c := range found.GetCounters() {
 		hits = append(hits, page.Hit{Kind: "Counter", Title: c.Key, URL: page.URL("counters", "prefix", c.Key)})
 	}
-	return hits, page.UnlessAbsent(err)
+	return hits, page.IgnoreNotFound(err)
 }
 
 // change handles the form that adds to a counter or sets it.

@@ -26,10 +26,10 @@ func Section() page.Section {
 		Funcs: map[string]any{"fileTone": badgeClass, "hasPreview": hasPreview},
 		Views: []page.View{
 			{Path: "files", Title: "Spaces", Template: "file-spaces", Tab: true, Load: listSpaces},
-			{Path: "file-traffic", Title: "Traffic", Template: "file-traffic", Tab: true, Live: page.Numbers, Shared: true, Load: traffic},
+			{Path: "file-traffic", Title: "Traffic", Template: "file-traffic", Tab: true, Live: page.EverySecond, Shared: true, Load: traffic},
 			{Path: "file-space", Title: "Space", Template: "file-space", Load: listFiles},
-			{Path: "file-usage", Title: "Usage", Template: "file-usage", Live: page.Numbers, Load: showUsage},
-			{Path: "file", Title: "File", Template: "file", Live: page.Numbers, Load: showFile},
+			{Path: "file-usage", Title: "Usage", Template: "file-usage", Live: page.EverySecond, Load: showUsage},
+			{Path: "file", Title: "File", Template: "file", Live: page.EverySecond, Load: showFile},
 			{Path: "file-preview", Load: preview},
 		},
 		Actions: []page.Action{{Path: "file-delete", Plan: planDelete, Do: deleteFile}},
@@ -116,7 +116,7 @@ func search(r *page.Request, text string) ([]page.Hit, error) {
 
 	space, err := api(r).GetSpace(r.Context(), &pb.FileSpaceRequest{Space: text})
 	if err != nil {
-		return nil, page.UnlessAbsent(err)
+		return nil, page.IgnoreNotFound(err)
 	}
 	return []page.Hit{{Kind: "Space of files", Title: space.Space, URL: page.URL("file-space", "space", space.Space)}}, nil
 }

@@ -39,7 +39,7 @@ func showEditor(r *page.Request, p itemRef) (any, error) {
 	}
 
 	r.Title = fmt.Sprintf("Edit %s in %s", p.Key, p.Set())
-	r.Need(func(ctx context.Context) error {
+	r.GoRequired(func(ctx context.Context) error {
 		it, err := p.get(ctx, r, 0)
 		if err == nil {
 			d.Text = pretty(it.Definition)

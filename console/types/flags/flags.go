@@ -37,7 +37,7 @@ func Section() page.Section {
 			view("flag-set", page.Catalog, listItems),
 			view("flag-stale", "", listStale),
 			view("flag-experiments", page.Catalog, listExperiments),
-			view("flag-copies", page.Numbers, listCopies),
+			view("flag-copies", page.EverySecond, listCopies),
 			view("flag-test-all", page.Catalog, testAll),
 			view("flag", page.Catalog, showItem),
 			view("flag-edit", "", showEditor),

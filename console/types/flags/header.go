@@ -106,7 +106,7 @@ func loadDelivery(ctx context.Context, r *page.Request, p itemRef) (*delivery, e
 		return nil, err
 	}
 
-	r.Silent(copies.Silent...)
+	r.AddUnresponsiveNodes(copies.Silent...)
 	d := &delivery{ListCopiesResponse: copies}
 	report := func(format string, args ...any) { d.Problems = append(d.Problems, fmt.Sprintf(format, args...)) }
 	for _, name := range d.Silent {

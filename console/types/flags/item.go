@@ -106,7 +106,7 @@ func showItem(r *page.Request, p itemRef) (any, error) {
 		d.Outcomes = append(d.Outcomes, o)
 	})
 
-	r.Need(func(ctx context.Context) error {
+	r.GoRequired(func(ctx context.Context) error {
 		found, err := p.get(ctx, r, 0)
 		if err == nil {
 			d.Item = decode(found)
@@ -116,7 +116,7 @@ func showItem(r *page.Request, p itemRef) (any, error) {
 
 	err := r.Wait()
 	if d.Here.Delivery != nil && len(d.Here.Delivery.Problems) > 0 {
-		r.Live = page.Numbers // refresh periodically, because the catalog does not change when a node or SDK catches up
+		r.Live = page.EverySecond // refresh periodically, because the catalog does not change when a node or SDK catches up
 	}
 	return d, err
 }
@@ -161,7 +161,7 @@ func testAll(r *page.Request, p itemRef) (any, error) {
 
 	d.load(r, p, nil)
 	if d.Trial = readTestInput(r); d.Trial.Context != "" {
-		r.Need(func(ctx context.Context) (err error) {
+		r.GoRequired(func(ctx context.Context) (err error) {
 			d.Found, err = pb.NewFlagsClient(r.Conn).ExplainAll(ctx, &pb.ExplainAllRequest{
 				Project: p.Project, Env: p.Env, Context: d.Trial.Context, At: d.Trial.at, Text: r.Get("q"), PageSize: 2 * pageSize, PageToken: r.Get("cursor"),
 			})

@@ -107,7 +107,7 @@ func describeCondition(v any) string {
 
 // describeResult renders the result of a targeting rule: a variant, a percentage split or a nested condition.
 func describeResult(v any) string {
-	if name, ok := logic.Name(v); ok {
+	if name, ok := logic.VariantName(v); ok {
 		return name
 	}
 

@@ -18,13 +18,13 @@ func listSets(r *page.Request, _ itemRef) (any, error) {
 		Charts *graph.Charts
 	}
 
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		d.Found, err = pb.NewFlagsClient(r.Conn).ListSets(ctx, &pb.ListSetsRequest{Text: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor")})
 		return err
 	})
 
 	if r.Get("q") == "" { // a filter scans all keys, which is too expensive to repeat every second
-		r.Live = page.Numbers
+		r.Live = page.EverySecond
 		d.Charts = graph.Draw(r,
 			graph.Chart{Title: "Evaluations per second", Query: &graph.Query{Metric: "holdfast_flag_evaluations_total", By: "source"}},
 			graph.Chart{Title: "Connected SDKs", Query: &graph.Query{Metric: "holdfast_flag_watchers", By: "node"}})
@@ -42,7 +42,7 @@ func loadListing[T any](r *page.Request, p itemRef, find func(context.Context) (
 	d := &listing[T]{}
 	d.load(r, p, nil)
 
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		d.Found, err = find(ctx)
 		return err
 	})

@@ -26,7 +26,7 @@ func showUsage(r *page.Request, p itemRef) (any, error) {
 	d := &usagePage{}
 	d.load(r, p, nil)
 
-	r.Need(func(ctx context.Context) error {
+	r.GoRequired(func(ctx context.Context) error {
 		found, err := p.get(ctx, r, 0)
 		if err == nil {
 			d.Item = decode(found)

@@ -19,8 +19,8 @@ var (
 		{Name: "override_rate_limit", Flag: "rate", Label: "Own rate", Help: "If empty, the policy's rate applies."},
 		{Name: "override_burst_capacity", Flag: "burst", Label: "Own burst"},
 		{Name: "priority", Label: "Own priority"},
-		{Name: "blocked", Flag: "block", Label: "Blocked", Choices: form.Switch()},
-		{Name: "unlimited", Label: "Unlimited", Choices: form.Switch()},
+		{Name: "blocked", Flag: "block", Label: "Blocked", Choices: form.BoolChoices()},
+		{Name: "unlimited", Label: "Unlimited", Choices: form.BoolChoices()},
 		{Name: "effective_from", Flag: "from", Label: "From", Help: "Such as 2026-01-31T08:00:00Z."},
 		{Name: "effective_to", Flag: "to", Label: "Until"},
 	}
@@ -40,13 +40,13 @@ var (
 	clientFields = subjectFields.Only("client_id", "resource", "ip", "region", "policy_id")
 )
 
-// loadTop returns a loader, for Request.Go or Request.Need, that stores the most frequently denied clients in *into.
+// loadTop returns a loader, for Request.Go or Request.GoRequired, that stores the most frequently denied clients in *into.
 func loadTop(r *page.Request, req *pb.LimitTopRequest, into **pb.LimitTopResponse) func(context.Context) error {
 	return func(ctx context.Context) error {
-		ctx, cancel := context.WithTimeout(ctx, page.Patience*4/5) // time out before the page does, to get partial results
+		ctx, cancel := context.WithTimeout(ctx, page.LoadTimeout*4/5) // time out before the page does, to get partial results
 		defer cancel()
 		resp, err := pb.NewLimitsClient(r.Conn).Top(ctx, req)
-		r.Silent(resp.GetMissingNodes()...)
+		r.AddUnresponsiveNodes(resp.GetMissingNodes()...)
 		*into = resp
 		return err
 	}
@@ -59,7 +59,7 @@ func listDenied(r *page.Request) (any, error) {
 	}
 
 	d := &struct{ Top *pb.LimitTopResponse }{}
-	r.Need(loadTop(r, &pb.LimitTopRequest{
+	r.GoRequired(loadTop(r, &pb.LimitTopRequest{
 		Minutes: uint32(min(minutes, math.MaxUint32)), Policy: r.Get("policy"), ClientPrefix: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor"),
 	}, &d.Top))
 	return d, r.Wait()
@@ -118,7 +118,7 @@ func showClient(r *page.Request) (any, error) {
 	}
 
 	var matching []*pb.LimitState
-	r.Need(read(r.Get("policy_id"), &matching))
+	r.GoRequired(read(r.Get("policy_id"), &matching))
 	if name := r.Get("denied_by"); name != "" { // a check may name a policy that would not otherwise match
 		r.Go(name, read(name, &d.Limits))
 	}
@@ -185,7 +185,7 @@ type clientList = listing[*pb.Assignment]
 func listAssignments(r *page.Request) (any, error) {
 	d := &policyData{Clients: clientList{Next: r.Text("cursor")}}
 	req := &pb.ListClientsRequest{PolicyId: r.Get("policy"), Contains: r.Get("q"), Blocked: r.Get("only") == "blocked", Unlimited: r.Get("only") == "unlimited"}
-	r.Need(func(ctx context.Context) error {
+	r.GoRequired(func(ctx context.Context) error {
 		return d.Clients.fill(req.Contains != "" || req.Blocked || req.Unlimited, (*pb.Assignment).GetClientId, func(size uint32) (clientList, error) {
 			req.PageSize = size
 			req.PageToken = d.Clients.Next

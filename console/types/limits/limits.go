@@ -37,12 +37,12 @@ func Section() page.Section {
 			"quota": quota, "seconds": form.Seconds, "hasPrefix": strings.HasPrefix,
 		},
 		Views: []page.View{
-			{Path: "limits", Title: "Policies", Template: "limits", Tab: true, Live: page.Numbers, Shared: true, Load: list},
-			{Path: "limit-denied", Title: "Denied clients", Template: "limit-denied", Tab: true, Live: page.Numbers, Shared: true, Load: listDenied},
-			{Path: "limit-client", Title: "A client's limits", Template: "limit-client", Tab: true, Live: page.Numbers, Shared: true, Load: showClient},
+			{Path: "limits", Title: "Policies", Template: "limits", Tab: true, Live: page.EverySecond, Shared: true, Load: list},
+			{Path: "limit-denied", Title: "Denied clients", Template: "limit-denied", Tab: true, Live: page.EverySecond, Shared: true, Load: listDenied},
+			{Path: "limit-client", Title: "A client's limits", Template: "limit-client", Tab: true, Live: page.EverySecond, Shared: true, Load: showClient},
 			{Path: "limit-check", Title: "Try a check", Template: "limit-check", Tab: true, Load: checkForm},
 			{Path: "limit-draft", Title: "Replay a log", Template: "limit-draft", Tab: true, Load: showEditor},
-			{Path: "limit", Title: "Policy", Template: "limit", Live: page.Numbers, Shared: true, Load: showPolicy},
+			{Path: "limit", Title: "Policy", Template: "limit", Live: page.EverySecond, Shared: true, Load: showPolicy},
 			{Path: "limit-clients", Title: "Clients", Template: "limit-clients", Live: page.Catalog, Shared: true, Load: listAssignments},
 			{Path: "limit-history", Title: "History", Template: "limit-history", Live: page.Catalog, Shared: true, Load: showHistory},
 			// Not live: a refresh would combine a new revision with old input.
@@ -160,7 +160,7 @@ func list(r *page.Request) (any, error) {
 	r.Go("the rates", func(ctx context.Context) error { return d.loadRates(ctx, r) })
 	r.Go("the denied clients", loadTop(r, &pb.LimitTopRequest{PageSize: 5}, &d.Top))
 
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		d.Policies, err = findPolicies(ctx, r, r.Get("q"), r.Get("cursor"))
 		r.Expensive = r.Get("q") != "" && (d.Policies.Total > scanSize || r.Get("cursor") != "")
 		return err

@@ -25,8 +25,8 @@ var policyFields = form.Fields{
 	{Name: "scope", Label: "Scope", Help: "client, api_key, ip, region or resource. Join several with +."},
 	{Name: "resource", Label: "Resource", Help: "A name, or a prefix and *. Empty for all."},
 	{Name: "time_zone", Label: "Time zone", Help: "Of the calendar. Empty for UTC."},
-	{Name: "active", Label: "Active", Choices: form.Switch()},
-	{Name: "shadow", Label: "Shadow", Help: "Count, but never deny.", Choices: form.Switch()},
+	{Name: "active", Label: "Active", Choices: form.BoolChoices()},
+	{Name: "shadow", Label: "Shadow", Help: "Count, but never deny.", Choices: form.BoolChoices()},
 	{Name: "rollout_percent", Flag: "rollout", Label: "Rollout in percent"},
 	{Name: "priority", Label: "Priority", Help: "In each scope, the highest priority applies."},
 	{Name: "on_unavailable", Label: "SDK fallback", Help: "Applies while the cluster is unreachable.", Choices: []string{"local", "allow", "deny"}},
@@ -72,7 +72,7 @@ type policyData struct {
 
 // load reads the policy in the URL, and waits for all calls of the page.
 func (d *policyData) load(r *page.Request) error {
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		d.Policy, err = getPolicy(ctx, r, r.Get("policy"))
 		return err
 	})
@@ -242,7 +242,7 @@ func showHistory(r *page.Request) (any, error) {
 	}
 
 	var all []*pb.PolicyChange
-	r.Need(func(ctx context.Context) error {
+	r.GoRequired(func(ctx context.Context) error {
 		resp, err := pb.NewPoliciesClient(r.Conn).PolicyHistory(ctx, &pb.PolicyHistoryRequest{PolicyId: r.Get("policy")})
 		all = resp.GetChanges()
 		return err

@@ -26,7 +26,7 @@ var (
 	}, commonFields, tagFields)
 	editFields = slices.Concat(form.Fields{{Name: "long_url", Label: "Target", Long: true}}, commonFields, form.Fields{
 		{Name: "redirect_status", Label: "Status of the redirect", Help: "301, 302, 307 or 308."},
-		{Name: "forward_query", Label: "Add the visitor's query to the target", Choices: form.Switch()},
+		{Name: "forward_query", Label: "Add the visitor's query to the target", Choices: form.BoolChoices()},
 		{Name: "utm.source", Label: "UTM source"},
 		{Name: "utm.medium", Label: "UTM medium"},
 		{Name: "utm.campaign", Label: "UTM campaign"},

@@ -60,7 +60,7 @@ func resolve(ctx context.Context, r *page.Request) (*pb.Link, error) {
 
 // load reads the link, and waits for the request's other calls.
 func (d *linkView) load(r *page.Request) (any, error) {
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		d.Link, err = resolve(ctx, r)
 		return err
 	})
@@ -77,7 +77,7 @@ func show(r *page.Request) (any, error) {
 	d := &linkView{Period: periodOf(r), Periods: periods}
 	r.Go("the clicks", func(ctx context.Context) (err error) {
 		d.Stats, err = pb.NewStatisticsClient(r.Conn).Stats(ctx, statsRequest(r))
-		return page.UnlessAbsent(err)
+		return page.IgnoreNotFound(err)
 	})
 	return d.load(r)
 }

@@ -21,7 +21,7 @@ var domainSettings = form.Fields{
 
 func listDomains(r *page.Request) (any, error) {
 	var list *pb.ListDomainsResponse
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		list, err = pb.NewDomainsClient(r.Conn).ListDomains(ctx, &pb.ListDomainsRequest{Text: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor")})
 		return err
 	})
@@ -36,7 +36,7 @@ func showDomain(r *page.Request) (any, error) {
 	var d *pb.Domain
 	r.Title = cmp.Or(r.Get("name"), r.Title)
 
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		d, err = pb.NewDomainsClient(r.Conn).GetDomain(ctx, domainName(r))
 		return err
 	})

@@ -30,12 +30,12 @@ func Section() page.Section {
 			"at": urlOf, "newInputs": createFields.Inputs, "linkInputs": editFields.Editor, "domainInputs": domainSettings.Editor,
 		},
 		Views: []page.View{
-			{Path: "links", Title: "Links", Template: "links", Tab: true, Live: page.Numbers, Load: list},
+			{Path: "links", Title: "Links", Template: "links", Tab: true, Live: page.EverySecond, Load: list},
 			{Path: "link-top", Title: "Most visited", Template: "top", Tab: true, Load: mostVisited},
-			{Path: "link-traffic", Title: "Traffic", Template: "traffic", Tab: true, Live: page.Numbers, Shared: true, Load: traffic},
+			{Path: "link-traffic", Title: "Traffic", Template: "traffic", Tab: true, Live: page.EverySecond, Shared: true, Load: traffic},
 			{Path: "domains", Title: "Domains", Template: "domains", Tab: true, Live: page.Catalog, Load: listDomains},
 			{Path: "domain", Title: "Domain", Template: "domain", Load: showDomain},
-			{Path: "link", Title: "Link", Template: "link", Live: page.Numbers, Load: show},
+			{Path: "link", Title: "Link", Template: "link", Live: page.EverySecond, Load: show},
 			{Path: "link-edit", Title: "Link", Template: "edit", Load: showSettings},
 			{Path: "link-qr", Title: "QR code", Load: qrCode},
 			{Path: "link-csv", Title: "Clicks", Load: clicksFile},
@@ -79,7 +79,7 @@ func byShortURL(ctx context.Context, r *page.Request, text string) (*pb.Link, er
 		if err == nil && slices.Contains([]string{nameOf(l), l.Domain + "/" + l.ShortCode, r.HTTP.Host + "/" + l.ShortCode}, host+u.Path) {
 			return l, nil
 		}
-		if err := page.UnlessAbsent(err); err != nil {
+		if err := page.IgnoreNotFound(err); err != nil {
 			return nil, err
 		}
 	}
@@ -101,7 +101,7 @@ func list(r *page.Request) (any, error) {
 	}
 
 	d := &linkList{Filtered: req.Text != "" || req.PageToken != "" || len(filter.Flags(req)) > 0}
-	r.Go("the links", func(ctx context.Context) (err error) { // not Request.Need: keep the form, so that a bad filter can be corrected
+	r.Go("the links", func(ctx context.Context) (err error) { // not Request.GoRequired: keep the form, so that a bad filter can be corrected
 		d.SearchResponse, err = pb.NewLinksClient(r.Conn).Search(ctx, req)
 		r.Expensive = req.Text != "" || (len(d.GetLinks()) < pageSize && d.GetNextPageToken() != "") // the search had to scan
 		return err
@@ -132,7 +132,7 @@ func withFirst(first *pb.Link, links []*pb.Link) []*pb.Link {
 
 func mostVisited(r *page.Request) (any, error) {
 	var summary *pb.Summary
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		summary, err = pb.NewLinksClient(r.Conn).Summarize(ctx, &pb.SearchRequest{PageSize: pageSize})
 		return err
 	})
@@ -169,24 +169,24 @@ func search(r *page.Request, text string) (hits []page.Hit, err error) {
 			return err
 		}
 		exact, err = client.Resolve(ctx, &pb.ResolveRequest{ShortCode: text})
-		return page.UnlessAbsent(err)
+		return page.IgnoreNotFound(err)
 	})
 
 	r.Go("texts", func(ctx context.Context) (err error) {
 		found, err = client.Search(ctx, &pb.SearchRequest{Text: text, PageSize: maxHitsPerKind})
-		return page.UnlessAbsent(err)
+		return page.IgnoreNotFound(err)
 	})
 
 	if r.Principal.May(access.Read, access.Links, text) {
 		r.Go("owners", func(ctx context.Context) (err error) {
 			owned, err = client.Search(ctx, &pb.SearchRequest{UserId: text, PageSize: 1})
-			return page.UnlessAbsent(err)
+			return page.IgnoreNotFound(err)
 		})
 	}
 
 	r.Go("domains", func(ctx context.Context) (err error) {
 		domains, err = pb.NewDomainsClient(r.Conn).ListDomains(ctx, &pb.ListDomainsRequest{Text: text, PageSize: maxHitsPerKind})
-		return page.UnlessAbsent(err)
+		return page.IgnoreNotFound(err)
 	})
 
 	err = r.Wait()

@@ -32,8 +32,8 @@ func Section() page.Section {
 		Funcs: map[string]any{"seriesName": protocol.Name, "selector": selector},
 		Views: []page.View{
 			{Path: "metric-query", Title: "Query", Template: "metric-query", Tab: true, Load: showQuery},
-			{Path: "metric-alerts", Title: "Alerts", Template: "metric-alerts", Tab: true, Live: page.Numbers, Load: showAlerts},
-			{Path: "metric-traffic", Title: "Traffic", Template: "metric-traffic", Tab: true, Live: page.Numbers, Shared: true, Load: traffic},
+			{Path: "metric-alerts", Title: "Alerts", Template: "metric-alerts", Tab: true, Live: page.EverySecond, Load: showAlerts},
+			{Path: "metric-traffic", Title: "Traffic", Template: "metric-traffic", Tab: true, Live: page.EverySecond, Shared: true, Load: traffic},
 		},
 	}
 }
@@ -55,7 +55,7 @@ func search(r *page.Request, text string) (hits []page.Hit, _ error) {
 	for _, m := range found.GetMetrics() {
 		hits = append(hits, page.Hit{Kind: "Metric", Title: m.Name, URL: page.URL("metric-query", "database", selected.Database, "expr", selector(m.Name))})
 	}
-	return hits, page.UnlessAbsent(err)
+	return hits, page.IgnoreNotFound(err)
 }
 
 // databaseChoice holds the databases that the viewer may read, and the selected database, which is empty if there are none.
@@ -111,7 +111,7 @@ func showQuery(r *page.Request) (_ any, err error) {
 	if r.Get("expr") == "" {
 		r.Go("the usage", func(ctx context.Context) (err error) {
 			v.Usage, err = api(r).GetUsage(ctx, &pb.MetricDatabaseRequest{Database: v.Database})
-			return page.UnlessAbsent(err)
+			return page.IgnoreNotFound(err)
 		})
 		v.Metrics, err = page.Load(r, api(r).ListMetrics, &pb.ListMetricsRequest{Database: v.Database, PageSize: pageSize, PageToken: r.Get("cursor")})
 		return v, err

@@ -26,11 +26,11 @@ func Section() page.Section {
 		Funcs: map[string]any{"tone": tone},
 		Views: []page.View{
 			{Path: "notifications", Title: "Templates", Template: "notification-templates", Tab: true, Load: listTemplates},
-			{Path: "notification-jobs", Title: "Jobs", Template: "notification-jobs", Tab: true, Live: page.Numbers, Load: listJobs},
+			{Path: "notification-jobs", Title: "Jobs", Template: "notification-jobs", Tab: true, Live: page.EverySecond, Load: listJobs},
 			{Path: "notification-log", Title: "A user's log", Template: "notification-log", Tab: true, Load: showLog},
-			{Path: "notification-traffic", Title: "Traffic", Template: "notification-traffic", Tab: true, Live: page.Numbers, Shared: true, Load: traffic},
+			{Path: "notification-traffic", Title: "Traffic", Template: "notification-traffic", Tab: true, Live: page.EverySecond, Shared: true, Load: traffic},
 			{Path: "notification-template", Title: "Template", Template: "notification-template", Load: showTemplate},
-			{Path: "notification-job", Title: "Job", Template: "notification-job", Live: page.Numbers, Load: showJob},
+			{Path: "notification-job", Title: "Job", Template: "notification-job", Live: page.EverySecond, Load: showJob},
 		},
 		Actions: []page.Action{
 			{Path: "notification-cancel", Plan: planCancel, Do: cancel},
@@ -113,7 +113,7 @@ func search(r *page.Request, text string) (hits []page.Hit, _ error) {
 	for _, t := range found.GetTemplates() {
 		hits = append(hits, page.Hit{Kind: "Notification template", Title: t.TemplateId, URL: page.URL("notification-template", "id", t.TemplateId)})
 	}
-	return hits, page.UnlessAbsent(err)
+	return hits, page.IgnoreNotFound(err)
 }
 
 func planCancel(r *page.Request) (page.Plan, error) {

@@ -55,14 +55,14 @@ func walk(r *page.Request, t *pb.Task, next func(*pb.Task) []*pb.Task) *relative
 
 			node.addBranches(next(node.Task))
 			for _, neighbor := range node.Next {
-				if !visited[neighbor.TaskId] && len(visited) < maxTaskReads && time.Since(r.Now) < page.Patience {
+				if !visited[neighbor.TaskId] && len(visited) < maxTaskReads && time.Since(r.Now) < page.LoadTimeout {
 					visited[neighbor.TaskId], nextGeneration = true, append(nextGeneration, neighbor)
 					neighbor.read(r)
 				}
 			}
 		}
 
-		_ = r.Wait() // Wait reports only errors from Request.Need, which is not used here
+		_ = r.Wait() // Wait reports only errors from Request.GoRequired, which is not used here
 		generation = nextGeneration
 	}
 
@@ -81,7 +81,7 @@ func (x *relative) addBranches(tasks []*pb.Task) {
 func (x *relative) read(r *page.Request) {
 	r.Go("task "+x.TaskId, func(ctx context.Context) error {
 		t, err := pb.NewTasksClient(r.Conn).GetTask(ctx, &pb.TaskRequest{TaskId: x.TaskId, OmitPayload: true})
-		err = page.UnlessAbsent(err)
+		err = page.IgnoreNotFound(err)
 		x.Task = cmp.Or(t, x.Task)
 		x.Unread = err != nil
 		return err
@@ -138,14 +138,14 @@ func loadWorkflow(r *page.Request, id string, to **pb.Workflow) {
 	if id != "" && r.Principal.May(access.Read, access.Queues, id) {
 		r.Go("the workflow", func(ctx context.Context) (err error) {
 			*to, err = pb.NewWorkflowsClient(r.Conn).GetWorkflow(ctx, &pb.WorkflowRequest{WorkflowId: id})
-			return page.UnlessAbsent(err)
+			return page.IgnoreNotFound(err)
 		})
 	}
 }
 
 func listWorkflows(r *page.Request) (any, error) {
 	var list *pb.ListWorkflowsResponse
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		request := &pb.ListWorkflowsRequest{Prefix: r.Get("q"), State: r.Get("state"), PageSize: pageSize, PageToken: r.Get("cursor")}
 		list, err = pb.NewWorkflowsClient(r.Conn).ListWorkflows(ctx, request)
 		return err
@@ -159,7 +159,7 @@ func showWorkflow(r *page.Request) (any, error) {
 	var w *pb.Workflow
 	r.Title = "Workflow " + r.Text("id")
 
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		w, err = pb.NewWorkflowsClient(r.Conn).GetWorkflow(ctx, &pb.WorkflowRequest{WorkflowId: r.Text("id")})
 		return err
 	})

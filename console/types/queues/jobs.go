@@ -76,7 +76,7 @@ func startJob(r *page.Request) (page.Done, error) {
 
 func showJob(r *page.Request) (any, error) {
 	var job *pb.Job
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		job, err = pb.NewQueuesClient(r.Conn).GetJob(ctx, &pb.GetJobRequest{Queue: r.Text("queue"), JobId: r.Get("id")})
 		return err
 	})

@@ -49,7 +49,7 @@ func listQueues(r *page.Request) (any, error) {
 		req.PageSize = sampleSize
 	}
 
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		d.ListQueuesResponse, err = pb.NewQueuesClient(r.Conn).ListQueues(ctx, req)
 		return err
 	})
@@ -77,7 +77,7 @@ func charts(eventMetric string, where ...string) []graph.Chart {
 // needQueue loads the queue in the "queue" parameter into *to in the background. The page fails if the call does.
 func needQueue(r *page.Request, to **pb.Queue) {
 	r.Title = cmp.Or(r.Text("queue"), r.Title)
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		*to, err = pb.NewQueuesClient(r.Conn).GetQueue(ctx, &pb.QueueRequest{Queue: r.Text("queue")})
 		return err
 	})

@@ -15,7 +15,7 @@ const nextRuns = 10
 
 func listSchedules(r *page.Request) (any, error) {
 	var list *pb.ListSchedulesResponse
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		list, err = pb.NewSchedulesClient(r.Conn).ListSchedules(ctx, &pb.ListSchedulesRequest{Prefix: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor")})
 		return err
 	})
@@ -33,7 +33,7 @@ func showSchedule(r *page.Request) (any, error) {
 	d, client := &scheduleView{}, pb.NewSchedulesClient(r.Conn)
 	r.Title += " " + r.Text("name")
 
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		if d.Schedule, err = client.GetSchedule(ctx, &pb.ScheduleRequest{Name: r.Text("name")}); err != nil || d.Paused || d.NextRunAt == nil {
 			return err
 		}

@@ -35,17 +35,17 @@ func Section() page.Section {
 			"rate":           func(v float64) string { return page.Short(math.Round(100*v) / 100) },
 		},
 		Views: []page.View{
-			{Path: "queues", Title: "Queues", Template: "queues", Tab: true, Live: page.Numbers, Shared: true, Load: listQueues},
-			{Path: "schedules", Title: "Recurring tasks", Template: "schedules", Tab: true, Live: page.Numbers, Load: listSchedules},
+			{Path: "queues", Title: "Queues", Template: "queues", Tab: true, Live: page.EverySecond, Shared: true, Load: listQueues},
+			{Path: "schedules", Title: "Recurring tasks", Template: "schedules", Tab: true, Live: page.EverySecond, Load: listSchedules},
 			{Path: "workflows", Title: "Workflows", Template: "workflows", Tab: true, Load: listWorkflows},
-			{Path: "schedule", Title: "Recurring task", Template: "schedule", Live: page.Numbers, Load: showSchedule},
-			{Path: "queue", Title: "Queue", Template: "queue", Live: page.Numbers, Shared: true, Load: showQueue},
-			{Path: "queue-workers", Title: "Workers", Template: "workers", Live: page.Numbers, Load: showWorkers},
+			{Path: "schedule", Title: "Recurring task", Template: "schedule", Live: page.EverySecond, Load: showSchedule},
+			{Path: "queue", Title: "Queue", Template: "queue", Live: page.EverySecond, Shared: true, Load: showQueue},
+			{Path: "queue-workers", Title: "Workers", Template: "workers", Live: page.EverySecond, Load: showWorkers},
 			{Path: "queue-settings", Title: "Settings", Template: "settings", Load: showSettings},
-			{Path: "tasks", Title: "Tasks", Template: "tasks", Live: page.Numbers, Load: listTasks},
-			{Path: "task", Title: "Task", Template: "task", Live: page.Numbers, Load: showTask},
-			{Path: "job", Title: "Job", Template: "job", Live: page.Numbers, Shared: true, Load: showJob},
-			{Path: "workflow", Title: "Workflow", Template: "workflow", Live: page.Numbers, Shared: true, Load: showWorkflow},
+			{Path: "tasks", Title: "Tasks", Template: "tasks", Live: page.EverySecond, Load: listTasks},
+			{Path: "task", Title: "Task", Template: "task", Live: page.EverySecond, Load: showTask},
+			{Path: "job", Title: "Job", Template: "job", Live: page.EverySecond, Shared: true, Load: showJob},
+			{Path: "workflow", Title: "Workflow", Template: "workflow", Live: page.EverySecond, Shared: true, Load: showWorkflow},
 		},
 		Actions: []page.Action{
 			{Path: "queue-pause", Do: pause},
@@ -80,19 +80,19 @@ func search(r *page.Request, text string) ([]page.Hit, error) {
 	if _, ok := pb.ParseID(text); ok {
 		r.Go("tasks", func(ctx context.Context) (err error) {
 			task, err = pb.NewTasksClient(r.Conn).GetTask(ctx, &pb.TaskRequest{TaskId: text, OmitPayload: true})
-			return page.UnlessAbsent(err)
+			return page.IgnoreNotFound(err)
 		})
 	}
 
 	loadWorkflow(r, text, &workflow)
 	r.Go("queues", func(ctx context.Context) (err error) {
 		queues, err = pb.NewQueuesClient(r.Conn).ListQueues(ctx, &pb.ListQueuesRequest{Prefix: text, PageSize: maxHitsPerKind})
-		return page.UnlessAbsent(err)
+		return page.IgnoreNotFound(err)
 	})
 
 	r.Go("recurring tasks", func(ctx context.Context) (err error) {
 		schedules, err = pb.NewSchedulesClient(r.Conn).ListSchedules(ctx, &pb.ListSchedulesRequest{Prefix: text, PageSize: maxHitsPerKind})
-		return page.UnlessAbsent(err)
+		return page.IgnoreNotFound(err)
 	})
 
 	err := r.Wait()

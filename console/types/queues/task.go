@@ -21,7 +21,7 @@ func showTask(r *page.Request) (any, error) {
 	d := &taskView{Revealed: r.Get("payload") == "show"}
 	r.Title = "Task " + r.Get("id")
 
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		d.Task, err = pb.NewTasksClient(r.Conn).GetTask(ctx, &pb.TaskRequest{TaskId: r.Get("id"), OmitPayload: !d.Revealed})
 		return err
 	})

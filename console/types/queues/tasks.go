@@ -59,7 +59,7 @@ func listTasks(r *page.Request) (any, error) {
 			d.ListTasksResponse = list
 			req.PageToken = list.NextPageToken
 			r.Expensive = r.Expensive || (len(list.Tasks) < pageSize && req.PageToken != "") // the call reached its scan limit
-			if len(list.Tasks) > 0 || req.PageToken == "" || time.Since(r.Now) > page.Patience/2 {
+			if len(list.Tasks) > 0 || req.PageToken == "" || time.Since(r.Now) > page.LoadTimeout/2 {
 				break
 			}
 		}
@@ -111,7 +111,7 @@ func showWorkers(r *page.Request) (any, error) {
 	d := &workerList{}
 	needQueue(r, &d.Queue)
 
-	r.Need(func(ctx context.Context) error {
+	r.GoRequired(func(ctx context.Context) error {
 		list, err := pb.NewQueuesClient(r.Conn).ListTasks(ctx, &pb.ListTasksRequest{Queue: r.Text("queue"), State: "running", PageSize: sampleSize, OmitPayload: true})
 		r.Expensive = len(list.GetTasks()) > maxWorkers
 		all := workersOf(list.GetTasks())

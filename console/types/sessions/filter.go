@@ -27,8 +27,8 @@ var (
 		{Name: "created_before", Label: "Older than"},
 		{Name: "created_after", Label: "Newer than"},
 		{Name: "service", Label: "Service"},
-		{Name: "suspicious", Label: "Only suspicious", Choices: form.Switch()},
-		{Name: "impersonated", Label: "Only impersonated", Choices: form.Switch()},
+		{Name: "suspicious", Label: "Only suspicious", Choices: form.BoolChoices()},
+		{Name: "impersonated", Label: "Only impersonated", Choices: form.BoolChoices()},
 	}
 	sweepFields = searchFields.Only("type", "device", "ip_range", "created_before")
 )
@@ -82,17 +82,17 @@ func (d *listing) search(r *page.Request, req *pb.SearchSessionsRequest) error {
 	}
 
 	first := d.Next == ""
-	r.Need(fetchMore)
+	r.GoRequired(fetchMore)
 	d.addSignals(r)
 	if err := r.Wait(); err != nil || first {
 		return err
 	}
 
 	for d.Short() && time.Since(r.Now) < scanBudget {
-		ctx, cancel := context.WithTimeout(r.Context(), page.Patience)
+		ctx, cancel := context.WithTimeout(r.Context(), page.LoadTimeout)
 		err := fetchMore(ctx)
 		if cancel(); err != nil {
-			r.Miss("further sessions", page.Message(err))
+			r.AddMissing("further sessions", page.Message(err))
 			break
 		}
 	}

@@ -38,7 +38,7 @@ type policy struct {
 }
 
 func listPolicies(r *page.Request) (list []policy, err error) {
-	r.Need(func(ctx context.Context) error {
+	r.GoRequired(func(ctx context.Context) error {
 		resp, err := pb.NewSessionsClient(r.Conn).ListPolicies(ctx, &pb.ListSessionPoliciesRequest{})
 		for _, p := range resp.GetPolicies() {
 			list = append(list, policy{p, policyFields, policyFields.Values(p)})

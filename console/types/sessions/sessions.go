@@ -30,13 +30,13 @@ func Section() page.Section {
 			"words": strings.NewReplacer("step_up", "step-up", "_", " ").Replace,
 		},
 		Views: []page.View{
-			{Path: "sessions", Title: "Overview", Template: "sessions", Tab: true, Live: page.Numbers, Shared: true, Load: overview},
+			{Path: "sessions", Title: "Overview", Template: "sessions", Tab: true, Live: page.EverySecond, Shared: true, Load: overview},
 			{Path: "session-search", Title: "Find by filter", Template: "session-search", Tab: true, Load: loadSearch},
 			{Path: "session-sweep", Title: "End by filter", Template: "session-sweep", Tab: true, Load: sweepForm},
 			{Path: "session-policies", Title: "Policies", Template: "session-policies", Tab: true, Live: page.Catalog, Shared: true, Load: policies},
 			{Path: "session-policy", Title: "Session policy", Template: "session-policy", Load: loadPolicyEditor},
-			{Path: "session-user", Title: "User", Template: "session-user", Live: page.Numbers, Load: loadUser},
-			{Path: "session", Title: "Session", Template: "session", Live: page.Numbers, Load: loadSession},
+			{Path: "session-user", Title: "User", Template: "session-user", Live: page.EverySecond, Load: loadUser},
+			{Path: "session", Title: "Session", Template: "session", Live: page.EverySecond, Load: loadSession},
 		},
 		Actions: []page.Action{
 			{Path: "session-end", Do: endSession}, {Path: "session-step-up", Do: requireStepUp}, {Path: "session-clear", Do: clearFlag},
@@ -82,10 +82,10 @@ func overview(r *page.Request) (any, error) {
 
 func loadSignals(r *page.Request, into **pb.ListSignsResponse) func(context.Context) error {
 	return func(ctx context.Context) error {
-		ctx, cancel := context.WithTimeout(ctx, page.Patience*4/5) // leaves time for the service to return partial results
+		ctx, cancel := context.WithTimeout(ctx, page.LoadTimeout*4/5) // leaves time for the service to return partial results
 		defer cancel()
 		resp, err := pb.NewSuspiciousSessionsClient(r.Conn).ListSigns(ctx, &pb.ListSignsRequest{})
-		r.Silent(resp.GetMissingNodes()...)
+		r.AddUnresponsiveNodes(resp.GetMissingNodes()...)
 		*into = resp
 		return err
 	}

@@ -63,7 +63,7 @@ func loadUser(r *page.Request) (any, error) {
 	d, req, sessions := &listing{}, &pb.ListSessionsRequest{UserId: r.Text("user")}, pb.NewSessionsClient(r.Conn)
 	r.Title = "Sessions of " + req.UserId
 
-	r.Need(func(ctx context.Context) error {
+	r.GoRequired(func(ctx context.Context) error {
 		resp, err := sessions.List(ctx, req)
 		d.Sessions, d.Total = resp.GetSessions(), len(resp.GetSessions())
 		return err
@@ -93,7 +93,7 @@ func loadSession(r *page.Request) (any, error) {
 	}
 
 	d := &listing{}
-	r.Need(func(ctx context.Context) error {
+	r.GoRequired(func(ctx context.Context) error {
 		s, err := pb.NewSessionsClient(r.Conn).Get(ctx, &pb.GetSessionRequest{SessionId: r.Get("id")})
 		d.Sessions = []*pb.Session{s}
 		return err

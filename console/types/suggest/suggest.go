@@ -26,9 +26,9 @@ func Section() page.Section {
 		Funcs: map[string]any{"suggestPercent": func(rate float64) string { return strconv.FormatFloat(100*rate, 'f', 1, 64) + " %" }},
 		Views: []page.View{
 			{Path: "suggest-try", Title: "Try", Template: "suggest-try", Tab: true, Load: tryQuery},
-			{Path: "suggest-top", Title: "Searches", Template: "suggest-top", Tab: true, Live: page.Numbers, Load: showStats},
+			{Path: "suggest-top", Title: "Searches", Template: "suggest-top", Tab: true, Live: page.EverySecond, Load: showStats},
 			{Path: "suggest-rules", Title: "Rules", Template: "suggest-rules", Tab: true, Load: showRules},
-			{Path: "suggest-traffic", Title: "Traffic", Template: "suggest-traffic", Tab: true, Live: page.Numbers, Shared: true, Load: traffic},
+			{Path: "suggest-traffic", Title: "Traffic", Template: "suggest-traffic", Tab: true, Live: page.EverySecond, Shared: true, Load: traffic},
 		},
 		Actions: []page.Action{
 			{Path: "suggest-rule-put", Do: putRule},
@@ -42,7 +42,7 @@ func api(r *page.Request) pb.SuggestClient { return pb.NewSuggestClient(r.Conn) 
 func search(r *page.Request, text string) ([]page.Hit, error) {
 	index, err := api(r).GetIndex(r.Context(), &pb.SuggestIndexRequest{Index: text})
 	if err != nil {
-		return nil, page.UnlessAbsent(err)
+		return nil, page.IgnoreNotFound(err)
 	}
 	return []page.Hit{{Kind: "Index for autocomplete", Title: index.Index, URL: page.URL("suggest-try", "index", index.Index)}}, nil
 }

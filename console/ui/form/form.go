@@ -42,8 +42,8 @@ type Field struct {
 // Fields lists the inputs of a form in display order.
 type Fields []Field
 
-// Switch returns the Choices of a boolean field.
-func Switch() []string { return []string{"false", "true"} }
+// BoolChoices returns the Choices of a boolean field.
+func BoolChoices() []string { return []string{"false", "true"} }
 
 // Only returns the fields with the given names.
 func (fields Fields) Only(names ...string) Fields {

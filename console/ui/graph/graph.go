@@ -105,7 +105,7 @@ func trim(results []*pb.MetricResult) {
 // Load returns a result for each query, and records the nodes that did not respond so that the page lists them.
 func Load(ctx context.Context, r *page.Request, queries ...*Query) ([]*pb.MetricResult, error) {
 	resp, err := pb.NewMonitorClient(r.Conn).QueryMetrics(ctx, &pb.QueryMetricsRequest{Queries: queries})
-	r.Silent(resp.GetSilent()...)
+	r.AddUnresponsiveNodes(resp.GetSilent()...)
 	return resp.GetResults(), err
 }
 

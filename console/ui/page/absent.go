@@ -5,8 +5,8 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// UnlessAbsent returns err, or nil if err only means that the requested name does not exist or is not a valid name.
-func UnlessAbsent(err error) error {
+// IgnoreNotFound returns err, or nil if err only means that the requested name does not exist or is not a valid name.
+func IgnoreNotFound(err error) error {
 	if code := status.Code(err); code == codes.NotFound || code == codes.InvalidArgument {
 		return nil
 	}

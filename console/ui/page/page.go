@@ -17,8 +17,8 @@ import (
 
 // The hidden fields of every form.
 const (
-	FieldBack = "_back" // the URL of the page that contains the form
-	FieldOnce = "_once" // a nonce, from which idempotency keys are derived
+	FieldBack  = "_back" // the URL of the page that contains the form
+	FieldNonce = "_once" // a nonce, from which idempotency keys are derived
 )
 
 const cursorParam = "cursor"
@@ -32,7 +32,7 @@ type Page struct {
 	Data, Result any
 	// Posted is the submitted form that this page responds to, if its input should be shown again.
 	Posted Form
-	// Once is the value of page.FieldOnce.
+	// Once is the value of page.FieldNonce.
 	Once string
 }
 
@@ -58,13 +58,13 @@ func join(path string, query url.Values) string {
 	return path + "?" + query.Encode()
 }
 
-// maxURLBytes limits the URLs that page.Local accepts, because a page repeats such a URL in each of its links and buttons.
+// maxURLBytes limits the URLs that page.LocalURL accepts, because a page repeats such a URL in each of its links and buttons.
 const maxURLBytes = 16 << 10
 
 var localURL = regexp.MustCompile(`^(\./|[a-z][a-z0-9.-]*)([?#][!-~]*)?$`)
 
-// Local returns target if it is a relative URL within the console, and the home page's URL otherwise. It prevents open redirects.
-func Local(target string) string {
+// LocalURL returns target if it is a relative URL within the console, and the home page's URL otherwise. It prevents open redirects.
+func LocalURL(target string) string {
 	if len(target) <= maxURLBytes && localURL.MatchString(target) {
 		return target
 	}
@@ -95,7 +95,7 @@ func (p *Page) May(role string, area access.Area, name ...string) (bool, error) 
 // Form returns the hidden fields that every form for an action needs.
 func (p *Page) Form() template.HTML {
 	const hidden = `<input type="hidden" name="%s" value="%s">`
-	return markup(hidden+hidden, FieldBack, Local(p.Self()), FieldOnce, p.Once)
+	return markup(hidden+hidden, FieldBack, LocalURL(p.Self()), FieldNonce, p.Once)
 }
 
 // markup formats HTML with escaped arguments.

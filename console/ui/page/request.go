@@ -21,8 +21,8 @@ import (
 )
 
 const (
-	// Patience is how long a page waits for its service calls.
-	Patience = 500 * time.Millisecond
+	// LoadTimeout is how long a page waits for its service calls.
+	LoadTimeout = 500 * time.Millisecond
 	// minCallTimeout is the minimum timeout of a call. It applies to calls that start late because they depend on the results of others.
 	minCallTimeout = 80 * time.Millisecond
 )
@@ -48,8 +48,8 @@ type Request struct {
 
 	calls    sync.WaitGroup
 	mu       sync.Mutex
-	firstErr error    // the first error from Request.Need
-	missing  []string // see Request.Miss
+	firstErr error    // the first error from Request.GoRequired
+	missing  []string // see Request.AddMissing
 	silent   []string // the names of unresponsive nodes
 }
 
@@ -106,20 +106,20 @@ func (r *Request) Matches(text string) bool {
 }
 
 // Back returns the URL of the page from which a form was sent.
-func (r *Request) Back() string { return Local(r.Get(FieldBack)) }
+func (r *Request) Back() string { return LocalURL(r.Get(FieldBack)) }
 
 // Go runs load in a goroutine to fetch an optional part of the page. If load fails, the page is still shown, and lists the part as
 // missing under the name what. The caller must call Wait.
 func (r *Request) Go(what string, load func(context.Context) error) {
 	r.calls.Go(func() {
 		if err := r.runWithTimeout(load); err != nil {
-			r.Miss(what, Message(err))
+			r.AddMissing(what, Message(err))
 		}
 	})
 }
 
-// Need runs load in a goroutine to fetch a required part of the page. If load fails, Wait returns its error.
-func (r *Request) Need(load func(context.Context) error) {
+// GoRequired runs load in a goroutine to fetch a required part of the page. If load fails, Wait returns its error.
+func (r *Request) GoRequired(load func(context.Context) error) {
 	r.calls.Go(func() {
 		err := r.runWithTimeout(load)
 		r.mu.Lock()
@@ -130,7 +130,7 @@ func (r *Request) Need(load func(context.Context) error) {
 
 // runWithTimeout calls load with the time that the page has left, and converts a panic to an error.
 func (r *Request) runWithTimeout(load func(context.Context) error) (err error) {
-	ctx, cancel := context.WithTimeout(r.Context(), max(Patience-time.Since(r.Now), minCallTimeout))
+	ctx, cancel := context.WithTimeout(r.Context(), max(LoadTimeout-time.Since(r.Now), minCallTimeout))
 	defer cancel()
 	defer func() {
 		if p := recover(); p != nil { // net/http only protects its own goroutines
@@ -139,19 +139,19 @@ func (r *Request) runWithTimeout(load func(context.Context) error) (err error) {
 	}()
 
 	if err = load(ctx); err != nil && errors.Is(ctx.Err(), context.DeadlineExceeded) {
-		return serve.Errorf(serve.Unavailable, "no response within %v", Patience)
+		return serve.Errorf(serve.Unavailable, "no response within %v", LoadTimeout)
 	}
 	return err
 }
 
-// Wait waits for the goroutines started by Request.Go and Request.Need, and returns the first error from Request.Need.
+// Wait waits for the goroutines started by Request.Go and Request.GoRequired, and returns the first error from Request.GoRequired.
 func (r *Request) Wait() error {
 	r.calls.Wait()
 	return r.firstErr
 }
 
-// Miss records that a part of the page could not be loaded.
-func (r *Request) Miss(what, why string) {
+// AddMissing records that a part of the page could not be loaded.
+func (r *Request) AddMissing(what, why string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.missing = append(r.missing, what+": "+why)
@@ -169,14 +169,14 @@ func (r *Request) Lacks(what string) bool {
 	return slices.ContainsFunc(r.Missing(), func(part string) bool { return strings.HasPrefix(part, what+": ") })
 }
 
-// Silent records nodes that did not respond. The page lists them in a warning.
-func (r *Request) Silent(nodes ...string) {
+// AddUnresponsiveNodes records nodes that did not respond. The page lists them in a warning.
+func (r *Request) AddUnresponsiveNodes(nodes ...string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.silent = append(r.silent, nodes...)
 }
 
-// SilentNodes lists the nodes that were passed to Request.Silent.
+// SilentNodes lists the nodes that were passed to Request.AddUnresponsiveNodes.
 func (r *Request) SilentNodes() string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -191,7 +191,7 @@ func Message(err error) string { return status.Convert(err).Message() }
 
 // Load makes the page's required call and then waits for all other calls of the request.
 func Load[Q, R any](r *Request, call func(context.Context, Q, ...grpc.CallOption) (R, error), req Q) (resp R, _ error) {
-	r.Need(func(ctx context.Context) (err error) {
+	r.GoRequired(func(ctx context.Context) (err error) {
 		resp, err = call(ctx, req)
 		return err
 	})

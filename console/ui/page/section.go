@@ -29,7 +29,7 @@ type Section struct {
 	// Views lists the section's pages. The navigation entry links to the first one.
 	Views   []View
 	Actions []Action
-	// Search, if set, returns the section's hits for the global search. The context of r times out after page.Patience.
+	// Search, if set, returns the section's hits for the global search. The context of r times out after page.LoadTimeout.
 	Search func(r *Request, text string) ([]Hit, error)
 }
 
@@ -45,8 +45,8 @@ type Topic string
 
 // Values of View.Live.
 const (
-	Catalog Topic = "catalog" // members, policies, flags, keys and other configuration
-	Numbers Topic = "numbers" // data that changes constantly; triggers a refresh every second
+	Catalog     Topic = "catalog" // members, policies, flags, keys and other configuration
+	EverySecond Topic = "numbers" // data that changes constantly; triggers a refresh every second
 )
 
 // View handles GET requests. It must not change anything.
@@ -74,7 +74,7 @@ type File struct {
 	Data []byte
 }
 
-// Redirect is a URL to which the browser is sent. It is not validated, so pass untrusted URLs through page.Local first.
+// Redirect is a URL to which the browser is sent. It is not validated, so pass untrusted URLs through page.LocalURL first.
 type Redirect string
 
 // Action handles a form submission. After an error, the form's page is shown again with the message and the user's input.
@@ -128,5 +128,5 @@ type Form struct {
 	Values url.Values
 }
 
-// Background reports whether a request was made by the console's script rather than by a user action.
-func Background(r *http.Request) bool { return r.Header.Get("Holdfast-Live") != "" }
+// IsBackground reports whether a request was made by the console's script rather than by a user action.
+func IsBackground(r *http.Request) bool { return r.Header.Get("Holdfast-Live") != "" }

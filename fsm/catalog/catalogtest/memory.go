@@ -11,26 +11,26 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// Memory is the store of one shard. Its content is an immutable tree, so a view or a batch is just a pointer to a root,
+// MemoryStore is the store of one shard. Its content is an immutable tree, so a view or a batch is just a pointer to a root,
 // and even large states can be checked after each step. There may be one writer and any number of readers.
-type Memory struct {
+type MemoryStore struct {
 	root atomic.Pointer[node]
 	// Writes counts the committed writes, including those that changed nothing. It excludes the bookkeeping keys of
 	// fsm.Machine.
 	Writes int
 	// Child is the store of the upper half, created by the last Split.
-	Child *Memory
+	Child *MemoryStore
 }
 
 // NewBatch implements fsm.Store.
-func (s *Memory) NewBatch() kv.Batch { return &view{store: s, root: s.root.Load()} }
+func (s *MemoryStore) NewBatch() kv.Batch { return &view{store: s, root: s.root.Load()} }
 
 // View implements fsm.Store.
-func (s *Memory) View() kv.View { return &view{root: s.root.Load()} }
+func (s *MemoryStore) View() kv.View { return &view{root: s.root.Load()} }
 
 // Split implements fsm.Splitter. Existing batches do not see it, so the machine must be reloaded.
-func (s *Memory) Split(split kv.Split) error {
-	s.Child = new(Memory)
+func (s *MemoryStore) Split(split kv.Split) error {
+	s.Child = new(MemoryStore)
 	lower := s.NewBatch()
 	upper := s.Child.NewBatch()
 	it, err := s.View().Iter(nil, nil)
@@ -62,7 +62,7 @@ func (s *Memory) Split(split kv.Split) error {
 }
 
 // Equal reports whether both stores have the same keys with the same values.
-func (s *Memory) Equal(other *Memory) bool { return s.root.Load().equal(other.root.Load()) }
+func (s *MemoryStore) Equal(other *MemoryStore) bool { return s.root.Load().equal(other.root.Load()) }
 
 // node is a node of a treap: a binary search tree by key, and a max-heap by weight. A weight is the hash of its key, so
 // equal content always produces an identical tree.
@@ -165,7 +165,7 @@ func (n *node) equal(o *node) bool {
 
 // view implements kv.View and, if store is set, kv.Batch.
 type view struct {
-	store  *Memory
+	store  *MemoryStore
 	root   *node
 	writes int
 	next   *view // the next batch, which must also see later writes to this one

@@ -7,8 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// Failer is the common part of *testing.T, *testing.B and *rapid.T.
-type Failer interface {
+// TB is the common part of *testing.T, *testing.B and *rapid.T.
+type TB interface {
 	Helper()
 	Fatalf(format string, args ...any)
 }
@@ -17,7 +17,7 @@ type Failer interface {
 // states diverge if the data type depends on in-memory state that it does not persist. Shard also verifies that rejected
 // commands write nothing.
 type Shard struct {
-	T   Failer
+	T   TB
 	Now fsm.Time
 	// Level is the feature level of the entries, by default fsm.Level.
 	Level int
@@ -25,7 +25,7 @@ type Shard struct {
 	OpenOnce bool
 
 	reg                      *fsm.Registry
-	liveStore, reopenedStore *Memory // the stores of the machine that stays open, and of the one that is reopened
+	liveStore, reopenedStore *MemoryStore // the stores of the machine that stays open, and of the one that is reopened
 	machine                  *fsm.Machine
 	index                    uint64
 }
@@ -34,19 +34,19 @@ type Shard struct {
 const Start fsm.Time = 1_700_000_000_123
 
 // New returns an empty shard with the given data types.
-func New(t Failer, types ...fsm.Type) *Shard {
+func New(t TB, types ...fsm.Type) *Shard {
 	t.Helper()
 	reg, err := fsm.New(types...)
 	if err != nil {
 		t.Fatalf("registry: %v", err)
 	}
 
-	s := &Shard{T: t, Now: Start, Level: fsm.Level, reg: reg, liveStore: new(Memory), reopenedStore: new(Memory)}
+	s := &Shard{T: t, Now: Start, Level: fsm.Level, reg: reg, liveStore: new(MemoryStore), reopenedStore: new(MemoryStore)}
 	s.machine = s.open(s.liveStore)
 	return s
 }
 
-func (s *Shard) open(store *Memory) *fsm.Machine {
+func (s *Shard) open(store *MemoryStore) *fsm.Machine {
 	m, err := fsm.Open(s.reg, store)
 	if err != nil {
 		s.T.Fatalf("open: %v", err)
@@ -142,7 +142,7 @@ func (s *Shard) Check() {
 // Put writes a key to both stores without a command.
 func (s *Shard) Put(key, value []byte) {
 	s.T.Helper()
-	for _, store := range []*Memory{s.liveStore, s.reopenedStore} {
+	for _, store := range []*MemoryStore{s.liveStore, s.reopenedStore} {
 		b := store.NewBatch()
 		b.Set(key, value)
 		if _, err := b.Next(); err != nil {

@@ -23,8 +23,8 @@ func NewCluster(t testing.TB, typ fsm.Type, n int) (c Cluster) {
 	return c
 }
 
-// At returns the shard of a slot.
-func (c Cluster) At(slot uint16) *Shard { return c[c.index(int(slot))] }
+// ShardAt returns the shard of a slot.
+func (c Cluster) ShardAt(slot uint16) *Shard { return c[c.index(int(slot))] }
 
 // index returns the position in c of the shard that owns a slot.
 func (c Cluster) index(slot int) int { return slot * len(c) >> 16 }
@@ -32,8 +32,8 @@ func (c Cluster) index(slot int) int { return slot * len(c) >> 16 }
 // firstSlot returns the first slot of the shard at position i.
 func (c Cluster) firstSlot(i int) int { return (i<<16 + len(c) - 1) / len(c) }
 
-// Pass advances shard time by ms milliseconds, sweeps expired rows, and returns the number of rows that are left.
-func (c Cluster) Pass(ms fsm.Time) (rows int) {
+// Advance advances shard time by ms milliseconds, sweeps expired rows, and returns the number of rows that are left.
+func (c Cluster) Advance(ms fsm.Time) (rows int) {
 	for _, s := range c {
 		s.Now += ms
 		s.Sweep()
@@ -61,7 +61,7 @@ func (s *Shard) slot(key string) (uint16, bool) {
 }
 
 // withStore returns a new shard on the given store, with the same time and log index as s.
-func (s *Shard) withStore(store *fsmtest.Memory) *Shard {
+func (s *Shard) withStore(store *fsmtest.MemoryStore) *Shard {
 	if applied, ok := s.liveStore.Keys[appliedKey]; ok {
 		store.Keys[appliedKey] = applied
 	}
@@ -74,8 +74,8 @@ func (s *Shard) withStore(store *fsmtest.Memory) *Shard {
 func (c Cluster) Split() Cluster {
 	halves := make(Cluster, 2*len(c))
 	for i, s := range c {
-		whole := fsm.Slots{First: uint16(c.firstSlot(i)), Last: uint16(c.firstSlot(i+1) - 1)}
-		s.apply(fsm.Entry{Kind: fsm.Split, Division: fsm.Division{Child: 1, Whole: whole, At: uint16(halves.firstSlot(2*i + 1))}})
+		whole := fsm.SlotRange{First: uint16(c.firstSlot(i)), Last: uint16(c.firstSlot(i+1) - 1)}
+		s.apply(fsm.Entry{Kind: fsm.Split, Split: fsm.SplitSpec{Child: 1, Whole: whole, At: uint16(halves.firstSlot(2*i + 1))}})
 		s.machine = s.open(s.liveStore)
 		child := New(s.t, s.typ)
 		child.Now, child.liveStore, child.reopenedStore, child.machine = s.Now, s.liveStore.Child, s.reopenedStore.Child, child.open(s.liveStore.Child)
@@ -96,13 +96,13 @@ func (c Cluster) Restore(n int) Cluster {
 				last := targets.index(c.firstSlot(i+1) - 1)
 				for _, key := range slices.Sorted(maps.Keys(s.liveStore.Keys)) {
 					switch slot, ok := s.slot(key); {
-					case ok && c.At(slot) != s:
+					case ok && c.ShardAt(slot) != s:
 						s.t.Fatalf("shard %d of %d has the key %q of slot %d", i, len(c), key, slot)
 					case to < heir || to > last || (ok && targets.index(int(slot)) != to):
 					case strings.HasPrefix(key, expiryPrefix):
 						expiries[key] = []byte{}
 					case key[0] == s.typ.ID:
-						if err := s.typ.Load(tx, fsm.Origin{First: uint16(c.firstSlot(i)), Heir: to == heir}, []byte(key[1:]), s.liveStore.Keys[key]); err != nil {
+						if err := s.typ.Load(tx, fsm.Origin{First: uint16(c.firstSlot(i)), OwnsFirstSlot: to == heir}, []byte(key[1:]), s.liveStore.Keys[key]); err != nil {
 							s.t.Fatalf("load %q: %v", key, err)
 						}
 					}
@@ -117,11 +117,11 @@ func (c Cluster) Restore(n int) Cluster {
 	return targets
 }
 
-// Moves tests that a data type keeps working when its rows move between shards. It runs two scenarios, each a series of
-// rounds with a move between them. The first scenario starts with Shard.Inherited set and restores the rows into clusters
+// TestRowMigration tests that a data type keeps working when its rows move between shards. It runs two scenarios, each a series of
+// rounds with a move between them. The first scenario starts with Shard.LegacyRows set and restores the rows into clusters
 // of different sizes; the second also splits shards. begin is called at the start of each scenario and returns the
 // function that exercises the data type in each round.
-func Moves(t *testing.T, typ fsm.Type, begin func(t *testing.T) (round func(Cluster))) {
+func TestRowMigration(t *testing.T, typ fsm.Type, begin func(t *testing.T) (round func(Cluster))) {
 	const split = 0 // in sizes: split all shards instead of restoring
 	for name, series := range map[string]struct {
 		inherited bool
@@ -132,7 +132,7 @@ func Moves(t *testing.T, typ fsm.Type, begin func(t *testing.T) (round func(Clus
 			round := begin(t)
 
 			for _, s := range c {
-				s.Inherited = series.inherited
+				s.LegacyRows = series.inherited
 			}
 
 			round(c)
@@ -161,10 +161,10 @@ func (s *Shard) checkRewind() {
 	steady := s.withStore(s.Store())
 	rewound.Rewind(10 * year)
 
-	got := Cluster{rewound}.Pass(3 * year)
-	want := Cluster{steady}.Pass(3 * year)
-	if s.Dated {
-		Cluster{rewound}.Pass(10 * year)
+	got := Cluster{rewound}.Advance(3 * year)
+	want := Cluster{steady}.Advance(3 * year)
+	if s.HasCalendarRows {
+		Cluster{rewound}.Advance(10 * year)
 		got, want = rewound.Expiries(), steady.Expiries()
 	}
 
@@ -182,7 +182,7 @@ func (s *Shard) loadDamaged() {
 	unchecked.run(func(tx *fsm.Tx) {
 		load := func(key string, value []byte) {
 			s.typ.Slot([]byte(key), value)
-			if err := s.typ.Load(tx, fsm.Origin{Heir: true}, []byte(key), value); errors.Is(err, fsm.ErrCorrupt) {
+			if err := s.typ.Load(tx, fsm.Origin{OwnsFirstSlot: true}, []byte(key), value); errors.Is(err, fsm.ErrCorrupt) {
 				rejected++
 			} else if err != nil {
 				s.t.Errorf("load %q: got %v, want ErrCorrupt", key, err)
@@ -217,7 +217,7 @@ func (*nothing) Decode([]byte) error { return nil }
 func (*nothing) Append(dst []byte) []byte { return dst }
 
 // run calls f as a command in an empty shard of the same type, and returns its store.
-func (s *Shard) run(f func(*fsm.Tx)) *fsmtest.Memory {
+func (s *Shard) run(f func(*fsm.Tx)) *fsmtest.MemoryStore {
 	typ := s.typ
 	typ.Ops = []fsm.Op{fsm.Command(1, "run", func(tx *fsm.Tx, req *nothing) (*nothing, error) {
 		f(tx)

@@ -27,12 +27,12 @@ type Shard struct {
 	Now fsm.Time
 	// Level is the feature level of the next entries, by default fsm.Level.
 	Level int
-	// Inherited is set by Moves to ask the test to write rows in the older format that lacks the slot, if the data type
+	// LegacyRows is set by Moves to ask the test to write rows in the older format that lacks the slot, if the data type
 	// can read that format.
-	Inherited bool
-	// Dated is set if some rows are tied to a calendar date. They are kept until that date even if shard time is rewound,
+	LegacyRows bool
+	// HasCalendarRows is set if some rows are tied to a calendar date. They are kept until that date even if shard time is rewound,
 	// so Moves only checks that they expire then.
-	Dated bool
+	HasCalendarRows bool
 	// Recoveries is what fsm.Tx.Recoveries returns for the next entries. It can only grow.
 	Recoveries uint64
 	// Events collects the events of all entries.
@@ -42,7 +42,7 @@ type Shard struct {
 	typ                      fsm.Type
 	registry                 *fsm.Registry
 	machine                  *fsm.Machine
-	liveStore, reopenedStore *fsmtest.Memory // the stores of the machine that stays open, and of the one that is reopened
+	liveStore, reopenedStore *fsmtest.MemoryStore // the stores of the machine that stays open, and of the one that is reopened
 }
 
 // New returns an empty shard.
@@ -53,12 +53,12 @@ func New(t testing.TB, typ fsm.Type) *Shard {
 		t.Fatal(err)
 	}
 
-	s := &Shard{Now: 1_700_000_000_000, Level: fsm.Level, t: t, typ: typ, registry: registry, liveStore: fsmtest.NewMemory(), reopenedStore: fsmtest.NewMemory()}
+	s := &Shard{Now: 1_700_000_000_000, Level: fsm.Level, t: t, typ: typ, registry: registry, liveStore: fsmtest.NewMemoryStore(), reopenedStore: fsmtest.NewMemoryStore()}
 	s.machine = s.open(s.liveStore)
 	return s
 }
 
-func (s *Shard) open(store *fsmtest.Memory) *fsm.Machine {
+func (s *Shard) open(store *fsmtest.MemoryStore) *fsm.Machine {
 	s.t.Helper()
 	m, err := fsm.Open(s.registry, store)
 	if err != nil {
@@ -126,7 +126,7 @@ func (s *Shard) Rewind(ms fsm.Time) {
 	s.t.Helper()
 	s.apply(fsm.Entry{Kind: fsm.NoopEntry})
 	s.Now -= ms
-	for s.apply(fsm.Entry{Kind: fsm.SetBack}); s.machine.Applied().Rewinding(); {
+	for s.apply(fsm.Entry{Kind: fsm.StartRewind}); s.machine.Applied().Rewinding(); {
 		s.apply(fsm.Entry{Kind: fsm.Sweep})
 	}
 }
@@ -142,7 +142,7 @@ func (s *Shard) Rows() (n int) {
 }
 
 // Store returns a copy of the shard's store.
-func (s *Shard) Store() *fsmtest.Memory { return s.liveStore.Clone() }
+func (s *Shard) Store() *fsmtest.MemoryStore { return s.liveStore.Clone() }
 
 // Put stores a row directly, for rows that no command would write.
 func (s *Shard) Put(key string, value []byte) {
@@ -189,7 +189,7 @@ func (s *Shard) Call(number uint8, body []byte) fsm.Result {
 }
 
 // Do executes a command or query and returns its response.
-func Do[R any, PR message.Of[R], Q any, PQ message.Of[Q]](s *Shard, number uint8, req PQ) (PR, error) {
+func Do[R any, PR message.Pointer[R], Q any, PQ message.Pointer[Q]](s *Shard, number uint8, req PQ) (PR, error) {
 	s.t.Helper()
 	body, err := proto.Marshal(req)
 	if err != nil {
@@ -210,7 +210,7 @@ func Do[R any, PR message.Of[R], Q any, PQ message.Of[Q]](s *Shard, number uint8
 
 // Golden compares the encoding of m with testdata/NAME.hex, which "go test -update" writes. Old logs and databases must
 // stay readable, so the file may only change together with a new format version.
-func Golden[T any, P message.Of[T]](t *testing.T, name string, m P) {
+func Golden[T any, P message.Pointer[T]](t *testing.T, name string, m P) {
 	t.Helper()
 	b := make([]byte, m.SizeVT())
 	if _, err := m.MarshalToSizedBufferVT(b); err != nil {

@@ -100,7 +100,7 @@ func protect(tx *fsm.Tx, req *pb.Protection) (*pb.Protection, error) {
 		return nil, fsm.Errorf(fsm.Exhausted, "there are already %d protections: replace some by a pattern", MaxProtections)
 	}
 
-	protections.Keep(tx, "", &pb.Protections{Protections: append(list, req)})
+	protections.PutNoCopy(tx, "", &pb.Protections{Protections: append(list, req)})
 	return req, nil
 }
 
@@ -111,7 +111,7 @@ func unprotect(tx *fsm.Tx, req *pb.Protection) (*pb.Protection, error) {
 	case len(list) == 0:
 		protections.Delete(tx, "")
 	default:
-		protections.Keep(tx, "", &pb.Protections{Protections: list})
+		protections.PutNoCopy(tx, "", &pb.Protections{Protections: list})
 	}
 	return req, err
 }
@@ -135,8 +135,8 @@ func expireAt(seconds int64, a *pb.Approval) *pb.Approval {
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	return requests.Rewind(tx, key, func(a *pb.Approval) {
 		expireAt(int64(r.From/1000), a)
-		a.CreatedAt, a.DecidedAt = message.Moved(r.Past, a.CreatedAt), message.Moved(r.Past, a.DecidedAt)
-		a.ExpiresAt = message.Moved(r.Deadline, a.ExpiresAt)
+		a.CreatedAt, a.DecidedAt = message.RewindTimestamp(r.Past, a.CreatedAt), message.RewindTimestamp(r.Past, a.DecidedAt)
+		a.ExpiresAt = message.RewindTimestamp(r.Deadline, a.ExpiresAt)
 	})
 }
 
@@ -152,8 +152,8 @@ func Find(r message.Reader, id uint64) (*pb.Approval, error) {
 	return expire(r, a), nil
 }
 
-// Waiting returns the number of pending requests, which cannot be evicted to make space for new ones.
-func Waiting(r message.Reader) (n int64, _ error) {
+// PendingCount returns the number of pending requests, which cannot be evicted to make space for new ones.
+func PendingCount(r message.Reader) (n int64, _ error) {
 	list, err := allRequests(r)
 	for _, a := range list {
 		if a.State == Pending {
@@ -220,9 +220,9 @@ func request(tx *fsm.Tx, req *pb.StoredApproval) (*pb.ApprovalRef, error) {
 	a.State = Pending
 	a.CreatedAt, a.ExpiresAt = &timestamppb.Timestamp{Seconds: seconds(tx)}, &timestamppb.Timestamp{Seconds: seconds(tx) + pendingTTLSeconds}
 	ref := &pb.ApprovalRef{Id: a.Id}
-	lastID.Keep(tx, "", ref)
-	requests.Keep(tx, keyOf(a.Id), a)
-	changes.Keep(tx, keyOf(a.Id), req.Change)
+	lastID.PutNoCopy(tx, "", ref)
+	requests.PutNoCopy(tx, keyOf(a.Id), a)
+	changes.PutNoCopy(tx, keyOf(a.Id), req.Change)
 	tx.ExpireAt(append([]byte{requests.Prefix}, keyOf(a.Id)...), tx.Now()+retentionSeconds*1000)
 	return ref, nil
 }
@@ -256,7 +256,7 @@ func decide(tx *fsm.Tx, req *pb.ApprovalStep) (*pb.Approval, error) {
 	}
 
 	a.State, a.DecidedBy, a.DecidedAt, a.Reason = req.State, req.Person, &timestamppb.Timestamp{Seconds: seconds(tx)}, req.Reason
-	requests.Keep(tx, keyOf(a.Id), a)
+	requests.PutNoCopy(tx, keyOf(a.Id), a)
 	return a, nil
 }
 
@@ -272,7 +272,7 @@ func finish(tx *fsm.Tx, req *pb.ApprovalStep) (*pb.Approval, error) {
 		a.DecidedAt = nil
 	}
 
-	requests.Keep(tx, keyOf(a.Id), a)
+	requests.PutNoCopy(tx, keyOf(a.Id), a)
 	return a, nil
 }
 

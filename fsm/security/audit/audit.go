@@ -68,7 +68,7 @@ func indexKey(p *pb.Partition, id uint64) []byte {
 
 // Type returns the state machine.
 func Type() fsm.Type {
-	return fsm.Type{ID: TypeID, Name: "audit", Quiet: true, Sweep: sweep, Load: load, Shared: &fsm.Shared{}, Ops: []fsm.Op{
+	return fsm.Type{ID: TypeID, Name: "audit", Quiet: true, Sweep: sweep, Load: load, RestoreHooks: &fsm.RestoreHooks{}, Ops: []fsm.Op{
 		message.Command(OpWrite, "write", write),
 		message.Command(OpSetRetention, "set_retention", setRetention),
 		message.Scan(OpList, "list", list),
@@ -132,7 +132,7 @@ func write(tx *fsm.Tx, req *pb.LogWrite) (*pb.LogWritten, error) {
 		tx.ExpireAt([]byte{heads.Prefix}, tx.Now()+sweepIntervalMillis)
 	}
 
-	heads.Keep(tx, "", h)
+	heads.PutNoCopy(tx, "", h)
 	return written, nil
 }
 
@@ -143,7 +143,7 @@ func put(tx *fsm.Tx, h *pb.LogHead, r *pb.AuditRecord) error {
 		h.LastId++
 		r.Id, r.At = h.LastId, &timestamppb.Timestamp{Seconds: int64(tx.Now() / 1000), Nanos: int32(tx.Now()%1000) * 1e6}
 	} else {
-		old, err := records.Borrow(tx, recordKey(r.Id))
+		old, err := records.GetNoCopy(tx, recordKey(r.Id))
 		if err != nil || old.GetOutcome() != Started {
 			return err
 		}
@@ -174,7 +174,7 @@ func put(tx *fsm.Tx, h *pb.LogHead, r *pb.AuditRecord) error {
 
 func insert(tx *fsm.Tx, p *pb.Partition, r *pb.AuditRecord) error {
 	p.Records, p.Bytes, p.FirstId = p.Records+1, p.Bytes+uint32(r.SizeVT()), min(p.FirstId, r.Id)
-	records.Keep(tx, recordKey(r.Id), r)
+	records.PutNoCopy(tx, recordKey(r.Id), r)
 	tx.Set(indexKey(p, r.Id), []byte{0})
 	return addToShare(tx, p, r)
 }
@@ -210,7 +210,7 @@ func first(tx *fsm.Tx, lower, upper []byte) (*pb.AuditRecord, error) {
 	if key == nil {
 		return nil, err
 	}
-	return records.Borrow(tx, recordKey(binary.BigEndian.Uint64(key[len(key)-8:])))
+	return records.GetNoCopy(tx, recordKey(binary.BigEndian.Uint64(key[len(key)-8:])))
 }
 
 func firstKey(tx *fsm.Tx, lower, upper []byte) ([]byte, error) {
@@ -249,7 +249,7 @@ func sweep(tx *fsm.Tx, key []byte) error {
 		tx.ExpireAt(key, next)
 	}
 
-	heads.Keep(tx, "", h)
+	heads.PutNoCopy(tx, "", h)
 	return nil
 }
 
@@ -260,7 +260,7 @@ func setRetention(tx *fsm.Tx, req *pb.SetRetentionRequest) (*pb.Retention, error
 	}
 
 	h.Retention.Days = req.Days
-	heads.Keep(tx, "", h)
+	heads.PutNoCopy(tx, "", h)
 	return h.Retention, nil
 }
 

@@ -38,11 +38,11 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	if r.Id == 0 || r.Id > h.LastId || string(key[1:]) != recordKey(r.Id) || partitionMaxBytes[r.Kind] == 0 {
 		return fsm.ErrCorrupt
 	}
-	if old, err := records.Borrow(tx, recordKey(r.Id)); old != nil || err != nil { // already loaded by an earlier attempt
+	if old, err := records.GetNoCopy(tx, recordKey(r.Id)); old != nil || err != nil { // already loaded by an earlier attempt
 		return err
 	}
 
-	heads.Keep(tx, "", h)
+	heads.PutNoCopy(tx, "", h)
 	return insert(tx, partitionOf(h, r), r)
 }
 
@@ -90,7 +90,7 @@ func renumberExisting(tx *fsm.Tx, head []byte) error {
 		h.Retention.Days = restored.Retention.Days
 	}
 
-	heads.Keep(tx, "", h)
+	heads.PutNoCopy(tx, "", h)
 	tx.Set([]byte(keyRestored), head)
 	return nil
 }

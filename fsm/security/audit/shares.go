@@ -72,7 +72,7 @@ func resizeShare(tx *fsm.Tx, p *pb.Partition, principal string, s *pb.LogShare, 
 	}
 
 	s.Bytes = size
-	shares.Keep(tx, shareKey(p, principal), s)
+	shares.PutNoCopy(tx, shareKey(p, principal), s)
 }
 
 // evict deletes the oldest record of the largest share. It writes at most one eviction record per share and day, so that a flood
@@ -101,7 +101,7 @@ func evict(tx *fsm.Tx, h *pb.LogHead, p *pb.Partition) error {
 	}
 
 	s.FirstId = r.Id
-	shares.Keep(tx, key, s)
+	shares.PutNoCopy(tx, key, s)
 	p.Evicted++
 	if err := remove(tx, p, r); err != nil || !recordEviction {
 		return err

@@ -27,7 +27,7 @@ const (
 	OpPartition  = 64 // Ref → Listed, without further rows
 	OpFiles      = 65 // List → Listed
 	OpLinks      = 66 // List → Listed
-	OpMarkers    = 67 // List → Listed
+	OpTombstones = 67 // List → Listed
 	OpRejections = 68 // List → Listed
 	OpPartitions = 69 // Ids → Ids
 )
@@ -62,7 +62,7 @@ var (
 func Type() fsm.Type {
 	return fsm.Type{
 		ID: pb.TypeID, Name: "activity", Level: Level,
-		Slot: rowSlot, Load: load, Touches: touches, Sweep: sweep, Sweeps: sweeps, Rewind: rewind, Check: check,
+		Slot: rowSlot, Load: load, CallSlots: touches, Sweep: sweep, CanSweep: sweeps, Rewind: rewind, Check: check,
 		Ops: append(blobs.Ops(), pages.Op(),
 			message.Command(OpAppend, "append", appendPage).Bulk(),
 			message.Command(OpReject, "reject", reject).Bulk(),
@@ -74,7 +74,7 @@ func Type() fsm.Type {
 			message.Query(OpPartition, "partition", readPartition),
 			message.Scan(OpFiles, "files", listFiles),
 			message.Scan(OpLinks, "links", listLinks),
-			message.Scan(OpMarkers, "markers", listMarkers),
+			message.Scan(OpTombstones, "markers", listMarkers),
 			message.Scan(OpRejections, "rejections", listRejections),
 			message.Scan(OpPartitions, "partitions", listPartitions).WholeShard(),
 		),
@@ -83,7 +83,7 @@ func Type() fsm.Type {
 
 // readOrNewPartition returns the row of a partition, or a new row if there is none. A command that modifies the row must store it.
 func readOrNewPartition(r message.Reader, partition []byte) (*state.Partition, error) {
-	p, err := partitions.Borrow(r, string(partition))
+	p, err := partitions.GetNoCopy(r, string(partition))
 	switch {
 	case err != nil:
 		return nil, err
@@ -98,7 +98,7 @@ func readOrNewPartition(r message.Reader, partition []byte) (*state.Partition, e
 func wakeLeader(tx *fsm.Tx, partition []byte) { tx.Emit(append([]byte(EventPrefix), partition...)) }
 
 // eachIn calls f for each row whose key is prefix plus a suffix greater than after, until f returns false. f receives the suffix.
-func eachIn[T any, P message.Of[T]](r message.Reader, t message.Table[T, P], prefix, after string, f func(rest string, row P) bool) error {
+func eachIn[T any, P message.Pointer[T]](r message.Reader, t message.Table[T, P], prefix, after string, f func(rest string, row P) bool) error {
 	return t.Each(r, prefix+after, func(key string, row P) bool {
 		isInside := len(key) > len(prefix) && key[:len(prefix)] == prefix
 		return isInside && f(key[len(prefix):], row)
@@ -106,7 +106,7 @@ func eachIn[T any, P message.Of[T]](r message.Reader, t message.Table[T, P], pre
 }
 
 // firstKeys returns the suffixes of the first n keys that start with prefix.
-func firstKeys[T any, P message.Of[T]](r message.Reader, t message.Table[T, P], prefix string, n int) (keys []string, _ error) {
+func firstKeys[T any, P message.Pointer[T]](r message.Reader, t message.Table[T, P], prefix string, n int) (keys []string, _ error) {
 	err := eachIn(r, t, prefix, "", func(rest string, _ P) bool {
 		keys = append(keys, rest)
 		return len(keys) < n

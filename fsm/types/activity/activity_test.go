@@ -36,9 +36,9 @@ func newFixture(t *testing.T) *fixture {
 	return &fixture{t: t, Cluster: messagetest.NewCluster(t, Type(), 1), id: pages.Partition(hashOf("project")[:pages.OwnerSize], 1, 4)}
 }
 
-func do[R any, P message.Of[R], Q any, PQ message.Of[Q]](fx *fixture, op uint8, req PQ) P {
+func do[R any, P message.Pointer[R], Q any, PQ message.Pointer[Q]](fx *fixture, op uint8, req PQ) P {
 	fx.t.Helper()
-	resp, err := messagetest.Do[R, P](fx.At(pages.SlotOf(fx.id)), op, req)
+	resp, err := messagetest.Do[R, P](fx.ShardAt(pages.SlotOf(fx.id)), op, req)
 	if err != nil {
 		fx.t.Fatalf("operation %d: %v", op, err)
 	}
@@ -80,12 +80,12 @@ func TestCompetingFlushIsRejectedAndLeavesNoBlob(t *testing.T) {
 		t.Errorf("accepted = %v, %v; want true, false", first, second)
 	}
 
-	fx.Pass(FlushedPagesFor - 1)
+	fx.Advance(FlushedPageRetention - 1)
 	if got := len(fx.read(0).Pages); got != 2 {
 		t.Errorf("got %d pages, want the flushed one to stay for the stream", got)
 	}
 
-	if rows := fx.Pass(1); rows != 6 || fx.read(0).Head.First != 1 {
+	if rows := fx.Advance(1); rows != 6 || fx.read(0).Head.First != 1 {
 		t.Errorf("got these rows, want the partition, its head, one page, and one file with its record and block:\n%s", fx.Cluster[0].Dump())
 	}
 }
@@ -118,8 +118,8 @@ func TestDeletionCoversEventsFromNodeWhoseClockIsAhead(t *testing.T) {
 	do[state.Empty](fx, OpAppend, &state.Append{Partition: fx.id, Page: []byte("page"), Latest: ahead})
 	do[state.Forgotten](fx, OpForget, &state.Forget{Partition: fx.id, Hash: hashOf("ann")})
 
-	marker := fx.list(OpMarkers).Markers[0]
-	if old, next := FateOf(marker, ahead, ahead, ahead), FateOf(marker, ahead+1, ahead+1, ahead+1); old != Erased || next != Kept {
+	marker := fx.list(OpTombstones).Markers[0]
+	if old, next := ErasureEffectOf(marker, ahead, ahead, ahead), ErasureEffectOf(marker, ahead+1, ahead+1, ahead+1); old != Erased || next != Kept {
 		t.Errorf("FateOf = %d and %d, want the stored event erased and a later one kept", old, next)
 	}
 }
@@ -153,7 +153,7 @@ func TestDeviceIsLinkedToEarliestUser(t *testing.T) {
 			owners[l.AnonymousId] = l.UserId
 		}
 
-		for _, m := range fx.list(OpMarkers).Markers {
+		for _, m := range fx.list(OpTombstones).Markers {
 			marked[string(m.Hash)] = true
 		}
 
@@ -171,7 +171,7 @@ func TestDeviceIsLinkedToEarliestUser(t *testing.T) {
 }
 
 func TestPartitionSurvivesSplitsAndRestores(t *testing.T) {
-	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
+	messagetest.TestRowMigration(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
 		fx := newFixture(t)
 		rounds := 0
 		return func(c messagetest.Cluster) {
@@ -182,7 +182,7 @@ func TestPartitionSurvivesSplitsAndRestores(t *testing.T) {
 			do[state.Empty](fx, OpReject, &state.Reject{Partition: fx.id, Rejections: []*state.Rejection{{Reason: "bad"}}})
 			fx.flushPages(fx.list(OpFiles))
 
-			got := [...]int{len(fx.read(0).Pages), len(fx.list(OpFiles).Files), len(fx.list(OpLinks).Links), len(fx.list(OpMarkers).Markers), len(fx.list(OpRejections).Rejections)}
+			got := [...]int{len(fx.read(0).Pages), len(fx.list(OpFiles).Files), len(fx.list(OpLinks).Links), len(fx.list(OpTombstones).Markers), len(fx.list(OpRejections).Rejections)}
 			if got != [...]int{rounds, rounds, rounds, rounds, rounds} {
 				t.Errorf("got %v pages, files, links, markers and rejections, want %d of each", got, rounds)
 			}
@@ -201,12 +201,12 @@ func TestLargePartitionIsDroppedInStepsAndRejectsLateCommands(t *testing.T) {
 	fx.flushPages(fx.list(OpFiles))
 	do[state.Empty](fx, OpDrop, &state.Ref{Partition: fx.id})
 
-	fx.Pass(1)
+	fx.Advance(1)
 	if _, err := messagetest.Do[state.Empty](fx.Cluster[0], OpAppend, &state.Append{Partition: fx.id, Page: []byte("late")}); err == nil {
 		t.Error("OpAppend succeeded on a dropped partition, want an error")
 	}
 
-	if rows := fx.Pass(day); rows != 0 {
+	if rows := fx.Advance(day); rows != 0 {
 		t.Errorf("%d rows are left:\n%s", rows, fx.Cluster[0].Dump())
 	}
 }

@@ -44,7 +44,7 @@ func appendPage(tx *fsm.Tx, req *state.Append) (*state.Empty, error) {
 		wakeLeader(tx, req.Partition)
 	}
 
-	partitions.Keep(tx, string(req.Partition), p)
+	partitions.PutNoCopy(tx, string(req.Partition), p)
 	return &state.Empty{}, nil
 }
 
@@ -59,10 +59,10 @@ func reject(tx *fsm.Tx, req *state.Reject) (*state.Empty, error) {
 		r.Number = p.Rejected
 		p.Rejected++
 		ringKey := binary.BigEndian.AppendUint16(nil, uint16(r.Number%MaxRejections))
-		rejections.Keep(tx, string(req.Partition)+string(ringKey), r)
+		rejections.PutNoCopy(tx, string(req.Partition)+string(ringKey), r)
 	}
 
-	partitions.Keep(tx, string(req.Partition), p)
+	partitions.PutNoCopy(tx, string(req.Partition), p)
 	return &state.Empty{}, nil
 }
 
@@ -74,7 +74,7 @@ func flush(tx *fsm.Tx, req *state.Ref) (*state.Partition, error) {
 	}
 
 	p.FlushesWanted++
-	partitions.Keep(tx, string(req.Partition), p)
+	partitions.PutNoCopy(tx, string(req.Partition), p)
 	wakeLeader(tx, req.Partition)
 	return p, nil
 }
@@ -82,7 +82,7 @@ func flush(tx *fsm.Tx, req *state.Ref) (*state.Partition, error) {
 // replace is the only command that changes files. The version check ensures that the sender has seen all earlier changes, so a
 // deposed leader can neither flush pages twice nor add a file that misses an applied erasure.
 func replace(tx *fsm.Tx, req *state.Replace) (*state.Replaced, error) {
-	p, err := partitions.Borrow(tx, string(req.Partition))
+	p, err := partitions.GetNoCopy(tx, string(req.Partition))
 	if err != nil {
 		return nil, err
 	}
@@ -104,12 +104,12 @@ func replace(tx *fsm.Tx, req *state.Replace) (*state.Replaced, error) {
 		if _, err := blobs.Keep(tx, f.Blob, int64(f.Bytes)); err != nil {
 			return nil, err
 		}
-		files.Keep(tx, string(req.Partition)+string(f.Blob), f)
+		files.PutNoCopy(tx, string(req.Partition)+string(f.Blob), f)
 		countBytes(p, int64(f.Bytes))
 	}
 
 	for _, blob := range req.Drop {
-		f, err := files.Borrow(tx, string(req.Partition)+string(blob))
+		f, err := files.GetNoCopy(tx, string(req.Partition)+string(blob))
 		if err != nil {
 			return nil, err
 		}
@@ -131,7 +131,7 @@ func replace(tx *fsm.Tx, req *state.Replace) (*state.Replaced, error) {
 		p.MergedAt = int64(tx.Now())
 	}
 
-	partitions.Keep(tx, string(req.Partition), p)
+	partitions.PutNoCopy(tx, string(req.Partition), p)
 	return &state.Replaced{Accepted: true, Partition: p}, nil
 }
 
@@ -167,6 +167,6 @@ func advanceFlushed(tx *fsm.Tx, p *state.Partition, req *state.Replace) error {
 		p.OpenedAt = 0
 	}
 
-	tx.ExpireAt(trimKey(req.Partition, p.Sealed), tx.Now()+FlushedPagesFor)
+	tx.ExpireAt(trimKey(req.Partition, p.Sealed), tx.Now()+FlushedPageRetention)
 	return nil
 }

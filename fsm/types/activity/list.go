@@ -25,7 +25,7 @@ func readPartition(v *fsm.View, req *state.Ref) (*state.Listed, error) {
 }
 
 // list returns the partition, and the rows of a table that a request selects.
-func list[T any, P message.Of[T]](v *fsm.View, t message.Table[T, P], req *state.List, rowsField func(*state.Listed) *[]P) (*state.Listed, error) {
+func list[T any, P message.Pointer[T]](v *fsm.View, t message.Table[T, P], req *state.List, rowsField func(*state.Listed) *[]P) (*state.Listed, error) {
 	found, err := readPartition(v, &state.Ref{Partition: req.Partition})
 	if err != nil {
 		return nil, err
@@ -33,7 +33,7 @@ func list[T any, P message.Of[T]](v *fsm.View, t message.Table[T, P], req *state
 
 	rows := rowsField(found)
 	for _, key := range req.Only {
-		row, err := t.Borrow(v, string(req.Partition)+string(key))
+		row, err := t.GetNoCopy(v, string(req.Partition)+string(key))
 		if err != nil {
 			return nil, err
 		}

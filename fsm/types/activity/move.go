@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-func touches(_ uint8, request any) (fsm.Slots, bool) {
+func touches(_ uint8, request any) (fsm.SlotRange, bool) {
 	if req, ok := request.(interface{ GetPartition() []byte }); ok {
 		return fsm.OneSlot(pages.SlotOf(req.GetPartition())), true
 	}
@@ -33,7 +33,7 @@ func rowSlot(key, _ []byte) (slot uint16, ok bool) {
 func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	switch rest := len(key) - 1 - pages.IDSize; {
 	case rest < 0:
-		return message.ErrKey
+		return message.ErrUnknownKey
 	case blobs.Owns(key):
 		return blobs.Load(tx, key, value)
 	case pages.Owns(key):
@@ -52,7 +52,7 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 		return rejections.Load(tx, key, value)
 	}
 
-	return message.ErrKey
+	return message.ErrUnknownKey
 }
 
 // check implements fsm.Type.Check.
@@ -93,7 +93,7 @@ func checkLinks(v *fsm.View) error {
 	var problem error
 	err := links.Each(v, "", func(key string, l *state.Link) bool {
 		var row *state.Empty
-		row, problem = devices.Borrow(v, key[:pages.IDSize]+string(l.UserHash)+key[pages.IDSize:])
+		row, problem = devices.GetNoCopy(v, key[:pages.IDSize]+string(l.UserHash)+key[pages.IDSize:])
 		unmatched++
 		isConsistent = row != nil && key[pages.IDSize:] == string(l.AnonymousHash)
 		return isConsistent

@@ -8,24 +8,24 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// ClockSlack is how far before an erasure, in milliseconds, a device time is still considered plausible.
-const ClockSlack = 30 * 24 * 3600 * 1000
+// ClockSkewTolerance is how far before an erasure, in milliseconds, a device time is still considered plausible.
+const ClockSkewTolerance = 30 * 24 * 3600 * 1000
 
-// Fate is the effect of a tombstone on an event.
-type Fate int
+// ErasureEffect is the effect of a tombstone on an event.
+type ErasureEffect int
 
 // An event is kept unchanged, anonymized, or erased.
 const (
-	Kept Fate = iota
+	Kept ErasureEffect = iota
 	Anonymized
 	Erased
 )
 
-// FateOf returns the effect of tombstone m, which may be nil, on an event with the given times.
-func FateOf(m *state.Marker, time, deviceTime, received int64) Fate {
+// ErasureEffectOf returns the effect of tombstone m, which may be nil, on an event with the given times.
+func ErasureEffectOf(m *state.Marker, time, deviceTime, received int64) ErasureEffect {
 	covers := func(until int64) bool {
 		// A batch that is retried with its old sentAt gets a later corrected time but keeps its device time, so check both.
-		return until != 0 && (time <= until || (deviceTime <= until && deviceTime > until-ClockSlack))
+		return until != 0 && (time <= until || (deviceTime <= until && deviceTime > until-ClockSkewTolerance))
 	}
 
 	switch {
@@ -41,7 +41,7 @@ func FateOf(m *state.Marker, time, deviceTime, received int64) Fate {
 
 // applyLink assigns an anonymous id to the user with the earliest login, regardless of the order in which logins arrive.
 func applyLink(tx *fsm.Tx, partition string, p *state.Partition, l *state.Link) error {
-	old, err := links.Borrow(tx, partition+string(l.AnonymousHash))
+	old, err := links.GetNoCopy(tx, partition+string(l.AnonymousHash))
 	if err != nil {
 		return err
 	}
@@ -49,12 +49,12 @@ func applyLink(tx *fsm.Tx, partition string, p *state.Partition, l *state.Link) 
 		return nil
 	}
 
-	user, err := markers.Borrow(tx, partition+string(l.UserHash))
+	user, err := markers.GetNoCopy(tx, partition+string(l.UserHash))
 	if err != nil {
 		return err
 	}
 
-	if FateOf(user, l.Time, l.DeviceTime, 0) != Kept { // the user was erased before this link arrived
+	if ErasureEffectOf(user, l.Time, l.DeviceTime, 0) != Kept { // the user was erased before this link arrived
 		if old != nil && old.UserId != l.UserId { // a write key must not erase what belongs to another user
 			return nil
 		}
@@ -71,19 +71,19 @@ func applyLink(tx *fsm.Tx, partition string, p *state.Partition, l *state.Link) 
 	}
 
 	countBytes(p, linkBytes(l)-linkBytes(old))
-	links.Keep(tx, partition+string(l.AnonymousHash), l)
-	devices.Keep(tx, partition+string(l.UserHash)+string(l.AnonymousHash), &state.Empty{})
+	links.PutNoCopy(tx, partition+string(l.AnonymousHash), l)
+	devices.PutNoCopy(tx, partition+string(l.UserHash)+string(l.AnonymousHash), &state.Empty{})
 	return nil
 }
 
 // extendTombstone widens the tombstone of hash so that it covers everything that source covers.
 func extendTombstone(tx *fsm.Tx, partition string, hash []byte, source *state.Marker) (changed bool, _ error) {
-	old, err := markers.Borrow(tx, partition+string(hash))
+	old, err := markers.GetNoCopy(tx, partition+string(hash))
 	if err != nil || (old.GetEraseUntil() >= source.EraseUntil && old.GetAnonymizeUntil() >= source.AnonymizeUntil) {
 		return false, err
 	}
 
-	markers.Keep(tx, partition+string(hash), &state.Marker{
+	markers.PutNoCopy(tx, partition+string(hash), &state.Marker{
 		Hash: hash, Alias: cmp.Or(source.Alias, old.GetAlias()),
 		EraseUntil: max(old.GetEraseUntil(), source.EraseUntil), AnonymizeUntil: max(old.GetAnonymizeUntil(), source.AnonymizeUntil),
 	})
@@ -108,7 +108,7 @@ func forget(tx *fsm.Tx, req *state.Forget) (*state.Forgotten, error) {
 		}
 	}
 
-	user, err := markers.Borrow(tx, partition+string(req.Hash))
+	user, err := markers.GetNoCopy(tx, partition+string(req.Hash))
 	if err != nil || user == nil {
 		return nil, cmp.Or(err, error(fsm.Errorf(fsm.Conflict, "the deletion was lost in a restore: repeat it")))
 	}
@@ -122,7 +122,7 @@ func forget(tx *fsm.Tx, req *state.Forget) (*state.Forgotten, error) {
 		if err := deleteLink(tx, partition, p, device); err != nil {
 			return nil, err
 		}
-		if inject.On(inject.KeepDevices) {
+		if inject.On(inject.KeepAnonymousEvents) {
 			continue
 		}
 		if _, err := extendTombstone(tx, partition, []byte(device), user); err != nil {
@@ -131,7 +131,7 @@ func forget(tx *fsm.Tx, req *state.Forget) (*state.Forgotten, error) {
 	}
 
 	p.Marked++
-	partitions.Keep(tx, partition, p)
+	partitions.PutNoCopy(tx, partition, p)
 	wakeLeader(tx, req.Partition)
 	return &state.Forgotten{Alias: user.Alias, More: len(owned) == devicesPerForget, Partition: p}, nil
 }
@@ -139,7 +139,7 @@ func forget(tx *fsm.Tx, req *state.Forget) (*state.Forgotten, error) {
 // writeTombstones writes the tombstone for req.Hash. If req.AnonymousHash is set, it also replaces that id's link with a tombstone.
 func writeTombstones(tx *fsm.Tx, p *state.Partition, req *state.Forget) error {
 	partition := string(req.Partition)
-	old, err := markers.Borrow(tx, partition+string(req.Hash))
+	old, err := markers.GetNoCopy(tx, partition+string(req.Hash))
 	if err != nil {
 		return err
 	}

@@ -13,8 +13,8 @@ import (
 
 // Durations in milliseconds.
 const (
-	// FlushedPagesFor is how long pages are kept after a flush, for the stream and for queries in progress.
-	FlushedPagesFor = 10 * 60 * 1000
+	// FlushedPageRetention is how long pages are kept after a flush, for the stream and for queries in progress.
+	FlushedPageRetention = 10 * 60 * 1000
 	// droppedTTL is how long a dropped partition rejects commands. It is much longer than a command can be in flight.
 	droppedTTL = 3600 * 1000
 )
@@ -31,9 +31,9 @@ func partitionKey(partition []byte) []byte { return append([]byte{partitions.Pre
 
 // drop makes a partition reject all operations. Sweeps then delete its rows.
 func drop(tx *fsm.Tx, req *state.Ref) (*state.Empty, error) {
-	p, err := partitions.Borrow(tx, string(req.Partition))
+	p, err := partitions.GetNoCopy(tx, string(req.Partition))
 	if err == nil && p.GetDroppedUntil() == 0 {
-		partitions.Keep(tx, string(req.Partition), &state.Partition{DroppedUntil: int64(tx.Now()) + droppedTTL})
+		partitions.PutNoCopy(tx, string(req.Partition), &state.Partition{DroppedUntil: int64(tx.Now()) + droppedTTL})
 		tx.ExpireAt(partitionKey(req.Partition), tx.Now())
 	}
 	return &state.Empty{}, err
@@ -52,7 +52,7 @@ func sweeps(key []byte) bool {
 func sweep(tx *fsm.Tx, key []byte) error {
 	switch {
 	case !sweeps(key):
-		return message.ErrKey
+		return message.ErrUnknownKey
 	case key[0] == partitions.Prefix:
 		return sweepDropped(tx, key[1:])
 	case key[0] == trimPrefix:
@@ -66,7 +66,7 @@ func sweep(tx *fsm.Tx, key []byte) error {
 }
 
 func sweepDropped(tx *fsm.Tx, partition []byte) error {
-	p, err := partitions.Borrow(tx, string(partition))
+	p, err := partitions.GetNoCopy(tx, string(partition))
 	if err != nil || p.GetDroppedUntil() == 0 {
 		return err
 	}
@@ -128,7 +128,7 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	}
 
 	return partitions.Rewind(tx, key, func(p *state.Partition) {
-		fsm.Move(r.Past, &p.OpenedAt, &p.MergedAt)
-		fsm.Move(r.Deadline, &p.DroppedUntil)
+		fsm.RewindTimes(r.Past, &p.OpenedAt, &p.MergedAt)
+		fsm.RewindTimes(r.Deadline, &p.DroppedUntil)
 	})
 }

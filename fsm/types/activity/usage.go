@@ -15,7 +15,7 @@ const linkOverhead = 80
 // partitionForUpdate returns the row of a partition for a command to modify. If the partition is new and the feature level allows, it
 // enables tracking of stored bytes.
 func partitionForUpdate(tx *fsm.Tx, partition []byte) (*state.Partition, error) {
-	old, err := partitions.Borrow(tx, string(partition))
+	old, err := partitions.GetNoCopy(tx, string(partition))
 	if err != nil {
 		return nil, err
 	}
@@ -44,7 +44,7 @@ func linkBytes(l *state.Link) int64 {
 
 // deleteLink deletes the link of an anonymous id, if there is one.
 func deleteLink(tx *fsm.Tx, partition string, p *state.Partition, anonymousHash string) error {
-	l, err := links.Borrow(tx, partition+anonymousHash)
+	l, err := links.GetNoCopy(tx, partition+anonymousHash)
 	if l == nil {
 		return err
 	}

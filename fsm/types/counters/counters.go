@@ -8,8 +8,8 @@ import (
 )
 
 var rows = message.Table[pb.StoredCounter, *pb.StoredCounter]{
-	Prefix: 'c',
-	Until:  func(c *pb.StoredCounter) fsm.Time { return fsm.Time(c.ExpiresAtMs) },
+	Prefix:    'c',
+	ExpiresAt: func(c *pb.StoredCounter) fsm.Time { return fsm.Time(c.ExpiresAtMs) },
 }
 
 // Type returns the state machine.
@@ -23,13 +23,13 @@ func Type() fsm.Type {
 			message.Command(pb.OpSet, "set", set),
 			message.Command(pb.OpDelete, "delete", remove).Essential(),
 			message.Query(pb.OpGet, "get", get),
-			message.Listing(pb.OpList, "list", rows),
+			message.ListQuery(pb.OpList, "list", rows),
 		},
 		Slot:  rows.Slot,
 		Load:  rows.Restore,
 		Sweep: rows.Sweep,
 		Rewind: func(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
-			return rows.Rewind(tx, key, func(c *pb.StoredCounter) { fsm.Move(r.Deadline, &c.ExpiresAtMs) })
+			return rows.Rewind(tx, key, func(c *pb.StoredCounter) { fsm.RewindTimes(r.Deadline, &c.ExpiresAtMs) })
 		},
 	}
 }

@@ -19,13 +19,13 @@ func TestEncodingsMatchGoldenFiles(t *testing.T) {
 }
 
 func TestCountersSurviveSplitsAndRestores(t *testing.T) {
-	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
+	messagetest.TestRowMigration(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
 		var rounds int64
 		return func(c messagetest.Cluster) {
 			rounds++
 			for i := range 40 {
 				key := fmt.Sprint("key", i)
-				got, err := messagetest.Do[pb.Change](c.At(routing.Slot(key)), pb.OpAdd, &pb.AddRequest{Key: key, Ttl: 3600})
+				got, err := messagetest.Do[pb.Change](c.ShardAt(routing.Slot(key)), pb.OpAdd, &pb.AddRequest{Key: key, Ttl: 3600})
 				if err != nil || got.Value != rounds {
 					t.Fatalf("Add(%s) = %v, %v, want value %d", key, got, err, rounds)
 				}

@@ -12,8 +12,8 @@ import (
 
 var errNoFile = fsm.Errorf(fsm.NotFound, "there is no such file")
 
-// EndOf returns the time at which a file expires, in Unix milliseconds, or 0 for never.
-func EndOf(f *state.File) int64 {
+// ExpiryOf returns the time at which a file expires, in Unix milliseconds, or 0 for never.
+func ExpiryOf(f *state.File) int64 {
 	switch {
 	case f.Deadline != 0:
 		return f.Deadline
@@ -28,7 +28,7 @@ func exists(f *state.File, now fsm.Time) bool {
 	if f == nil || f.Phase == state.Phase_DELETED {
 		return false
 	}
-	return EndOf(f) == 0 || EndOf(f) > int64(now)
+	return ExpiryOf(f) == 0 || ExpiryOf(f) > int64(now)
 }
 
 // StateOf returns the state that the API reports for a file.
@@ -57,21 +57,21 @@ func isListed(f *state.File) bool {
 
 // find returns the file if the client may read it.
 func find(r message.Reader, ref *state.Ref) (*state.File, error) {
-	f, err := files.Borrow(r, string(ref.File))
+	f, err := files.GetNoCopy(r, string(ref.File))
 	if err != nil {
 		return nil, err
 	}
 	if !exists(f, r.Now()) || !isListed(f) {
 		return nil, errNoFile
 	}
-	if err := Allow(f, ref); err != nil {
+	if err := CheckReadable(f, ref); err != nil {
 		return nil, err
 	}
 	return f, nil
 }
 
-// Allow returns a NotFound error unless the client may read f, so that the file's existence is not revealed.
-func Allow(f *state.File, ref *state.Ref) error {
+// CheckReadable returns a NotFound error unless the client may read f, so that the file's existence is not revealed.
+func CheckReadable(f *state.File, ref *state.Ref) error {
 	mayRead := ref.User == "" || ref.User == f.Owner || slices.Contains(f.Readers, ref.User)
 	if !mayRead || !pattern.Allows(ref.Spaces, f.Space) {
 		return errNoFile
@@ -93,7 +93,7 @@ func readFile(v *fsm.View, ref *state.Ref) (*state.File, error) { return find(v,
 // readRow returns a file's row in any phase, without access checks. In the result, Accepted reports whether the file exists, that is,
 // has neither expired nor been deleted.
 func readRow(v *fsm.View, ref *state.Ref) (*state.Appended, error) {
-	f, err := files.Borrow(v, string(ref.File))
+	f, err := files.GetNoCopy(v, string(ref.File))
 	return &state.Appended{File: f, Accepted: exists(f, v.Now())}, err
 }
 
@@ -136,7 +136,7 @@ func save(tx *fsm.Tx, f *state.File) {
 		tx.ExpireAt(append([]byte{files.Prefix}, f.Id...), fsm.Time(at))
 	}
 
-	files.Keep(tx, string(f.Id), f)
+	files.PutNoCopy(tx, string(f.Id), f)
 }
 
 // canDeleteRow reports whether the row of a deleted file is no longer needed.
@@ -209,7 +209,7 @@ func checkTimes(tx *fsm.Tx, f *state.File, req *state.Update) error {
 // deleteFile deletes a file. If ref has no user and no space restriction, it also accepts joined partial uploads and unfinished
 // derived files, which clients cannot address.
 func deleteFile(tx *fsm.Tx, ref *state.Ref) (*state.Empty, error) {
-	f, err := files.Borrow(tx, string(ref.File))
+	f, err := files.GetNoCopy(tx, string(ref.File))
 	if err != nil {
 		return nil, err
 	}
@@ -261,7 +261,7 @@ func remove(tx *fsm.Tx, f *state.File) error {
 
 func removeDerived(tx *fsm.Tx, f *state.File) error {
 	for _, d := range f.Derived {
-		derived, err := files.Borrow(tx, string(d.Id))
+		derived, err := files.GetNoCopy(tx, string(d.Id))
 		if err == nil && derived != nil && derived.Kind == state.Kind_DERIVED {
 			err = remove(tx, derived)
 		}

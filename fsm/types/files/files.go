@@ -72,13 +72,13 @@ var (
 	outbox = message.Table[state.Empty, *state.Empty]{Prefix: 'w'} // the leader's outbox: ids of files with pending work
 	index  = message.Table[state.Empty, *state.Empty]{Prefix: 'i'} // see indexKeys
 	keyed  = message.Table[state.Keyed, *state.Keyed]{             // by idempotency key (File.Key)
-		Prefix: 'k', Until: func(k *state.Keyed) fsm.Time { return fsm.Time(k.KeepUntil) },
+		Prefix: 'k', ExpiresAt: func(k *state.Keyed) fsm.Time { return fsm.Time(k.KeepUntil) },
 	}
 
 	// These tables hold per-shard totals, so their rows have no slot.
 	usages = message.Table[state.Usage, *state.Usage]{Prefix: 'u'} // by space
 	days   = message.Table[state.Day, *state.Day]{                 // daily totals; see dayKey
-		Prefix: 'd', Until: func(d *state.Day) fsm.Time { return fsm.Time(d.KeepUntil) },
+		Prefix: 'd', ExpiresAt: func(d *state.Day) fsm.Time { return fsm.Time(d.KeepUntil) },
 	}
 )
 
@@ -86,7 +86,7 @@ var (
 func Type() fsm.Type {
 	return fsm.Type{
 		ID: pb.TypeID, Name: "files", Level: Level,
-		Slot: rowSlot, Load: load, Inherit: inherit, Touches: touches, Sweep: sweep, Sweeps: sweeps, Rewind: rewind, Check: check,
+		Slot: rowSlot, Load: load, Inherit: inherit, CallSlots: touches, Sweep: sweep, CanSweep: sweeps, Rewind: rewind, Check: check,
 		Ops: append(blobs.Ops(),
 			message.Command(OpCreate, "create", create).Bulk(),
 			message.Command(OpAppend, "append", appendPart).Essential(),

@@ -37,14 +37,14 @@ func newTestCluster(t *testing.T) *testCluster {
 }
 
 // try executes an operation on the shard that owns the request's slot.
-func try[R any, P message.Of[R], Q any, PQ message.Of[Q]](w *testCluster, op uint8, req PQ) (P, error) {
+func try[R any, P message.Pointer[R], Q any, PQ message.Pointer[Q]](w *testCluster, op uint8, req PQ) (P, error) {
 	w.t.Helper()
 	slots, _ := touches(op, req)
-	return messagetest.Do[R, P](w.At(slots.First), op, req)
+	return messagetest.Do[R, P](w.ShardAt(slots.First), op, req)
 }
 
 // do executes an operation, and fails the test on error.
-func do[R any, P message.Of[R], Q any, PQ message.Of[Q]](w *testCluster, op uint8, req PQ) P {
+func do[R any, P message.Pointer[R], Q any, PQ message.Pointer[Q]](w *testCluster, op uint8, req PQ) P {
 	w.t.Helper()
 	r, err := try[R, P](w, op, req)
 	if err != nil {
@@ -84,7 +84,7 @@ func (w *testCluster) passDays(n int) (rows int) {
 				do[state.Empty](w, OpChecked, &state.Checked{File: id, Revision: f.Revision, Noticed: f.Notice})
 			}
 		}
-		rows = w.Pass(Day)
+		rows = w.Advance(Day)
 	}
 	return rows
 }
@@ -99,7 +99,7 @@ func TestAppendExtendsUploadAndAbandonedUploadExpires(t *testing.T) {
 	w.stage(abandoned) // never appended, as if the node had crashed
 
 	for offset := range int64(4) {
-		w.Pass(Day - 1)
+		w.Advance(Day - 1)
 		if !w.append(slow, offset, 4).Accepted {
 			t.Fatalf("the byte at %d was rejected", offset)
 		}
@@ -149,7 +149,7 @@ func TestRandomCommandsKeepOffsetsAndLeaveNoOrphan(t *testing.T) {
 				do[state.File](w, OpCreate, &state.Create{File: derived})
 				w.append(derived.Id, 0, 1)
 			case 4:
-				w.Pass(10 * 60 * 1000)
+				w.Advance(10 * 60 * 1000)
 			default:
 				offset := max(0, want+int64(rng.IntN(4)/3)*int64(rng.IntN(3)-1))
 				accepted := exists && offset == want && want < size
@@ -170,7 +170,7 @@ func TestRandomCommandsKeepOffsetsAndLeaveNoOrphan(t *testing.T) {
 
 func TestUploadsAndUsageSurviveSplitsAndRestores(t *testing.T) {
 	const count, size = 12, 3
-	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
+	messagetest.TestRowMigration(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
 		w := &testCluster{t: t}
 		var offset int64
 		return func(c messagetest.Cluster) {
@@ -191,7 +191,7 @@ func TestUploadsAndUsageSurviveSplitsAndRestores(t *testing.T) {
 			found := 0
 			for _, s := range c {
 				totals, _ := messagetest.Do[state.Totals](s, OpUsage, &state.ReadUsage{Space: "s", Days: 1})
-				Merge(usage, totals.Usage)
+				MergeUsage(usage, totals.Usage)
 				for _, d := range totals.Days {
 					MergeDay(day, d)
 				}
@@ -230,7 +230,7 @@ func TestCreateReusesKeyOnlyIfRequestNamesDeletedFile(t *testing.T) {
 	w.createKeyed(first, nil)
 	do[state.Empty](w, OpDelete, &state.Ref{File: first})
 
-	w.Pass(fsm.MaxDeadline)
+	w.Advance(fsm.MaxDeadline)
 	if w.createKeyed(late, nil) {
 		t.Error("a request from before the deletion has created a file")
 	}
@@ -238,7 +238,7 @@ func TestCreateReusesKeyOnlyIfRequestNamesDeletedFile(t *testing.T) {
 		t.Error("a request from after the deletion has created no file")
 	}
 
-	w.Pass(tombstoneLifetime)
+	w.Advance(tombstoneLifetime)
 	if got := do[state.File](w, OpKeyed, &state.Ref{File: keyOf(first)}); !bytes.Equal(got.Id, second) {
 		t.Errorf("after the tombstone's lifetime: OpKeyed = {%v}, want the second file", got)
 	}
@@ -266,7 +266,7 @@ func TestDeleteWritesNoTombstoneBelowTombstoneLevel(t *testing.T) {
 }
 
 func TestTombstoneSurvivesSplitsAndRestoresUntilExpiry(t *testing.T) {
-	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
+	messagetest.TestRowMigration(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
 		w := &testCluster{t: t}
 		round := 0
 		return func(c messagetest.Cluster) {
@@ -287,7 +287,7 @@ func TestTombstoneSurvivesSplitsAndRestoresUntilExpiry(t *testing.T) {
 			}
 
 			if round == 3 {
-				w.Pass(tombstoneLifetime)
+				w.Advance(tombstoneLifetime)
 			}
 		}
 	})
@@ -308,7 +308,7 @@ func TestSweepDropsAllPagesOfDeletedFile(t *testing.T) {
 	}
 
 	do[state.Empty](w, OpDelete, &state.Ref{File: id})
-	w.Pass(fsm.Time(1))
+	w.Advance(fsm.Time(1))
 	if got := do[state.Appended](w, OpRow, &state.Ref{File: id}).File; len(got.Segments) != 0 || got.Owner != "" {
 		t.Errorf("got the deleted file {%v}, want one without bytes and owner", got)
 	}

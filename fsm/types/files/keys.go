@@ -19,14 +19,14 @@ func findKeyed(r message.Reader, key []byte) (*state.File, error) {
 		return nil, nil
 	}
 
-	row, err := keyed.Borrow(r, string(key))
+	row, err := keyed.GetNoCopy(r, string(key))
 	if row == nil {
 		return nil, err
 	}
 	if row.KeepUntil != 0 {
 		return &state.File{Id: row.File, Phase: state.Phase_DELETED}, nil
 	}
-	return files.Borrow(r, string(row.File))
+	return files.GetNoCopy(r, string(row.File))
 }
 
 // isTombstone reports whether a result of findKeyed stands for a deleted file.

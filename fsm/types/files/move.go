@@ -26,7 +26,7 @@ func SlotOf(request any) (uint16, bool) {
 	return 0, false
 }
 
-func touches(_ uint8, request any) (fsm.Slots, bool) {
+func touches(_ uint8, request any) (fsm.SlotRange, bool) {
 	if slot, ok := SlotOf(request); ok {
 		return fsm.OneSlot(slot), true
 	}
@@ -54,7 +54,7 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 		return blobs.Load(tx, key, value)
 	}
 	if len(key) < 2 {
-		return message.ErrKey
+		return message.ErrUnknownKey
 	}
 
 	switch table, k := key[0], string(key[1:]); {
@@ -72,23 +72,23 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 		return blobs.LoadPending(tx, from, key, value)
 	case table == usages.Prefix:
 		part, err := usages.Decode(value)
-		if err != nil || !from.Heir {
+		if err != nil || !from.OwnsFirstSlot {
 			return err
 		}
 		return addUsage(tx, k, part)
 	case table == days.Prefix:
 		part, err := days.Decode(value)
-		if err != nil || !from.Heir {
+		if err != nil || !from.OwnsFirstSlot {
 			return err
 		}
 
-		sum, err := days.Borrow(tx, k)
+		sum, err := days.GetNoCopy(tx, k)
 		MergeDay(part, sum)
-		days.Keep(tx, k, part)
+		days.PutNoCopy(tx, k, part)
 		return err
 	}
 
-	return message.ErrKey
+	return message.ErrUnknownKey
 }
 
 func loadFile(tx *fsm.Tx, id string, value []byte) error {
@@ -100,10 +100,10 @@ func loadFile(tx *fsm.Tx, id string, value []byte) error {
 	awaitsJoin := f.Kind == state.Kind_PARTIAL && f.Phase == state.Phase_FINISHED && !f.Joined
 	needsOneSegment := f.Phase == state.Phase_UPLOADING || awaitsJoin
 	if len(id) != IDSize || id != string(f.Id) || (needsOneSegment && len(f.Segments) != 1) {
-		return message.ErrKey
+		return message.ErrUnknownKey
 	}
 
-	files.Keep(tx, id, f)
+	files.PutNoCopy(tx, id, f)
 	return nil
 }
 
@@ -167,7 +167,7 @@ func (in *inventory) add(f *state.File) error {
 	}
 
 	if f.Kind == state.Kind_DERIVED && f.Phase == state.Phase_FINISHED {
-		parent, err := files.Borrow(in.view, string(f.Parent))
+		parent, err := files.GetNoCopy(in.view, string(f.Parent))
 		if parent.GetPhase() != state.Phase_FINISHED || !slices.Equal(DerivedOf(parent, f.Name).GetId(), f.Id) {
 			return errors.Join(err, errors.New("a derived file belongs to no file"))
 		}
@@ -175,7 +175,7 @@ func (in *inventory) add(f *state.File) error {
 
 	for _, key := range indexKeys(f) {
 		in.keys++
-		if row, err := index.Borrow(in.view, key); row == nil {
+		if row, err := index.GetNoCopy(in.view, key); row == nil {
 			return errors.Join(err, errors.New("a file is missing in an index"))
 		}
 	}
@@ -188,7 +188,7 @@ func (in *inventory) addSegment(segment *state.Segment) error {
 	var offset int64
 	for number, start := range segment.Pages {
 		in.pages++
-		page, err := pages.Borrow(in.view, pageKey(segment.Upload, number))
+		page, err := pages.GetNoCopy(in.view, pageKey(segment.Upload, number))
 		if page == nil || start != offset {
 			return errors.Join(err, errPages)
 		}

@@ -39,7 +39,7 @@ func TestPendingBytesExcludeFilesDeletedBeforeUpgrade(t *testing.T) {
 }
 
 func TestPendingBytesSurviveSplitsAndRestores(t *testing.T) {
-	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
+	messagetest.TestRowMigration(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
 		w := &testCluster{t: t}
 		round := 0
 		return func(c messagetest.Cluster) {
@@ -54,7 +54,7 @@ func TestPendingBytesSurviveSplitsAndRestores(t *testing.T) {
 				w.append(id, 0, 1)
 				do[state.Empty](w, OpDelete, &state.Ref{File: id})
 			}
-			w.Pass(1000) // the sweeps drop the blobs
+			w.Advance(1000) // the sweeps drop the blobs
 			round++
 		}
 	})

@@ -69,7 +69,7 @@ func reindex(tx *fsm.Tx, before, after []string) {
 
 	for _, key := range after {
 		if _, exists := slices.BinarySearch(before, key); !exists {
-			index.Keep(tx, key, &state.Empty{})
+			index.PutNoCopy(tx, key, &state.Empty{})
 		}
 	}
 }
@@ -123,7 +123,7 @@ func search(v *fsm.View, req *state.Search) (*state.Found, error) {
 
 		key := it.Key()
 		last = bytes.Clone(key[len(key)-CursorSize:])
-		f, err := files.Borrow(v, string(last[CursorSize-IDSize:]))
+		f, err := files.GetNoCopy(v, string(last[CursorSize-IDSize:]))
 		if err != nil {
 			return nil, err
 		}

@@ -11,8 +11,8 @@ import (
 
 var errNoShare = fsm.Errorf(fsm.NotFound, "the share has expired, is used up or was revoked")
 
-// IsUsable reports whether a share (a secret download URL) allows another download. s may be nil.
-func IsUsable(s *state.Share, now fsm.Time) bool {
+// IsShareUsable reports whether a share (a secret download URL) allows another download. s may be nil.
+func IsShareUsable(s *state.Share, now fsm.Time) bool {
 	if s.GetExpiresAt() <= int64(now) {
 		return false
 	}
@@ -37,7 +37,7 @@ func addShare(tx *fsm.Tx, req *state.AddShare) (*state.Share, error) {
 		return nil, fsm.Errorf(fsm.Conflict, "the file was rejected, and has no content")
 	}
 
-	usable := slices.DeleteFunc(slices.Clone(f.Shares), func(s *state.Share) bool { return !IsUsable(s, tx.Now()) })
+	usable := slices.DeleteFunc(slices.Clone(f.Shares), func(s *state.Share) bool { return !IsShareUsable(s, tx.Now()) })
 	if len(usable) >= maxShares {
 		return nil, fsm.Errorf(fsm.Conflict, "the file has %d shares: delete one first", maxShares)
 	}
@@ -63,7 +63,7 @@ func dropShare(tx *fsm.Tx, req *state.ShareRef) (*state.Empty, error) {
 // findShared returns the file of a share that allows another download.
 func findShared(r message.Reader, req *state.ShareRef) (*state.File, error) {
 	f, err := find(r, req.Ref)
-	if err == nil && !IsUsable(ShareOf(f, req.Share), r.Now()) {
+	if err == nil && !IsShareUsable(ShareOf(f, req.Share), r.Now()) {
 		return nil, errNoShare
 	}
 	return f, err

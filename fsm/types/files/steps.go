@@ -47,7 +47,7 @@ func wakeLeader(tx *fsm.Tx, f *state.File) {
 	f.Todo = true
 	f.CheckAt = 0
 	f.Revision++
-	outbox.Keep(tx, string(f.Id), &state.Empty{})
+	outbox.PutNoCopy(tx, string(f.Id), &state.Empty{})
 	tx.Emit(append([]byte(EventPrefix), f.Id...))
 }
 
@@ -127,7 +127,7 @@ func IsVerified(f *state.File) bool {
 
 // checked records the work that the leader has done for a file: the tasks it enqueued, and the webhook event it delivered or dropped.
 func checked(tx *fsm.Tx, req *state.Checked) (*state.Empty, error) {
-	f, err := files.Borrow(tx, string(req.File))
+	f, err := files.GetNoCopy(tx, string(req.File))
 	if err != nil || f == nil {
 		return &state.Empty{}, err
 	}
@@ -162,15 +162,15 @@ func checked(tx *fsm.Tx, req *state.Checked) (*state.Empty, error) {
 	return &state.Empty{}, nil
 }
 
-// TodoPage is the maximum number of ids that OpTodo returns.
-const TodoPage = 1000
+// TodoPageSize is the maximum number of ids that OpTodo returns.
+const TodoPageSize = 1000
 
 // listTodo returns a page of the leader's outbox. after holds the last id of the previous page, or is empty.
 func listTodo(v *fsm.View, after *state.Ids) (*state.Ids, error) {
 	found := &state.Ids{}
 	err := outbox.Each(v, string(slices.Concat(after.Ids...)), func(id string, _ *state.Empty) bool {
 		found.Ids = append(found.Ids, []byte(id))
-		return len(found.Ids) < TodoPage
+		return len(found.Ids) < TodoPageSize
 	})
 	return found, err
 }

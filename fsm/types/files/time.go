@@ -30,7 +30,7 @@ func countAsPending(tx *fsm.Tx, f *state.File) error {
 
 // nextSweep returns when the file must next be swept, or 0 for never.
 func nextSweep(f *state.File, now fsm.Time) int64 {
-	expiry := EndOf(f)
+	expiry := ExpiryOf(f)
 	switch {
 	case hasGarbage(f):
 		return int64(now)
@@ -47,7 +47,7 @@ func sweeps(key []byte) bool {
 func sweep(tx *fsm.Tx, key []byte) error {
 	switch {
 	case !sweeps(key):
-		return message.ErrKey
+		return message.ErrUnknownKey
 	case key[0] == files.Prefix:
 		return sweepFile(tx, string(key[1:]))
 	case key[0] == keyed.Prefix:
@@ -61,14 +61,14 @@ func sweep(tx *fsm.Tx, key []byte) error {
 // sweepFile runs a file's timers: it deletes an expired file, wakes the leader for a due check, and drops the blobs of a deleted or
 // rejected file.
 func sweepFile(tx *fsm.Tx, id string) error {
-	f, err := files.Borrow(tx, id)
+	f, err := files.GetNoCopy(tx, id)
 	now := int64(tx.Now())
 	if err != nil || f == nil || f.SweepAt > now { // the expiry index has another entry for SweepAt
 		return err
 	}
 
 	f.SweepAt = 0
-	if expiry := EndOf(f); expiry != 0 && expiry <= now {
+	if expiry := ExpiryOf(f); expiry != 0 && expiry <= now {
 		return remove(tx, f)
 	}
 	if f.CheckAt != 0 && f.CheckAt <= now {
@@ -96,7 +96,7 @@ func dropLastPage(tx *fsm.Tx, f *state.File) error {
 	segment := f.Segments[len(f.Segments)-1]
 	if last := len(segment.Pages) - 1; last >= 0 {
 		key := pageKey(segment.Upload, last)
-		page, err := pages.Borrow(tx, key)
+		page, err := pages.GetNoCopy(tx, key)
 		if err != nil {
 			return err
 		}
@@ -125,18 +125,18 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	case files.Prefix:
 		return files.Rewind(tx, key, func(f *state.File) {
 			f.ExpiresAt = int64(r.Due(fsm.Time(f.ExpiresAt), fsm.Time(f.ExpirySetAt)))
-			fsm.Move(r.Date, &f.RetainUntil)
-			fsm.Move(r.Deadline, &f.Deadline, &f.CheckAt, &f.SweepAt)
-			fsm.Move(r.Past, &f.CreatedAt, &f.FinishedAt, &f.NoticeSince, &f.ExpirySetAt)
+			fsm.RewindTimes(r.Date, &f.RetainUntil)
+			fsm.RewindTimes(r.Deadline, &f.Deadline, &f.CheckAt, &f.SweepAt)
+			fsm.RewindTimes(r.Past, &f.CreatedAt, &f.FinishedAt, &f.NoticeSince, &f.ExpirySetAt)
 
 			for _, s := range f.Shares {
-				fsm.Move(r.Deadline, &s.ExpiresAt)
+				fsm.RewindTimes(r.Deadline, &s.ExpiresAt)
 			}
 		})
 	case keyed.Prefix:
-		return keyed.Rewind(tx, key, func(k *state.Keyed) { fsm.Move(r.Deadline, &k.KeepUntil) })
+		return keyed.Rewind(tx, key, func(k *state.Keyed) { fsm.RewindTimes(r.Deadline, &k.KeepUntil) })
 	case days.Prefix:
-		return days.Rewind(tx, key, func(d *state.Day) { fsm.Move(r.Deadline, &d.KeepUntil) })
+		return days.Rewind(tx, key, func(d *state.Day) { fsm.RewindTimes(r.Deadline, &d.KeepUntil) })
 	}
 
 	return blobs.Rewind(tx, key, r)

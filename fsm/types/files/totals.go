@@ -49,8 +49,8 @@ func (t tally) usage(sign int64) *state.Usage {
 	}
 }
 
-// Merge adds part, which may be nil, to sum.
-func Merge(sum, part *state.Usage) {
+// MergeUsage adds part, which may be nil, to sum.
+func MergeUsage(sum, part *state.Usage) {
 	sum.OtherBytes += part.GetOtherBytes()
 	sum.Uploading += part.GetUploading()
 	sum.Notices += part.GetNotices()
@@ -77,7 +77,7 @@ func updateUsage(tx *fsm.Tx, space string, before, after tally) error {
 }
 
 func addUsage(tx *fsm.Tx, space string, parts ...*state.Usage) error {
-	sum, err := usages.Borrow(tx, space)
+	sum, err := usages.GetNoCopy(tx, space)
 	if err != nil {
 		return err
 	}
@@ -86,13 +86,13 @@ func addUsage(tx *fsm.Tx, space string, parts ...*state.Usage) error {
 	}
 
 	for _, part := range parts {
-		Merge(sum, part)
+		MergeUsage(sum, part)
 	}
 
 	if sum.SizeVT() == 0 {
 		usages.Delete(tx, space)
 	} else {
-		usages.Keep(tx, space, sum)
+		usages.PutNoCopy(tx, space, sum)
 	}
 	return nil
 }
@@ -129,7 +129,7 @@ func MergeDay(sum, part *state.Day) {
 }
 
 func readUsage(v *fsm.View, req *state.ReadUsage) (*state.Totals, error) {
-	usage, err := usages.Borrow(v, req.Space)
+	usage, err := usages.GetNoCopy(v, req.Space)
 	if err != nil {
 		return nil, err
 	}

@@ -23,7 +23,7 @@ func pageKey(upload []byte, number int) string {
 }
 
 func readPage(v *fsm.View, req *state.PageRef) (*state.Page, error) {
-	page, err := pages.Borrow(v, pageKey(req.File, int(req.Number)))
+	page, err := pages.GetNoCopy(v, pageKey(req.File, int(req.Number)))
 	if err == nil && page == nil {
 		return nil, errNoFile
 	}
@@ -54,7 +54,7 @@ func create(tx *fsm.Tx, req *state.Create) (*state.File, error) {
 	}
 
 	if len(f.Key) > 0 {
-		keyed.Keep(tx, string(f.Key), &state.Keyed{File: f.Id})
+		keyed.PutNoCopy(tx, string(f.Key), &state.Keyed{File: f.Id})
 	}
 
 	for _, partial := range partials {
@@ -103,7 +103,7 @@ func lifetimeOf(f *state.File) fsm.Millis {
 func findPartials(tx *fsm.Tx, f *state.File, ids [][]byte) (partials []*state.File, _ error) {
 	allPages := 0
 	for _, id := range ids {
-		p, err := files.Borrow(tx, string(id))
+		p, err := files.GetNoCopy(tx, string(id))
 		switch {
 		case err != nil:
 			return nil, err
@@ -128,7 +128,7 @@ func findPartials(tx *fsm.Tx, f *state.File, ids [][]byte) (partials []*state.Fi
 // appendPart appends a staged blob to an upload. The result has no file if the upload is gone, and Accepted is false if the offset or
 // length does not match. In both cases the blob is discarded.
 func appendPart(tx *fsm.Tx, req *state.Append) (*state.Appended, error) {
-	f, err := files.Borrow(tx, string(req.File))
+	f, err := files.GetNoCopy(tx, string(req.File))
 	if err != nil {
 		return nil, err
 	}
@@ -202,7 +202,7 @@ func addPart(tx *fsm.Tx, f *state.File, part *state.Part) (rejection string, err
 	var page *state.Page
 
 	if count := len(segment.Pages); count > 0 {
-		if page, err = pages.Borrow(tx, pageKey(f.Id, count-1)); err != nil {
+		if page, err = pages.GetNoCopy(tx, pageKey(f.Id, count-1)); err != nil {
 			return "", err
 		}
 	}
@@ -230,7 +230,7 @@ func addPart(tx *fsm.Tx, f *state.File, part *state.Part) (rejection string, err
 
 	page.Parts = append(page.Parts, part)
 	segment.Size += part.Size
-	pages.Keep(tx, pageKey(f.Id, len(segment.Pages)-1), page)
+	pages.PutNoCopy(tx, pageKey(f.Id, len(segment.Pages)-1), page)
 	return "", nil
 }
 
@@ -309,7 +309,7 @@ func DerivedOf(f *state.File, name string) *state.Derived {
 
 // attach adds a derived file to its parent. If the name is taken, the existing file is kept, because it may already be cached.
 func attach(tx *fsm.Tx, f *state.File) error {
-	parent, err := files.Borrow(tx, string(f.Parent))
+	parent, err := files.GetNoCopy(tx, string(f.Parent))
 	if err != nil {
 		return err
 	}

@@ -33,10 +33,10 @@ func commit(tx *fsm.Tx, req *pb.Commit) (*pb.Receipt, error) {
 	}
 
 	if p.set.Revision > 0 {
-		sets.Keep(tx, req.Set, p.set)
+		sets.PutNoCopy(tx, req.Set, p.set)
 	}
 
-	totals.Keep(tx, "", p.all)
+	totals.PutNoCopy(tx, "", p.all)
 	return receipt, nil
 }
 
@@ -74,7 +74,7 @@ func (p *pendingCommit) read() (err error) {
 func (p *pendingCommit) assemble() error {
 	var data []byte
 	for i := range p.Chunks {
-		c, err := chunks.Borrow(p.tx, chunkKey(p.Upload, i))
+		c, err := chunks.GetNoCopy(p.tx, chunkKey(p.Upload, i))
 		if err != nil {
 			return err
 		}
@@ -141,7 +141,7 @@ func (p *pendingCommit) execute() (*pb.Receipt, error) {
 	p.releaseReservation()
 	receipt.Sequence = p.all.Sequence
 	if p.Request != "" {
-		receipt.Until = now + fsm.MaxRetain
+		receipt.Until = now + fsm.MaxRetention
 		receipts.Put(p.tx, keyIn(p.Set, p.Request), receipt)
 	}
 	return receipt, nil
@@ -238,7 +238,7 @@ func (p *pendingCommit) write() error {
 	ttl := int64(tombstoneTTL)
 	if p.all.Used.HistoryBytes > p.Capacity.GetHistoryBytes()/2 {
 		keepVersions = minVersions
-		if p.tx.Level() >= fsm.SharesLevel {
+		if p.tx.Level() >= fsm.FairShareLevel {
 			ttl = shortTombstoneTTL
 		}
 	}
@@ -246,7 +246,7 @@ func (p *pendingCommit) write() error {
 	now := int64(p.tx.Now())
 	for i, e := range p.Edits {
 		key := keyIn(p.Set, e.Item)
-		row, err := items.Borrow(p.tx, key)
+		row, err := items.GetNoCopy(p.tx, key)
 		if err != nil {
 			return err
 		}
@@ -273,8 +273,8 @@ func (p *pendingCommit) write() error {
 		}
 
 		addHistoryBytes(p.tx, p.all, p.set, int64(size)-trimVersions(p.tx, p.Set, e.Item, row, keepVersions))
-		versions.Keep(p.tx, versionKey(p.Set, v.Revision, e.Item), v)
-		items.Keep(p.tx, key, row)
+		versions.PutNoCopy(p.tx, versionKey(p.Set, v.Revision, e.Item), v)
+		items.PutNoCopy(p.tx, key, row)
 	}
 
 	return nil

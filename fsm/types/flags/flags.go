@@ -55,7 +55,7 @@ var (
 	items    = message.Table[pb.ItemRow, *pb.ItemRow]{Prefix: 'i'} // by set and item
 	versions = message.Table[pb.Version, *pb.Version]{Prefix: 'v'} // by set, revision and item
 	chunks   = message.Table[pb.Chunk, *pb.Chunk]{Prefix: 'c'}     // by upload and index
-	receipts = message.Table[pb.Receipt, *pb.Receipt]{Prefix: 'r', Until: func(r *pb.Receipt) fsm.Time { return fsm.Time(r.Until) }}
+	receipts = message.Table[pb.Receipt, *pb.Receipt]{Prefix: 'r', ExpiresAt: func(r *pb.Receipt) fsm.Time { return fsm.Time(r.Until) }}
 )
 
 // prefixSequence is the key prefix of an index that maps the sequence number of each set's last commit to the set's name.
@@ -102,7 +102,7 @@ func stage(tx *fsm.Tx, c *pb.Chunk) (*pb.Receipt, error) {
 	}
 
 	key := chunkKey(c.Upload, c.Index)
-	old, err := chunks.Borrow(tx, key)
+	old, err := chunks.GetNoCopy(tx, key)
 	if err != nil {
 		return nil, err
 	}
@@ -117,9 +117,9 @@ func stage(tx *fsm.Tx, c *pb.Chunk) (*pb.Receipt, error) {
 	}
 
 	c.Until = int64(tx.Now()) + chunkTTL
-	chunks.Keep(tx, key, c)
+	chunks.PutNoCopy(tx, key, c)
 	tx.ExpireAt(fullKey(chunks.Prefix, key), fsm.Time(c.Until))
-	totals.Keep(tx, "", all)
+	totals.PutNoCopy(tx, "", all)
 	return &pb.Receipt{}, nil
 }
 
@@ -137,16 +137,16 @@ func sweep(tx *fsm.Tx, key []byte) error {
 // rewind implements fsm.Type.Rewind. It moves deadlines only; the timestamps in the history are left unchanged.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	return cmp.Or(
-		sets.Rewind(tx, key, func(s *pb.SetRow) { fsm.Move(r.Deadline, &s.WriterUntil) }),
-		items.Rewind(tx, key, func(i *pb.ItemRow) { fsm.Move(r.Deadline, &i.Until) }),
-		chunks.Rewind(tx, key, func(c *pb.Chunk) { fsm.Move(r.Deadline, &c.Until) }),
-		receipts.Rewind(tx, key, func(c *pb.Receipt) { fsm.Move(r.Deadline, &c.Until) }),
+		sets.Rewind(tx, key, func(s *pb.SetRow) { fsm.RewindTimes(r.Deadline, &s.WriterUntil) }),
+		items.Rewind(tx, key, func(i *pb.ItemRow) { fsm.RewindTimes(r.Deadline, &i.Until) }),
+		chunks.Rewind(tx, key, func(c *pb.Chunk) { fsm.RewindTimes(r.Deadline, &c.Until) }),
+		receipts.Rewind(tx, key, func(c *pb.Receipt) { fsm.RewindTimes(r.Deadline, &c.Until) }),
 	)
 }
 
 // sweepChunk deletes a staged chunk if its TTL has passed.
 func sweepChunk(tx *fsm.Tx, key string) error {
-	c, err := chunks.Borrow(tx, key)
+	c, err := chunks.GetNoCopy(tx, key)
 	if err != nil {
 		return err
 	}
@@ -161,7 +161,7 @@ func sweepChunk(tx *fsm.Tx, key string) error {
 
 	all.StagedBytes -= int64(len(c.Data))
 	chunks.Delete(tx, key)
-	totals.Keep(tx, "", all)
+	totals.PutNoCopy(tx, "", all)
 	return nil
 }
 
@@ -193,21 +193,21 @@ func expireItem(tx *fsm.Tx, key string) error {
 	// A set without items or history no longer counts against the cap on sets. Its row stays, so that its revisions are not
 	// reused.
 	empty := set.HistoryBytes == 0 && set.Forgotten == set.Revision
-	if tx.Level() >= fsm.SharesLevel && empty && !set.Retired {
+	if tx.Level() >= fsm.FairShareLevel && empty && !set.Retired {
 		set.Retired = true
 		all.Used.Sets--
 	}
 
 	items.Delete(tx, key)
-	sets.Keep(tx, name, set)
-	totals.Keep(tx, "", all)
+	sets.PutNoCopy(tx, name, set)
+	totals.PutNoCopy(tx, "", all)
 	return nil
 }
 
 // addHistoryBytes adds bytes, which may be negative, to the total history size and, from SharesLevel on, to that of the set.
 func addHistoryBytes(tx *fsm.Tx, all *pb.CatalogRow, set *pb.SetRow, bytes int64) {
 	all.Used.HistoryBytes += bytes
-	if tx.Level() >= fsm.SharesLevel {
+	if tx.Level() >= fsm.FairShareLevel {
 		set.HistoryBytes = max(set.HistoryBytes+bytes, 0)
 	}
 }

@@ -32,7 +32,7 @@ type group struct {
 	capacity *pb.Capacity
 }
 
-func newGroup(t catalogtest.Failer) group {
+func newGroup(t catalogtest.TB) group {
 	return group{catalogtest.New(t, Definitions()), &pb.Capacity{Sets: 1, Items: 100, Bytes: 1000, HistoryBytes: 1 << 20}}
 }
 
@@ -222,7 +222,7 @@ func TestChunksAndIdempotencyRecordsExpire(t *testing.T) {
 	g.expectCommit(1, &pb.Commit{Request: "r", Base: 1, Edits: edit("a", "y")})
 
 	late := g.stage(&pb.Commit{Edits: edit("b", "x")})
-	g.advance(fsm.MaxRetain)
+	g.advance(fsm.MaxRetention)
 	g.expectCommit(fsm.Expired, late)
 	if got := must(Totals(g.rows())).StagedBytes; got != 0 {
 		t.Errorf("got %d staged bytes, want 0", got)
@@ -233,7 +233,7 @@ func TestChunksAndIdempotencyRecordsExpire(t *testing.T) {
 
 func TestEncodingsDoNotChange(t *testing.T) {
 	compareEncodings(t, fsm.MinLevel, "rows.txt")
-	compareEncodings(t, fsm.SharesLevel, "rows-level6.txt")
+	compareEncodings(t, fsm.FairShareLevel, "rows-level6.txt")
 }
 
 func TestEmptySetReleasesCapacityAfterTombstonesExpire(t *testing.T) {

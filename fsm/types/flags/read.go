@@ -57,9 +57,9 @@ func Log(r message.Reader, set string, after uint32, f func(revision uint32, ite
 	return scanVersions(r, set, after, func(revision uint32, item string, _ []byte) bool { return f(revision, item) })
 }
 
-// Newest calls f with the newest version of each item that was written after the given revision. It scans the log twice, which
+// EachNewestVersion calls f with the newest version of each item that was written after the given revision. It scans the log twice, which
 // is much faster than calling VersionAt for many items.
-func Newest(r message.Reader, set string, after uint32, f func(item string, v *pb.Version)) error {
+func EachNewestVersion(r message.Reader, set string, after uint32, f func(item string, v *pb.Version)) error {
 	newest := make(map[string]uint32)
 	if err := Log(r, set, after, func(revision uint32, item string) bool {
 		newest[item] = revision

@@ -12,7 +12,7 @@ var tokenAlgorithms = []Algorithm{TokenBucket, LeakyBucket, FixedWindow, Sliding
 // tenPerSecond returns a limit of 10 tokens per second.
 func tenPerSecond(a Algorithm) Limit {
 	p := params(a, 10, 1000)
-	if a.Bursts() {
+	if a.HasBurst() {
 		p.Burst = 10
 	}
 	return limit(1, p)
@@ -143,7 +143,7 @@ func TestRejectedReserveDoesNotModifyCachedRowWithPaidDebt(t *testing.T) {
 		calls[i] = call(OpReserve, &ReserveRequest{TTL: 60_000, TakeRequest: TakeRequest{1, []Limit{full}}})
 	}
 
-	for range MaxListed / len(calls) {
+	for range MaxListLength / len(calls) {
 		s.entry(fsm.Entry{Frames: []fsm.Frame{{Calls: calls}}})
 	}
 

@@ -38,7 +38,7 @@ func resultCodec[R any, P interface {
 var sampleLimits = []Limit{
 	{Key{1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12}, Home{}, 0, 7, false, false, Params{Algorithm: TokenBucket, Rate: 100, Window: 60_000, Burst: 250}},
 	{Key{0xff}, Home{}, 0, 1<<32 - 1, true, false, Params{Algorithm: FixedWindow, Rate: MaxRate, Window: 1, Calendar: Month}},
-	{Key{0xaa}, Home{}, 0, 0, false, false, Params{Algorithm: Concurrency, Rate: MaxListed, Window: MaxWindow}},
+	{Key{0xaa}, Home{}, 0, 0, false, false, Params{Algorithm: Concurrency, Rate: MaxListLength, Window: MaxWindow}},
 }
 
 var sampleState = TakeResult{Hold: 1<<40 + 3, Limits: []LimitResult{
@@ -60,14 +60,14 @@ func codecs() map[string]codec {
 		}),
 		"reserve_request": requestCodec[ReserveRequest](map[string]encoder{
 			"made":  &ReserveRequest{TTL: 1, TakeRequest: take},
-			"named": &ReserveRequest{ID: 1<<64 - 1, TTL: MaxReserve, TakeRequest: take},
+			"named": &ReserveRequest{ID: 1<<64 - 1, TTL: MaxReserveMillis, TakeRequest: take},
 		}),
 		"settle_request": requestCodec[SettleRequest](map[string]encoder{
 			"confirm": &SettleRequest{ID: 300, Mode: Confirm, Keys: []Key{{1}}},
 			"charge":  &SettleRequest{ID: 1 << 63, Mode: Charge, Actual: 1<<32 - 1, Keys: []Key{{1}, {2}}},
 		}),
 		"lease_request": requestCodec[LeaseRequest](map[string]encoder{
-			"grant":   &LeaseRequest{50, MaxLease, []LeaseReturn{}, sampleLimits},
+			"grant":   &LeaseRequest{50, MaxLeaseMillis, []LeaseReturn{}, sampleLimits},
 			"returns": &LeaseRequest{0, 1, []LeaseReturn{{300, 4}, {1 << 63, 1<<32 - 1}}, sampleLimits[:1]},
 		}),
 		"reset_request": requestCodec[ResetRequest](map[string]encoder{
@@ -86,7 +86,7 @@ func codecs() map[string]codec {
 		}),
 		"lease_result": resultCodec(DecodeLeaseResult, map[string]encoder{
 			"refused": &LeaseResult{State: sampleState},
-			"granted": &LeaseResult{Leasable: true, ID: 1 << 50, Granted: 128, TTL: MaxLease, State: sampleState},
+			"granted": &LeaseResult{Leasable: true, ID: 1 << 50, Granted: 128, TTL: MaxLeaseMillis, State: sampleState},
 		}),
 		"reset_result": resultCodec(DecodeResetResult, map[string]encoder{"two": &ResetResult{2}}),
 		"row":          {Decode: decodeAnyRow, Samples: sampleRows()},
@@ -135,7 +135,7 @@ func sampleRows() map[string]encoder {
 
 func TestGolden(t *testing.T) { fsmtest.Golden(t, codecs()) }
 
-func TestTruncatedAndTrailing(t *testing.T) { fsmtest.Truncated(t, codecs()) }
+func TestTruncatedAndTrailing(t *testing.T) { fsmtest.CheckTruncated(t, codecs()) }
 
 func TestDecodeRejectsInvalidRequests(t *testing.T) {
 	many := make([]Limit, MaxLimits+1)
@@ -149,9 +149,9 @@ func TestDecodeRejectsInvalidRequests(t *testing.T) {
 		"too many limits":  {&TakeRequest{1, many}, &TakeRequest{}},
 		"invalid rules":    {&TakeRequest{1, []Limit{invalid}}, &TakeRequest{}},
 		"no TTL":           {&ReserveRequest{TakeRequest: TakeRequest{1, many[:1]}}, &ReserveRequest{}},
-		"long TTL":         {&ReserveRequest{TTL: MaxReserve + 1, TakeRequest: TakeRequest{1, many[:1]}}, &ReserveRequest{}},
+		"long TTL":         {&ReserveRequest{TTL: MaxReserveMillis + 1, TakeRequest: TakeRequest{1, many[:1]}}, &ReserveRequest{}},
 		"no lease TTL":     {&LeaseRequest{Limits: many[:1]}, &LeaseRequest{}},
-		"long lease TTL":   {&LeaseRequest{TTL: MaxLease + 1, Limits: many[:1]}, &LeaseRequest{}},
+		"long lease TTL":   {&LeaseRequest{TTL: MaxLeaseMillis + 1, Limits: many[:1]}, &LeaseRequest{}},
 		"too many returns": {&LeaseRequest{TTL: 1, Returns: make([]LeaseReturn, MaxReturns+1), Limits: many[:1]}, &LeaseRequest{}},
 		"no mode":          {&SettleRequest{Keys: []Key{{}}}, &SettleRequest{}},
 		"unknown mode":     {&SettleRequest{Mode: 3, Keys: []Key{{}}}, &SettleRequest{}},
@@ -172,7 +172,7 @@ func TestDecodeRejectsInvalidRequests(t *testing.T) {
 func TestValidateAcceptsOnlyValidRules(t *testing.T) {
 	good := []Params{
 		bucket(1, 1, 1), bucket(MaxRate, MaxRate, 1000), bucket(1, 1, MaxWindow), params(LeakyBucket, 5, 5),
-		params(FixedWindow, MaxRate, 1000), params(SlidingLog, MaxListed, MaxWindow), params(Concurrency, MaxListed, 1),
+		params(FixedWindow, MaxRate, 1000), params(SlidingLog, MaxListLength, MaxWindow), params(Concurrency, MaxListLength, 1),
 		{Algorithm: FixedWindow, Rate: 1, Window: 1, Calendar: Year}, {Algorithm: FixedWindow, Rate: MaxRate, Window: MaxWindow, Calendar: Year}, params(SlidingWindow, MaxRate, MaxWindow),
 	}
 
@@ -185,7 +185,7 @@ func TestValidateAcceptsOnlyValidRules(t *testing.T) {
 	bad := []Params{
 		{}, {Algorithm: 7, Rate: 1, Window: 1}, params(FixedWindow, 0, 1), params(FixedWindow, MaxRate+1, 1),
 		params(FixedWindow, 1, 0), params(FixedWindow, 1, -1), params(FixedWindow, 1, MaxWindow+1),
-		params(SlidingLog, MaxListed+1, 1), params(Concurrency, MaxListed+1, 1), bucket(1, 0, 1), bucket(1, MaxRate+1, 1),
+		params(SlidingLog, MaxListLength+1, 1), params(Concurrency, MaxListLength+1, 1), bucket(1, 0, 1), bucket(1, MaxRate+1, 1),
 		{Algorithm: TokenBucket, Rate: 1, Window: 1, Burst: 1, Calendar: Day}, {Algorithm: FixedWindow, Rate: 1, Window: 1, Calendar: 7}, bucket(1, MaxRate, MaxWindow), bucket(MaxRate, 1, MaxWindow),
 		{Algorithm: LeakyBucket, Rate: MaxRate, Window: MaxWindow, Burst: 1},
 	}

@@ -12,7 +12,7 @@ import (
 // tokens are deducted immediately, and the holder may return the ones that it did not use.
 type LeaseRequest struct {
 	Want uint32
-	// TTL is the requested duration of the lease, 1 to MaxLease milliseconds. The lease may be shorter if a window ends
+	// TTL is the requested duration of the lease, 1 to MaxLeaseMillis milliseconds. The lease may be shorter if a window ends
 	// earlier.
 	TTL fsm.Millis
 	// Returns lists earlier leases of the same limits, which end now.
@@ -26,11 +26,11 @@ type LeaseReturn struct {
 	Unused uint32
 }
 
-// MaxLease is the longest TTL of a lease. MaxReturns is the maximum length of LeaseRequest.Returns.
+// MaxLeaseMillis is the longest TTL of a lease. MaxReturns is the maximum length of LeaseRequest.Returns.
 const (
-	MaxLease      = 60_000 // milliseconds
-	MaxReturns    = 64
-	minReturnSize = 9 // smallest encoded LeaseReturn, in bytes
+	MaxLeaseMillis = 60_000 // milliseconds
+	MaxReturns     = 64
+	minReturnSize  = 9 // smallest encoded LeaseReturn, in bytes
 )
 
 // Append appends the encoding.
@@ -52,7 +52,7 @@ func (req *LeaseRequest) Decode(b []byte) error {
 
 	ttl := d.Uvarint()
 	n := d.Count(minReturnSize)
-	if ttl < 1 || ttl > MaxLease || n > MaxReturns {
+	if ttl < 1 || ttl > MaxLeaseMillis || n > MaxReturns {
 		d.Fail()
 		n = 0
 	}
@@ -64,7 +64,7 @@ func (req *LeaseRequest) Decode(b []byte) error {
 	}
 
 	req.Limits = decodeLimits(&d, nil)
-	return d.End("lease")
+	return d.Finish("lease")
 }
 
 // LeaseResult is the result of a lease request: a lease of 0 to Want tokens.
@@ -98,7 +98,7 @@ func DecodeLeaseResult(b []byte) (LeaseResult, error) {
 	d := wire.NewDecoder(b)
 	result := LeaseResult{Leasable: d.Byte() == 1, ID: d.Uvarint(), Granted: d.Uint32(), TTL: fsm.Millis(d.Uvarint())}
 	result.State = decodeTake(&d, nil)
-	return result, d.End("lease result")
+	return result, d.Finish("lease result")
 }
 
 // grantLease ends the returned leases and grants a new one. It grants at most half of the free tokens, rounded up, so that

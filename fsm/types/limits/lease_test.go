@@ -109,8 +109,8 @@ func TestUnusedLeasedTokensAreReturnedOnce(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
 		l := limit(1, params(a, 20, longWindow))
-		first := s.lease(8, MaxLease, nil, l)
-		second := s.lease(4, MaxLease, nil, l)
+		first := s.lease(8, MaxLeaseMillis, nil, l)
+		second := s.lease(4, MaxLeaseMillis, nil, l)
 		s.wantRemaining(l, 8)
 
 		grant := s.lease(0, 1, []LeaseReturn{{first.ID, 5}}, l)
@@ -126,8 +126,8 @@ func TestUnusedLeasedTokensAreReturnedOnce(t *testing.T) {
 		}
 
 		// Returned tokens can be leased again in the same request.
-		third := s.lease(17, MaxLease, nil, l)
-		if grant := s.lease(20, MaxLease, []LeaseReturn{{third.ID, third.Granted}}, l); grant.Granted != 9 {
+		third := s.lease(17, MaxLeaseMillis, nil, l)
+		if grant := s.lease(20, MaxLeaseMillis, []LeaseReturn{{third.ID, third.Granted}}, l); grant.Granted != 9 {
 			t.Fatalf("got %+v, want 9 tokens", grant)
 		}
 
@@ -141,8 +141,8 @@ func TestExpiredLeaseCountsAsUsed(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
 		l := limit(1, params(a, 10, 24*longWindow))
-		grant := s.lease(5, MaxLease, nil, l)
-		s.now += MaxLease
+		grant := s.lease(5, MaxLeaseMillis, nil, l)
+		s.now += MaxLeaseMillis
 
 		s.wantRemaining(l, 5)
 		if s.lease(0, 1, []LeaseReturn{{grant.ID, 5}}, l); s.remaining(l) != 5 {

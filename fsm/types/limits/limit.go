@@ -55,8 +55,8 @@ func ParseAlgorithm(name string) (Algorithm, bool) {
 	return 0, false
 }
 
-// Bursts reports whether the algorithm has a burst capacity.
-func (a Algorithm) Bursts() bool { return a == TokenBucket || a == LeakyBucket }
+// HasBurst reports whether the algorithm has a burst capacity.
+func (a Algorithm) HasBurst() bool { return a == TokenBucket || a == LeakyBucket }
 
 // DefaultBurst returns the burst for rules that do not set one, or 0 if the algorithm has no burst capacity.
 func (a Algorithm) DefaultBurst(rate uint32) uint32 {
@@ -91,11 +91,11 @@ type Params struct {
 
 // Upper bounds for Params. MaxWindow is in milliseconds.
 const (
-	MaxRate      = 1_000_000_000
-	MaxWindow    = 366 * 24 * 3600 * 1000
-	MaxListed    = 10_000    // maximum Rate of SlidingLog and Concurrency, and maximum number of holds of a counter
-	maxBegin     = 1 << 50   // later than any timestamp
-	maxTokenTime = 1<<62 - 1 // tokens times milliseconds; the sum of two values must not overflow
+	MaxRate       = 1_000_000_000
+	MaxWindow     = 366 * 24 * 3600 * 1000
+	MaxListLength = 10_000    // maximum Rate of SlidingLog and Concurrency, and maximum number of holds of a counter
+	maxBegin      = 1 << 50   // later than any timestamp
+	maxTokenTime  = 1<<62 - 1 // tokens times milliseconds; the sum of two values must not overflow
 )
 
 // Validate returns a user-facing error if the rules are invalid. Call it before proposing a command: a command with
@@ -109,9 +109,9 @@ func (p *Params) Validate() error {
 		return fmt.Errorf("rate_limit must be 1 to %d", MaxRate)
 	case p.Window < 1 || p.Window > MaxWindow:
 		return fmt.Errorf("time_window must be 0.001 to %d seconds", MaxWindow/1000)
-	case (p.Algorithm == SlidingLog || p.Algorithm == Concurrency) && p.Rate > MaxListed:
-		return fmt.Errorf("rate_limit of %s must be at most %d: it keeps a list; use another algorithm", p.Algorithm, MaxListed)
-	case p.Algorithm.Bursts() && (p.Burst < 1 || p.Burst > MaxRate):
+	case (p.Algorithm == SlidingLog || p.Algorithm == Concurrency) && p.Rate > MaxListLength:
+		return fmt.Errorf("rate_limit of %s must be at most %d: it keeps a list; use another algorithm", p.Algorithm, MaxListLength)
+	case p.Algorithm.HasBurst() && (p.Burst < 1 || p.Burst > MaxRate):
 		return fmt.Errorf("burst_capacity must be 1 to %d", MaxRate)
 	case p.Calendar != 0 && p.Algorithm != FixedWindow:
 		return fmt.Errorf("calendar windows need fixed_window")
@@ -119,7 +119,7 @@ func (p *Params) Validate() error {
 		return fmt.Errorf("unknown calendar window")
 	case p.Calendar == Zoned && (p.Begin < 0 || p.Begin > maxBegin || p.Before < 1 || p.Before > MaxWindow):
 		return fmt.Errorf("invalid calendar window")
-	case p.Algorithm.Bursts() && uint64(largest) > maxTokenTime/uint64(p.Window): // only buckets multiply them
+	case p.Algorithm.HasBurst() && uint64(largest) > maxTokenTime/uint64(p.Window): // only buckets multiply them
 		return fmt.Errorf("rate_limit or burst_capacity times time_window is too large: use a shorter window")
 	}
 

@@ -34,11 +34,11 @@ func Type() fsm.Type {
 			fsm.Command(OpResetOwner, "reset_owner", resetOwner).Essential().Since(fsm.RulesLevel),
 			fsm.QueryOp(OpPeek, "peek", peek),
 		},
-		Sweep:   sweep,
-		Rewind:  rewind,
-		Slot:    rowSlot,
-		Load:    loadRow,
-		Touches: touches,
-		Check:   check,
+		Sweep:     sweep,
+		Rewind:    rewind,
+		Slot:      rowSlot,
+		Load:      loadRow,
+		CallSlots: touches,
+		Check:     check,
 	}
 }

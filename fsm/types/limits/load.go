@@ -52,7 +52,7 @@ func loadRow(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	}
 
 	if len(key) != KeyBytes {
-		return message.ErrKey
+		return message.ErrUnknownKey
 	}
 
 	if _, known := rowSlot(key, value); !known {

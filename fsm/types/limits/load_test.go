@@ -9,7 +9,7 @@ import (
 )
 
 func TestMovingCountersDoesNotChangeDecisions(t *testing.T) {
-	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
+	messagetest.TestRowMigration(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
 		reference := messagetest.NewCluster(t, Type(), 1)
 		random := rand.New(rand.NewPCG(1, 1))
 		algorithms := []Algorithm{TokenBucket, SlidingWindow, SlidingLog, FixedWindow, LeakyBucket, Concurrency}
@@ -19,23 +19,23 @@ func TestMovingCountersDoesNotChangeDecisions(t *testing.T) {
 				l := limit(byte(n), params(algorithms[n%len(algorithms)], 10, 3_600_000))
 				home := uint16(n << 10)
 
-				l.Home = Home{Slot: home, Known: !c[0].Inherited}
+				l.Home = Home{Slot: home, Known: !c[0].LegacyRows}
 				if l.Home.Known {
 					l.Owner = Owner(n % 3)
 				}
 
 				req := (&ReserveRequest{ID: random.Uint64(), TTL: 500_000, TakeRequest: TakeRequest{Weight: 1, Limits: []Limit{l}}}).Append(nil)
-				if got, want := c.At(home).Call(OpReserve, req), reference[0].Call(OpReserve, req); got.Err() != nil || !bytes.Equal(got.Body, want.Body) {
+				if got, want := c.ShardAt(home).Call(OpReserve, req), reference[0].Call(OpReserve, req); got.Err() != nil || !bytes.Equal(got.Body, want.Body) {
 					t.Fatalf("counter %d: got %v, want %v", n, got, want)
 				}
 			}
 
-			if rows := c.Restore(4).Pass(24 * 3_600_000); rows != 0 {
+			if rows := c.Restore(4).Advance(24 * 3_600_000); rows != 0 {
 				t.Errorf("%d counters never expire", rows)
 			}
 
-			c.Pass(200_000)
-			reference.Pass(200_000)
+			c.Advance(200_000)
+			reference.Advance(200_000)
 		}
 	})
 }

@@ -19,7 +19,7 @@ type failer interface {
 type shard struct {
 	t                        failer
 	reg                      *fsm.Registry
-	liveStore, reopenedStore *fsmtest.Memory // stores of the machine that stays open and of the one that is reopened
+	liveStore, reopenedStore *fsmtest.MemoryStore // stores of the machine that stays open and of the one that is reopened
 	machine                  *fsm.Machine
 	index                    uint64
 	now                      fsm.Time
@@ -36,12 +36,12 @@ func newShard(t failer) *shard {
 		t.Fatalf("registry: %v", err)
 	}
 
-	s := &shard{t: t, reg: reg, liveStore: fsmtest.NewMemory(), reopenedStore: fsmtest.NewMemory(), now: epoch}
+	s := &shard{t: t, reg: reg, liveStore: fsmtest.NewMemoryStore(), reopenedStore: fsmtest.NewMemoryStore(), now: epoch}
 	s.machine = s.open(s.liveStore)
 	return s
 }
 
-func (s *shard) open(store *fsmtest.Memory) *fsm.Machine {
+func (s *shard) open(store *fsmtest.MemoryStore) *fsm.Machine {
 	m, err := fsm.Open(s.reg, store)
 	if err != nil {
 		s.t.Fatalf("open: %v", err)

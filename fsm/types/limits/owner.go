@@ -55,10 +55,10 @@ func (req *ResetOwnerRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	req.Home, req.Owner = decodeHome(&d).Slot, Owner(d.Uint64())
 	copy(req.From[:], d.Bytes(KeyBytes))
-	return d.End("reset the counters of an owner")
+	return d.Finish("reset the counters of an owner")
 }
 
-func (req *ResetOwnerRequest) slots() (fsm.Slots, bool) { return fsm.OneSlot(req.Home), true }
+func (req *ResetOwnerRequest) slots() (fsm.SlotRange, bool) { return fsm.OneSlot(req.Home), true }
 
 // ResetOwnerResult reports how many counters were reset. Next is the key at which to continue, or zero after the last batch.
 type ResetOwnerResult struct {
@@ -76,7 +76,7 @@ func (r *ResetOwnerResult) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	r.Reset = d.Uint32()
 	copy(r.Next[:], d.Bytes(KeyBytes))
-	return d.End("reset counters of an owner")
+	return d.Finish("reset counters of an owner")
 }
 
 func resetOwner(tx *fsm.Tx, req *ResetOwnerRequest) (*ResetOwnerResult, error) {

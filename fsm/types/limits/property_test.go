@@ -118,7 +118,7 @@ func TestTokensStayWithinBoundsInEveryInterval(t *testing.T) {
 			for range rapid.IntRange(1, 60).Draw(t, "steps") {
 				s.now += drawStep(t, l.Params)
 				if rapid.IntRange(0, 9).Draw(t, "long") == 0 {
-					s.now += MaxLease
+					s.now += MaxLeaseMillis
 				}
 				b.expireHolds()
 				actions[rapid.IntRange(0, len(actions)-1).Draw(t, "action")]()
@@ -153,7 +153,7 @@ func (b *boundsModel) weight() uint32 {
 }
 
 func (b *boundsModel) ttl() fsm.Millis {
-	return rapid.SampledFrom([]fsm.Millis{1, 2, min(b.l.Window, MaxLease), 500, MaxLease}).Draw(b.t, "ttl")
+	return rapid.SampledFrom([]fsm.Millis{1, 2, min(b.l.Window, MaxLeaseMillis), 500, MaxLeaseMillis}).Draw(b.t, "ttl")
 }
 
 // add records that n tokens are used at some time between now and to.

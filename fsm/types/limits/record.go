@@ -28,7 +28,7 @@ func (req *RecordRequest) Decode(b []byte) error {
 	if req.Tokens > MaxRate || req.Tokens < -MaxRate {
 		d.Fail()
 	}
-	return d.End("record")
+	return d.Finish("record")
 }
 
 // record charges or credits the limits. It ignores concurrency limits, whose slots are taken and released instead.

@@ -107,17 +107,17 @@ func (a *countingState) ready(p *Params, now fsm.Time, n int64, holds []hold) fs
 
 // RetryIn is computed in the apply loop of every replica, so it must be fast even with many holds.
 func TestRetryInIsFastWithManyHolds(t *testing.T) {
-	p := params(SlidingLog, MaxListed, longWindow)
+	p := params(SlidingLog, MaxListLength, longWindow)
 	a := &countingState{state: newState(SlidingLog)}
 	r := &row{alg: SlidingLog, state: a}
 	r.state.advance(&p, epoch, 0)
 
-	for i := range fsm.Time(MaxListed) {
+	for i := range fsm.Time(MaxListLength) {
 		r.state.take(epoch+i, 1)
 		r.add(hold{kind: reserved, id: uint64(i), n: 1, at: epoch + i, until: epoch + 60_000 + i})
 	}
 
-	if at, want := r.ready(&p, epoch+MaxListed, MaxListed), epoch+60_000+MaxListed-1; at != want {
+	if at, want := r.ready(&p, epoch+MaxListLength, MaxListLength), epoch+60_000+MaxListLength-1; at != want {
 		t.Errorf("ready at %d, want %d", at, want)
 	}
 	if a.readyCalls > 20 {

@@ -52,11 +52,11 @@ func TestSweepAtEndOfLeaseKeepsCounter(t *testing.T) {
 	eachAlgorithm(t, []Algorithm{TokenBucket, LeakyBucket}, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
 		l := limit(1, params(a, 100, 1000))
-		if grant := s.lease(50, MaxLease, nil, l); grant.Granted != 50 {
+		if grant := s.lease(50, MaxLeaseMillis, nil, l); grant.Granted != 50 {
 			t.Fatalf("Granted = %d, want 50", grant.Granted)
 		}
 
-		s.now += MaxLease
+		s.now += MaxLeaseMillis
 		s.sweep()
 		if s.take(51, l).Allowed {
 			t.Fatal("more than the burst was allowed within a millisecond")
@@ -118,7 +118,7 @@ func TestResetKeepsLeasedTokensDeducted(t *testing.T) {
 	eachAlgorithm(t, []Algorithm{TokenBucket, LeakyBucket, FixedWindow, SlidingLog, SlidingWindow}, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
 		l := limit(1, params(a, 10, 3600_000))
-		grant := s.lease(5, MaxLease, nil, l)
+		grant := s.lease(5, MaxLeaseMillis, nil, l)
 
 		s.reset(l.Key)
 		if got := s.take(0, l).Limits[0].Remaining; got != 5 {
@@ -139,7 +139,7 @@ func TestResetKeepsLeasedTokensDeducted(t *testing.T) {
 func TestChangeToConcurrencyDropsLeases(t *testing.T) {
 	s := newShard(t)
 	l := limit(1, params(TokenBucket, 10, 1000))
-	grant := s.lease(5, MaxLease, nil, l)
+	grant := s.lease(5, MaxLeaseMillis, nil, l)
 
 	l.Params = params(Concurrency, 3, 60_000)
 	if !s.take(3, l).Allowed {
@@ -192,7 +192,7 @@ func TestHighestRateInLongestWindow(t *testing.T) {
 		}
 
 		s.now += fsm.Time(r.Limits[0].ResetIn)
-		s.lease(MaxRate, MaxLease, nil, l)
+		s.lease(MaxRate, MaxLeaseMillis, nil, l)
 
 		for _, p := range []Params{bucket(1, 1, MaxWindow), params(SlidingWindow, MaxRate, 1), params(FixedWindow, MaxRate, MaxWindow)} {
 			l.Params = p
@@ -210,7 +210,7 @@ func TestHoldsSurviveChangeToLongerWindow(t *testing.T) {
 	eachAlgorithm(t, []Algorithm{TokenBucket, LeakyBucket}, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
 		l := limit(1, params(a, MaxRate, 1000))
-		s.lease(MaxRate, MaxLease, nil, l)
+		s.lease(MaxRate, MaxLeaseMillis, nil, l)
 		s.reserve(7, 60_000, MaxRate/2, l)
 
 		l.Params = params(a, 1, MaxWindow)
@@ -265,8 +265,8 @@ func TestReservationCanBeRepeatedUnderAnotherAlgorithm(t *testing.T) {
 // errors would let it pass.
 func TestFullConcurrencyLimitDeniesInsteadOfFailing(t *testing.T) {
 	s := newShard(t)
-	l := limit(1, params(Concurrency, MaxListed, longWindow))
-	s.take(MaxListed, l)
+	l := limit(1, params(Concurrency, MaxListLength, longWindow))
+	s.take(MaxListLength, l)
 
 	stored := "\x01" + string(l.Key[:])
 	decoded, err := decodeRow(s.liveStore.Keys[stored])
@@ -277,7 +277,7 @@ func TestFullConcurrencyLimitDeniesInsteadOfFailing(t *testing.T) {
 	r := decoded.(*row)
 	whole := r.holds[0]
 	r.holds = r.holds[:0]
-	for id := range uint64(MaxListed) { // as if each slot had been taken by its own request
+	for id := range uint64(MaxListLength) { // as if each slot had been taken by its own request
 		r.holds = append(r.holds, hold{kind: slot, id: 1<<40 + id, n: 1, at: whole.at, until: whole.until})
 	}
 
@@ -299,7 +299,7 @@ func TestExpiredHoldsDoNotCountTowardsHoldLimit(t *testing.T) {
 		t.Fatal(err)
 	}
 	r := decoded.(*row)
-	for id := range uint64(MaxListed - 1) {
+	for id := range uint64(MaxListLength - 1) {
 		r.holds = append(r.holds, hold{kind: reserved, id: 1<<40 + id, at: s.now, until: s.now + 1000})
 	}
 	s.liveStore.Keys[stored] = r.Append(nil)

@@ -24,7 +24,7 @@ func (req *ResetRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	req.Keys = decodeKeys(&d)
 	req.Homes = decodeHomes(&d, len(req.Keys))
-	return d.End("reset")
+	return d.Finish("reset")
 }
 
 // ResetResult reports how many of the counters existed and were reset.
@@ -39,7 +39,7 @@ func (s *ResetResult) Append(dst []byte) []byte { return binary.AppendUvarint(ds
 func DecodeResetResult(b []byte) (ResetResult, error) {
 	d := wire.NewDecoder(b)
 	s := ResetResult{Reset: d.Uint32()}
-	return s, d.End("reset result")
+	return s, d.Finish("reset result")
 }
 
 // reset clears the counters but does not delete their rows. The sweep does that, which preserves the invariant that each

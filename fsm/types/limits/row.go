@@ -457,7 +457,7 @@ func decodeRow(b []byte) (fsm.Row, error) {
 		r.rules.decodeNumbers(&d)
 	}
 
-	if err := d.End("counter"); err != nil {
+	if err := d.Finish("counter"); err != nil {
 		return nil, err
 	}
 	return r, nil

@@ -20,8 +20,8 @@ type ReserveRequest struct {
 	TakeRequest
 }
 
-// MaxReserve is the longest TTL of a reservation, in milliseconds.
-const MaxReserve = 3600 * 1000
+// MaxReserveMillis is the longest TTL of a reservation, in milliseconds.
+const MaxReserveMillis = 3600 * 1000
 
 // Append appends the encoding.
 func (req *ReserveRequest) Append(dst []byte) []byte {
@@ -36,13 +36,13 @@ func (req *ReserveRequest) Decode(b []byte) error {
 	req.ID = d.Uint64()
 
 	ttl := d.Uvarint()
-	if ttl < 1 || ttl > MaxReserve {
+	if ttl < 1 || ttl > MaxReserveMillis {
 		d.Fail()
 	}
 
 	req.TTL = fsm.Millis(ttl)
-	if d.Bad() {
-		return d.End("reserve")
+	if d.Failed() {
+		return d.Finish("reserve")
 	}
 	return req.TakeRequest.Decode(d.Rest())
 }
@@ -158,7 +158,7 @@ func (req *SettleRequest) Decode(b []byte) error {
 
 	req.Keys = decodeKeys(&d)
 	req.Homes = decodeHomes(&d, len(req.Keys))
-	return d.End("settle")
+	return d.Finish("settle")
 }
 
 func appendKeys(dst []byte, keys []Key) []byte {
@@ -197,7 +197,7 @@ func (s *SettleResult) Append(dst []byte) []byte {
 func DecodeSettleResult(b []byte) (SettleResult, error) {
 	d := wire.NewDecoder(b)
 	s := SettleResult{Refunded: d.Uint32(), Charged: d.Uint32()}
-	return s, d.End("settle result")
+	return s, d.Finish("settle result")
 }
 
 // settle settles a reservation or releases slots.

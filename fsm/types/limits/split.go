@@ -7,19 +7,19 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// touches implements fsm.Type.Touches.
-func touches(_ uint8, request any) (fsm.Slots, bool) {
-	return request.(interface{ slots() (fsm.Slots, bool) }).slots()
+// touches implements fsm.Type.CallSlots.
+func touches(_ uint8, request any) (fsm.SlotRange, bool) {
+	return request.(interface{ slots() (fsm.SlotRange, bool) }).slots()
 }
 
-func (req *TakeRequest) slots() (fsm.Slots, bool)   { return slotsOfLimits(req.Limits) }
-func (req *LeaseRequest) slots() (fsm.Slots, bool)  { return slotsOfLimits(req.Limits) }
-func (req *RecordRequest) slots() (fsm.Slots, bool) { return slotsOfLimits(req.Limits) }
-func (req *SettleRequest) slots() (fsm.Slots, bool) { return slotsOfHomes(req.Homes) }
-func (req *ResetRequest) slots() (fsm.Slots, bool)  { return slotsOfHomes(req.Homes) }
+func (req *TakeRequest) slots() (fsm.SlotRange, bool)   { return slotsOfLimits(req.Limits) }
+func (req *LeaseRequest) slots() (fsm.SlotRange, bool)  { return slotsOfLimits(req.Limits) }
+func (req *RecordRequest) slots() (fsm.SlotRange, bool) { return slotsOfLimits(req.Limits) }
+func (req *SettleRequest) slots() (fsm.SlotRange, bool) { return slotsOfHomes(req.Homes) }
+func (req *ResetRequest) slots() (fsm.SlotRange, bool)  { return slotsOfHomes(req.Homes) }
 
 // slotsOfLimits returns the range of hash slots that the limits touch, or false if they have no Home.
-func slotsOfLimits(limits []Limit) (fsm.Slots, bool) {
+func slotsOfLimits(limits []Limit) (fsm.SlotRange, bool) {
 	s := fsm.OneSlot(limits[0].Home.Slot)
 	for i := range limits {
 		s = s.With(limits[i].Home.Slot)
@@ -27,9 +27,9 @@ func slotsOfLimits(limits []Limit) (fsm.Slots, bool) {
 	return s, limits[0].Home.Known
 }
 
-func slotsOfHomes(homes []uint16) (fsm.Slots, bool) {
+func slotsOfHomes(homes []uint16) (fsm.SlotRange, bool) {
 	if len(homes) == 0 {
-		return fsm.Slots{}, false
+		return fsm.SlotRange{}, false
 	}
 
 	s := fsm.OneSlot(homes[0])
@@ -41,8 +41,8 @@ func slotsOfHomes(homes []uint16) (fsm.Slots, bool) {
 
 // requireHomes returns fsm.Moved if the shard does not cover all slots and the call does not name its slots. Such a call's
 // counters may be in the other half of a split.
-func requireHomes(shard fsm.Slots, known bool) error {
-	if known || shard == (fsm.Half{}).Slots() {
+func requireHomes(shard fsm.SlotRange, known bool) error {
+	if known || shard == (fsm.SplitState{}).Slots() {
 		return nil
 	}
 	return fsm.Errorf(fsm.Moved, "the shard has split, and the call does not name its slots")

@@ -18,7 +18,7 @@ func lowerHalf(t *testing.T) func(op fsm.Op, body []byte) fsm.Result {
 
 	reg, err := fsm.New(Type())
 	must(err)
-	store := fsmtest.NewMemory()
+	store := fsmtest.NewMemoryStore()
 	m, err := fsm.Open(reg, store)
 	must(err)
 
@@ -29,7 +29,7 @@ func lowerHalf(t *testing.T) func(op fsm.Op, body []byte) fsm.Result {
 		return out[0].Frames
 	}
 
-	apply(fsm.Entry{Kind: fsm.Split, Division: fsm.Division{Child: 2, Whole: fsm.Slots{Last: 200}, At: 100}})
+	apply(fsm.Entry{Kind: fsm.Split, Split: fsm.SplitSpec{Child: 2, Whole: fsm.SlotRange{Last: 200}, At: 100}})
 	return func(op fsm.Op, body []byte) fsm.Result {
 		calls := []fsm.Call{{Type: TypeID, Op: op.Number, Body: body}}
 		if !op.Query {
@@ -80,7 +80,7 @@ func TestSplitShardOnlyAcceptsItsOwnCounters(t *testing.T) {
 		}
 
 		err := call(op, requestsAt(100, 7)[op.Number]).Err()
-		if got, _ := fsm.MovedSlots(err); got != (fsm.Slots{First: 7, Last: 100}) {
+		if got, _ := fsm.MovedSlots(err); got != (fsm.SlotRange{First: 7, Last: 100}) {
 			t.Errorf("%s in both halves: got %v, want Moved for slots 7 to 100", op.Name, err)
 		}
 

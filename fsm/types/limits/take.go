@@ -25,7 +25,7 @@ func (req *TakeRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	req.Weight = d.Uint32()
 	req.Limits = decodeLimits(&d, nil)
-	return d.End("take")
+	return d.Finish("take")
 }
 
 // LimitResult is the result for one limit.
@@ -129,7 +129,7 @@ func DecodeTakeResult(b []byte) (TakeResult, error) { return DecodeTakeResultInt
 func DecodeTakeResultInto(b []byte, buf []LimitResult) (TakeResult, error) {
 	d := wire.NewDecoder(b)
 	t := decodeTake(&d, buf)
-	return t, d.End("take result")
+	return t, d.Finish("take result")
 }
 
 // decision is the working state of one command or query. rows and short are parallel to limits.
@@ -159,7 +159,7 @@ func (d *decision) reevaluate(weight int64) (ok bool) {
 		l := &d.limits[i]
 		r := d.rows[i]
 		r.advance(&l.Params, d.now)
-		d.short[i] = r.state.free(&l.Params) < weight && !inject.On(inject.AllowShort)
+		d.short[i] = r.state.free(&l.Params) < weight && !inject.On(inject.AllowOverLimit)
 		if d.short[i] && !l.Shadow {
 			ok = false
 		}
@@ -279,8 +279,8 @@ func (d *decision) checkHoldLimit(n int64) error {
 		if n > 0 && d.limits[i].Algorithm == Concurrency {
 			continue
 		}
-		if r.activeHolds(d.now) >= MaxListed {
-			return fsm.Errorf(fsm.Exhausted, "a counter has %d reservations, leases or slots already", MaxListed)
+		if r.activeHolds(d.now) >= MaxListLength {
+			return fsm.Errorf(fsm.Exhausted, "a counter has %d reservations, leases or slots already", MaxListLength)
 		}
 	}
 	return nil
@@ -302,7 +302,7 @@ func (req *takeCall) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	req.Weight = d.Uint32()
 	req.Limits = decodeLimits(&d, req.limit[:])
-	return d.End("take")
+	return d.Finish("take")
 }
 
 // take decides on a request and takes the tokens if it is allowed.

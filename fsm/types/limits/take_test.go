@@ -282,7 +282,7 @@ func TestReopenedMachineMatchesLongRunningMachine(t *testing.T) {
 
 			s.now += drawStep(t, limits[0].Params)
 			weight := uint32(rapid.IntRange(0, 8).Draw(t, "weight"))
-			ttl := rapid.Int64Range(1, MaxLease).Draw(t, "ttl")
+			ttl := rapid.Int64Range(1, MaxLeaseMillis).Draw(t, "ttl")
 
 			switch rapid.IntRange(0, 10).Draw(t, "op") {
 			case 0, 1, 2:

@@ -78,7 +78,7 @@ func record(tx *fsm.Tx, req *pb.RecordClicks) (*pb.Outcome, error) {
 
 	for _, c := range req.Links {
 		err := changeByRef(tx, c.Ref, func(l *pb.Link) error {
-			l.Clicks = Sum(l.Clicks, c.Uncounted)
+			l.Clicks = SaturatingAdd(l.Clicks, c.Uncounted)
 			p := l.Private
 			p.RecentVisits = append(p.RecentVisits, c.Visits...)
 			if len(p.RecentVisits) > maxRecentBytes {
@@ -104,10 +104,10 @@ func record(tx *fsm.Tx, req *pb.RecordClicks) (*pb.Outcome, error) {
 // link does not exist. The link passed to change always has a private part.
 func changeByRef(tx *fsm.Tx, ref *pb.Ref, change func(*pb.Link) error) error {
 	key := codeKey(ref.Domain, ref.FirstCode)
-	l, err := rows.Borrow(tx, key)
+	l, err := rows.GetNoCopy(tx, key)
 	if err == nil && (l == nil || pointerOf(l) != nil || l.Private.GetId() != ref.Id) {
 		key = refKey(ref)
-		l, err = rows.Borrow(tx, key)
+		l, err = rows.GetNoCopy(tx, key)
 	}
 
 	if err != nil || l == nil {
@@ -121,7 +121,7 @@ func changeByRef(tx *fsm.Tx, ref *pb.Ref, change func(*pb.Link) error) error {
 		}
 	}
 
-	rows.Keep(tx, key, l)
+	rows.PutNoCopy(tx, key, l)
 	return change(l)
 }
 
@@ -176,7 +176,7 @@ func newStatsID(tx *fsm.Tx, l *pb.Link) (uint64, error) {
 		}
 
 		id := statsIDIn(homeSlot(l), head.LastId) // drops the high bits, so it may be in use
-		if used, err := periods.Borrow(tx, periodKey(id, allTime, 0)); used == nil {
+		if used, err := periods.GetNoCopy(tx, periodKey(id, allTime, 0)); used == nil {
 			return id, err
 		}
 	}
@@ -185,7 +185,7 @@ func newStatsID(tx *fsm.Tx, l *pb.Link) (uint64, error) {
 // openPeriod returns a stored period that the operation may change in place. It creates the period if necessary.
 func openPeriod(tx *fsm.Tx, head *pb.Head, statsID uint64, length, hour uint32) (*pb.Period, error) {
 	key := periodKey(statsID, length, hour)
-	p, err := periods.Borrow(tx, key)
+	p, err := periods.GetNoCopy(tx, key)
 	if err != nil {
 		return nil, err
 	}
@@ -197,7 +197,7 @@ func openPeriod(tx *fsm.Tx, head *pb.Head, statsID uint64, length, hour uint32) 
 		}
 	}
 
-	periods.Keep(tx, key, p)
+	periods.PutNoCopy(tx, key, p)
 	return p, nil
 }
 
@@ -256,7 +256,7 @@ func purge(tx *fsm.Tx, from string) error {
 // sweepPeriod deletes an expired period, or reschedules it if the retention has been extended.
 func sweepPeriod(tx *fsm.Tx, key string) error {
 	head, headErr := heads.Get(tx, "")
-	p, err := periods.Borrow(tx, key)
+	p, err := periods.GetNoCopy(tx, key)
 	if err := cmp.Or(headErr, err); err != nil || p == nil {
 		return err
 	}

@@ -142,7 +142,7 @@ func TestPeriodPaginationCountsEachClickOnce(t *testing.T) {
 
 	var marks []uint32
 	for i := range uint64(maxMarks + 1) {
-		marks = append(marks, Mark(i))
+		marks = append(marks, VisitorMark(i))
 	}
 
 	for range 4 {
@@ -169,7 +169,7 @@ func TestBreakdownCardinalityIsBounded(t *testing.T) {
 
 func TestSketchIsIndependentOfInsertionOrder(t *testing.T) {
 	for _, n := range []uint64{2000, 20_000} {
-		mark := func(i uint64) uint32 { return Mark(i*0x9e3779b97f4a7c15&^(registers-1) | i/2) }
+		mark := func(i uint64) uint32 { return VisitorMark(i*0x9e3779b97f4a7c15&^(registers-1) | i/2) }
 		var want, got Registers
 
 		ascending := new(pb.Sketch)
@@ -187,7 +187,7 @@ func TestSketchIsIndependentOfInsertionOrder(t *testing.T) {
 }
 
 func TestEncodingsOfClicksDoNotChange(t *testing.T) {
-	visit := &pb.Visit{Hour: 49, Clicks: 2, Bot: true, Values: []string{"CH", ""}, Marks: []uint32{Mark(1<<60 + 5)}}
+	visit := &pb.Visit{Hour: 49, Clicks: 2, Bot: true, Values: []string{"CH", ""}, Marks: []uint32{VisitorMark(1<<60 + 5)}}
 	p := &pb.Period{FirstHour: 48, Hours: oneDay, People: &pb.Tally{Breakdowns: []*pb.Breakdown{{Other: 1}}, Visitors: &pb.Sketch{Registers: []byte{1}}}}
 	addVisit(p, visit)
 	messagetest.Golden(t, "visits", &pb.Visits{Visits: []*pb.Visit{visit}})

@@ -22,10 +22,10 @@ const (
 
 // foreignSlots returns the number of slots outside of s. It grows with every split, so a count stores the value to detect
 // that the shard has split since the count was taken.
-func foreignSlots(s fsm.Slots) uint32 { return math.MaxUint16 - uint32(s.Last-s.First) }
+func foreignSlots(s fsm.SlotRange) uint32 { return math.MaxUint16 - uint32(s.Last-s.First) }
 
 // isExact reports whether a count, which may be nil, is accurate for a shard with the given slots.
-func isExact(c *pb.Count, s fsm.Slots) bool {
+func isExact(c *pb.Count, s fsm.SlotRange) bool {
 	return c == nil || (c.ForeignSlots == foreignSlots(s) && len(c.CountedTo) == 0)
 }
 
@@ -35,7 +35,7 @@ func adjustCount(tx *fsm.Tx, term string, position []byte, delta int32) error {
 		return nil
 	}
 
-	c, err := counts.Borrow(tx, term)
+	c, err := counts.GetNoCopy(tx, term)
 	if err != nil {
 		return err
 	}
@@ -57,12 +57,12 @@ func storeCount(tx *fsm.Tx, term string, c *pb.Count) {
 	if c.Links == 0 {
 		counts.Delete(tx, term)
 	} else {
-		counts.Keep(tx, term, c)
+		counts.PutNoCopy(tx, term, c)
 	}
 }
 
 // recount advances the recount of a term by up to limit links, and keeps its progress in c. It does nothing if c is exact.
-func recount(r message.Reader, s fsm.Slots, term string, c *pb.Count, limit int) error {
+func recount(r message.Reader, s fsm.SlotRange, term string, c *pb.Count, limit int) error {
 	if isExact(c, s) {
 		return nil
 	}

@@ -30,7 +30,7 @@ func domainTerm(name string) string { return "d" + name }
 // ReuseTerm returns a hash that is equal for links that have the same owner and behave the same for visitors. It returns
 // "" for a link that is never reused.
 func ReuseTerm(l *pb.Link) string {
-	if Off(l) || l.MaxClicks != nil || l.Private.GetPasswordHash() != "" {
+	if Disabled(l) || l.MaxClicks != nil || l.Private.GetPasswordHash() != "" {
 		return ""
 	}
 
@@ -90,8 +90,8 @@ func IsPosition(b []byte) bool {
 	return err == nil
 }
 
-// Rewind returns the position just before all links created at the same time as position. The result reveals no link's code.
-func Rewind(position []byte) []byte {
+// PositionAtSameTime returns the position just before all links created at the same time as position. The result reveals no link's code.
+func PositionAtSameTime(position []byte) []byte {
 	return append(position[:timeBytes:timeBytes], refKey(&pb.Ref{})...)
 }
 
@@ -264,7 +264,7 @@ func check(r kv.Reader, now fsm.Time) error {
 
 	numWrong := 0
 	err = counts.Each(v, "", func(term string, c *pb.Count) bool {
-		if c.Links < wantCounts[term] || (c.Links > wantCounts[term] && isExact(c, applied.Half.Slots())) {
+		if c.Links < wantCounts[term] || (c.Links > wantCounts[term] && isExact(c, applied.LastSplit.Slots())) {
 			numWrong++
 		}
 		delete(wantCounts, term)

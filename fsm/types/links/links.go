@@ -65,7 +65,7 @@ const (
 
 // Type returns the data type.
 func Type() fsm.Type {
-	return fsm.Type{ID: TypeID, Name: "links", Sweep: sweep, Sweeps: sweeps, Rewind: rewind, Slot: rowSlot, Load: loadRow, Touches: touches, Check: check, Ops: []fsm.Op{
+	return fsm.Type{ID: TypeID, Name: "links", Sweep: sweep, CanSweep: sweeps, Rewind: rewind, Slot: rowSlot, Load: loadRow, CallSlots: touches, Check: check, Ops: []fsm.Op{
 		message.Command(OpInsert, "insert", insert).Bulk(),
 		message.Command(OpEdit, "edit", edit).Essential(),
 		message.Command(OpRemove, "remove", remove).Essential(),
@@ -87,8 +87,8 @@ func Type() fsm.Type {
 	}}
 }
 
-// Off reports whether a stored link is switched off or taken down.
-func Off(l *pb.Link) bool { return (l.Active != nil && !*l.Active) || l.TakedownReason != "" }
+// Disabled reports whether a stored link is switched off or taken down.
+func Disabled(l *pb.Link) bool { return (l.Active != nil && !*l.Active) || l.TakedownReason != "" }
 
 // Expired reports whether a link has reached its expiry time or its click limit.
 func Expired(l *pb.Link, now fsm.Time) bool {
@@ -142,7 +142,7 @@ func insert(tx *fsm.Tx, req *pb.Insert) (*pb.Outcome, error) {
 	}
 
 	for _, code := range req.Drawn {
-		old, err := links.Borrow(tx, codeKey(l.Domain, code))
+		old, err := links.GetNoCopy(tx, codeKey(l.Domain, code))
 		if err != nil {
 			return nil, err
 		}
@@ -251,9 +251,9 @@ func remove(tx *fsm.Tx, a *pb.Address) (*pb.Outcome, error) {
 // Checking and counting in one command makes click limits exact.
 func admit(tx *fsm.Tx, req *pb.Admit) (*pb.Outcome, error) {
 	return withLink(tx, req.Address, func(l *pb.Link) (*pb.Outcome, error) {
-		allowed := !Off(l) && !Expired(l, tx.Now()) && l.Private.GetPasswordHash() == req.PasswordHash
+		allowed := !Disabled(l) && !Expired(l, tx.Now()) && l.Private.GetPasswordHash() == req.PasswordHash
 		if allowed {
-			l.Clicks = Sum(l.Clicks, 1)
+			l.Clicks = SaturatingAdd(l.Clicks, 1)
 			links.Put(tx, rowKey(l), l)
 		}
 

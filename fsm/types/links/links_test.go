@@ -11,7 +11,7 @@ import (
 )
 
 // must executes an operation that must succeed.
-func must[R any, PR message.Of[R], Q any, PQ message.Of[Q]](t *testing.T, s *messagetest.Shard, op uint8, req PQ) PR {
+func must[R any, PR message.Pointer[R], Q any, PQ message.Pointer[Q]](t *testing.T, s *messagetest.Shard, op uint8, req PQ) PR {
 	t.Helper()
 	resp, err := messagetest.Do[R, PR](s, op, req)
 	if err != nil {

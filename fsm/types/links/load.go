@@ -80,7 +80,7 @@ func rowSlot(key, _ []byte) (uint16, bool) {
 // loadRow implements fsm.Type.Load. The index and its counts are rebuilt from the links.
 func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	if len(key) == 0 {
-		return message.ErrKey
+		return message.ErrUnknownKey
 	}
 
 	switch key[0] {
@@ -103,7 +103,7 @@ func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 		return loadPeriod(tx, from, key, value)
 	}
 
-	return message.ErrKey
+	return message.ErrUnknownKey
 }
 
 // loadLink stores a link or pointer from another shard. It indexes a link and converts an inherited stats id.
@@ -114,7 +114,7 @@ func loadLink(tx *fsm.Tx, from fsm.Origin, key string, value []byte) error {
 	}
 
 	if pointerOf(l).GetRef() != nil {
-		rows.Keep(tx, key, l)
+		rows.PutNoCopy(tx, key, l)
 		return nil
 	}
 
@@ -131,7 +131,7 @@ func loadLink(tx *fsm.Tx, from fsm.Origin, key string, value []byte) error {
 		tx.ExpireAt(movedKey(from, old), tx.Now()+expiredRetention)
 	}
 
-	rows.Keep(tx, key, l)
+	rows.PutNoCopy(tx, key, l)
 	return reindex(tx, nil, l)
 }
 
@@ -139,7 +139,7 @@ func loadLink(tx *fsm.Tx, from fsm.Origin, key string, value []byte) error {
 // assigned, or skipped if its link was not loaded.
 func loadPeriod(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	if len(key) != periodKeyBytes {
-		return message.ErrKey
+		return message.ErrUnknownKey
 	}
 
 	id := binary.BigEndian.Uint64(key[1:])
@@ -162,7 +162,7 @@ func loadPeriod(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	}
 
 	k := periodKey(binary.BigEndian.Uint64(moved), p.Hours, p.FirstHour)
-	periods.Keep(tx, k, p)
+	periods.PutNoCopy(tx, k, p)
 	if p.Hours != allTime {
 		tx.ExpireAt(prefixed(prefixPeriod, k), expiryOf(head, p.Hours, p.FirstHour))
 	}

@@ -24,19 +24,19 @@ func scanAll(t *testing.T, c messagetest.Cluster, user string) (found int, total
 }
 
 func TestMovedLinksKeepTheirClicksAndIndex(t *testing.T) {
-	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
+	messagetest.TestRowMigration(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
 		random := rand.New(rand.NewPCG(1, 1))
 		live := make(map[string]*pb.Link)
 		used := make(map[string]bool)
 		return func(c messagetest.Cluster) {
-			c[0].Dated = true // statistics are tied to the hours of their clicks
+			c[0].HasCalendarRows = true // statistics are tied to the hours of their clicks
 			for _, l := range live {
-				checkClickSums(t, c.At(homeSlot(l)), RefOf(l), clickSums{Link: l.Clicks, AllTime: l.Clicks, InHours: l.Clicks})
+				checkClickSums(t, c.ShardAt(homeSlot(l)), RefOf(l), clickSums{Link: l.Clicks, AllTime: l.Clicks, InHours: l.Clicks})
 			}
 
 			for range 50 {
 				code := fmt.Sprint("c", random.IntN(16))
-				switch s, l, action := c.At(routing.Slot(code)), live[code], random.IntN(4); {
+				switch s, l, action := c.ShardAt(routing.Slot(code)), live[code], random.IntN(4); {
 				case l == nil:
 					l = mustInsert(t, s, &pb.Link{ShortCode: code, UserId: fmt.Sprint(action % 2), Domain: strings.Repeat("d", action)})
 					if used[refKey(RefOf(l))] {
@@ -68,7 +68,7 @@ func TestMovedLinksKeepTheirClicksAndIndex(t *testing.T) {
 			}
 
 			later := c.Restore(3)
-			later.Pass(200 * dayMillis)
+			later.Advance(200 * dayMillis)
 
 			left := 0
 			for _, s := range later {

@@ -28,7 +28,7 @@ const (
 )
 
 var (
-	links = message.Table[pb.Link, *pb.Link]{Prefix: prefixLink, Until: keptUntil}
+	links = message.Table[pb.Link, *pb.Link]{Prefix: prefixLink, ExpiresAt: keptUntil}
 	// rows is the same table as links, but also returns links that are past their retention and not yet swept. Such links
 	// are still in the index.
 	rows  = message.Table[pb.Link, *pb.Link]{Prefix: prefixLink}
@@ -155,7 +155,7 @@ func changeHead(tx *fsm.Tx, change func(*pb.Head)) (*pb.Head, error) {
 	}
 
 	change(head)
-	heads.Keep(tx, "", head)
+	heads.PutNoCopy(tx, "", head)
 	return head, nil
 }
 
@@ -243,9 +243,9 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	}
 
 	l := proto.CloneOf(old)
-	l.ExpiresAt = message.Moved(func(t fsm.Time) fsm.Time { return r.Due(t, timeOf(old.CreatedAt)) }, l.ExpiresAt)
-	l.CreatedAt = message.Moved(r.Past, l.CreatedAt)
-	l.UpdatedAt = message.Moved(r.Past, l.UpdatedAt)
+	l.ExpiresAt = message.RewindTimestamp(func(t fsm.Time) fsm.Time { return r.Due(t, timeOf(old.CreatedAt)) }, l.ExpiresAt)
+	l.CreatedAt = message.RewindTimestamp(r.Past, l.CreatedAt)
+	l.UpdatedAt = message.RewindTimestamp(r.Past, l.UpdatedAt)
 	if proto.Equal(old, l) {
 		return nil
 	}
@@ -280,7 +280,7 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	return links.Sweep(tx, key)
 }
 
-// sweeps implements fsm.Type.Sweeps. It reports whether key is well-formed enough to be passed to sweep.
+// sweeps implements fsm.Type.CanSweep. It reports whether key is well-formed enough to be passed to sweep.
 func sweeps(key []byte) bool {
 	if key[0] == prefixRollup {
 		_, err := parseRefKey(string(key[1:]))

@@ -10,8 +10,8 @@ import (
 // the child continues the parent's ids and revisions. Counts are repaired lazily; see counts. Periods with an inherited
 // stats id do not identify their link, so both halves keep them.
 
-// touches implements fsm.Type.Touches.
-func touches(op uint8, request any) (fsm.Slots, bool) {
+// touches implements fsm.Type.CallSlots.
+func touches(op uint8, request any) (fsm.SlotRange, bool) {
 	switch req := request.(type) {
 	case interface{ RoutingKey() string }:
 		return slotsOf(req.RoutingKey())
@@ -29,7 +29,7 @@ func touches(op uint8, request any) (fsm.Slots, bool) {
 			return slotsOf(alias)
 		}
 		if req.Slots != nil {
-			return fsm.Slots{First: uint16(req.Slots.First), Last: uint16(req.Slots.Last)}, true
+			return fsm.SlotRange{First: uint16(req.Slots.First), Last: uint16(req.Slots.Last)}, true
 		}
 		return slotsOf(req.Drawn...)
 	case *pb.RecordClicks:
@@ -40,13 +40,13 @@ func touches(op uint8, request any) (fsm.Slots, bool) {
 		return slotsOf(codes...)
 	}
 
-	return fsm.Slots{}, false
+	return fsm.SlotRange{}, false
 }
 
 // slotsOf returns the smallest range that covers the slots of all codes. It returns false if codes is empty.
-func slotsOf(codes ...string) (fsm.Slots, bool) {
+func slotsOf(codes ...string) (fsm.SlotRange, bool) {
 	if len(codes) == 0 {
-		return fsm.Slots{}, false
+		return fsm.SlotRange{}, false
 	}
 
 	s := fsm.OneSlot(routing.Slot(codes[0]))

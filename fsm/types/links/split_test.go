@@ -56,7 +56,7 @@ func TestTotalsStayExactDuringRecount(t *testing.T) {
 		}
 
 		code := fmt.Sprint(random.IntN(80))
-		s := c.At(routing.Slot(code))
+		s := c.ShardAt(routing.Slot(code))
 		if live[code] {
 			must[pb.Outcome](t, s, OpRemove, &pb.Address{Code: code})
 			delete(live, code)
@@ -89,12 +89,12 @@ func TestPeriodsWithoutSlotSurviveSplits(t *testing.T) {
 
 	c = c.Split().Split()
 	for _, l := range all {
-		recordHourlyClicks(t, c.At(homeSlot(l)), RefOf(l), 1, rolledUp...)
+		recordHourlyClicks(t, c.ShardAt(homeSlot(l)), RefOf(l), 1, rolledUp...)
 	}
 
 	for _, cluster := range []messagetest.Cluster{c, c.Restore(1)} {
 		for _, l := range all {
-			checkClickSums(t, cluster.At(homeSlot(l)), RefOf(l), clickSums{Link: 3, AllTime: 3, InHours: 3})
+			checkClickSums(t, cluster.ShardAt(homeSlot(l)), RefOf(l), clickSums{Link: 3, AllTime: 3, InHours: 3})
 		}
 	}
 }

@@ -22,8 +22,8 @@ const (
 // maxValues caps the cardinality of a stored breakdown. Further values are counted in Other.
 const maxValues = 500
 
-// Sum returns a + b, saturating at math.MaxUint32.
-func Sum(a, b uint32) uint32 { return a + min(b, math.MaxUint32-a) }
+// SaturatingAdd returns a + b, saturating at math.MaxUint32.
+func SaturatingAdd(a, b uint32) uint32 { return a + min(b, math.MaxUint32-a) }
 
 // addVisit adds a visit to the period's tally for either people or bots.
 func addVisit(p *pb.Period, v *pb.Visit) {
@@ -36,7 +36,7 @@ func addVisit(p *pb.Period, v *pb.Visit) {
 	}
 
 	t := *field
-	t.Clicks = Sum(t.Clicks, v.Clicks)
+	t.Clicks = SaturatingAdd(t.Clicks, v.Clicks)
 	for i, value := range v.Values {
 		if i == len(t.Breakdowns) {
 			t.Breakdowns = append(t.Breakdowns, new(pb.Breakdown))
@@ -53,12 +53,12 @@ func addVisit(p *pb.Period, v *pb.Visit) {
 func addValue(b *pb.Breakdown, value string, clicks uint32) {
 	switch i, found := slices.BinarySearch(b.Values, value); {
 	case found:
-		b.Clicks[i] = Sum(b.Clicks[i], clicks)
+		b.Clicks[i] = SaturatingAdd(b.Clicks[i], clicks)
 	case len(b.Values) < maxValues:
 		b.Values = slices.Insert(b.Values, i, value)
 		b.Clicks = slices.Insert(b.Clicks, i, clicks)
 	default:
-		b.Other = Sum(b.Other, clicks)
+		b.Other = SaturatingAdd(b.Other, clicks)
 	}
 }
 
@@ -73,8 +73,8 @@ const (
 	maxMarks  = registers / 4 // above this size, a sketch switches from the sparse to the dense encoding
 )
 
-// Mark reduces a visitor's hash to the 18 bits that a sketch needs: a register index and a rank.
-func Mark(hash uint64) uint32 {
+// VisitorMark reduces a visitor's hash to the 18 bits that a sketch needs: a register index and a rank.
+func VisitorMark(hash uint64) uint32 {
 	return uint32(hash%registers)<<rankBits | uint32(min(bits.LeadingZeros64(hash)+1, MaxRank))
 }
 

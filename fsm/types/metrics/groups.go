@@ -19,7 +19,7 @@ func tick(tx *fsm.Tx, req *state.Tick) (*state.Empty, error) {
 	if old == nil {
 		groups.Put(tx, string(req.Partition), req.Group)
 	} else {
-		groups.Keep(tx, string(req.Partition), req.Group) // the existing expiry entry picks up the later deadline
+		groups.PutNoCopy(tx, string(req.Partition), req.Group) // the existing expiry entry picks up the later deadline
 	}
 	return &state.Empty{}, nil
 }

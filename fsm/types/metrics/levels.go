@@ -8,20 +8,22 @@ const (
 
 	// Lookback is the longest interval between two samples that does not count as a gap.
 	Lookback = 5 * Minute
-	// MaxLate and MaxAhead bound the difference between a sample's timestamp and the clock of the receiving node.
-	MaxLate, MaxAhead = Day, 10 * Minute
+	// MaxSampleAge and MaxFutureSkew bound the difference between a sample's timestamp and the clock of the receiving node.
+	MaxSampleAge, MaxFutureSkew = Day, 10 * Minute
 	// ClosedAfter is the age at which a time range is closed to writes and can be downsampled. The extra hour allows for clock skew.
-	ClosedAfter = MaxLate + Hour
+	ClosedAfter = MaxSampleAge + Hour
 )
 
-// Levels is the number of resolutions. Level 0 holds the raw samples, and each higher level is downsampled from the one below it.
-const Levels = 5
+// NumLevels is the number of resolutions. Level 0 holds the raw samples, and each higher level is downsampled from the one below it.
+const NumLevels = 5
 
 // Step returns the downsampling interval of a level in milliseconds, or 0 for raw samples.
-func Step(level int) int64 { return [Levels]int64{0, Minute, 5 * Minute, Hour, Day}[level] }
+func Step(level int) int64 { return [NumLevels]int64{0, Minute, 5 * Minute, Hour, Day}[level] }
 
-// Block returns the time span, in milliseconds, that is downsampled at once for a level. Each is a multiple of the previous one.
-func Block(level int) int64 { return [Levels]int64{1, 2 * Hour, 12 * Hour, 5 * Day, 120 * Day}[level] }
+// BlockDuration returns the time span, in milliseconds, that is downsampled at once for a level. Each is a multiple of the previous one.
+func BlockDuration(level int) int64 {
+	return [NumLevels]int64{1, 2 * Hour, 12 * Hour, 5 * Day, 120 * Day}[level]
+}
 
 // Floor rounds t down to a multiple of length.
 func Floor(t, length int64) int64 { return t - (t%length+length)%length }

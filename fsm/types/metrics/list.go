@@ -13,12 +13,12 @@ const maxScannedBytes = 1 << 20
 
 // readMetric returns a metric's row, its index entry and the end of its page log. The result is empty if the metric does not exist.
 func readMetric(v *fsm.View, req *state.Ref) (*state.Listed, error) {
-	m, err := metrics.Borrow(v, string(req.Partition))
+	m, err := metrics.GetNoCopy(v, string(req.Partition))
 	if err != nil || m == nil {
 		return &state.Listed{}, err
 	}
 
-	e, entryErr := entries.Borrow(v, entryKey(m, req.Partition))
+	e, entryErr := entries.GetNoCopy(v, entryKey(m, req.Partition))
 	head, headErr := pages.Head(v, req.Partition)
 	return &state.Listed{Metric: m, Entry: e, End: head.GetNext(), Era: head.GetEra()}, cmp.Or(entryErr, headErr)
 }
@@ -27,7 +27,7 @@ func readMetric(v *fsm.View, req *state.Ref) (*state.Listed, error) {
 // returns the finer segments needed to compute the part of the range that has not been downsampled yet.
 func listSegments(v *fsm.View, req *state.List) (*state.Listed, error) {
 	resp, err := readMetric(v, &state.Ref{Partition: req.Partition})
-	if err != nil || resp.Metric == nil || req.Level >= Levels {
+	if err != nil || resp.Metric == nil || req.Level >= NumLevels {
 		return resp, err
 	}
 
@@ -41,7 +41,7 @@ func listSegments(v *fsm.View, req *state.List) (*state.Listed, error) {
 	}
 
 	for ; level <= targetLevel && resp.Next == nil && err == nil; level++ {
-		from, maxSpan := req.From, max(Block(level), m.Longest)
+		from, maxSpan := req.From, max(BlockDuration(level), m.Longest)
 		if level < targetLevel { // look back, because gaps at the start of a rollup depend on earlier samples
 			from = max(from, m.Rolled[level+1]) - Lookback
 		}
@@ -90,12 +90,12 @@ func listNames(v *fsm.View, req *state.ListNames) (*state.Names, error) {
 	var rowErr error
 	err := eachIn(v, entries, string(req.Database), string(req.After), func(key string, e *state.Entry) bool {
 		var m *state.Metric
-		if m, rowErr = metrics.Borrow(v, key[DatabaseSize:]); m == nil {
+		if m, rowErr = metrics.GetNoCopy(v, key[DatabaseIDSize:]); m == nil {
 			return rowErr == nil
 		}
 
 		named := &state.Named{
-			Partition: []byte(key[DatabaseSize:]), Entry: e, FirstHour: m.FirstHour, LastHour: m.LastHour,
+			Partition: []byte(key[DatabaseIDSize:]), Entry: e, FirstHour: m.FirstHour, LastHour: m.LastHour,
 			ActiveSeries: ActiveSeries(m, HourOf(int64(v.Now()))),
 		}
 

@@ -40,14 +40,14 @@ const (
 // Level is the feature level in which metrics were added.
 const Level = 11
 
-// A metric is compacted when the total Weight of its open pages reaches CompactWeight, and rejects new pages at MaxWeight.
-const CompactWeight, MaxWeight = 16 << 20, 128 << 20
+// A metric is compacted when the total Weight of its open pages reaches CompactionThreshold, and rejects new pages at MaxWeight.
+const CompactionThreshold, MaxWeight = 16 << 20, 128 << 20
 
-// Weight returns the cost of compacting a page, in bytes: its size plus a fixed overhead for reading its row.
-func Weight(page []byte) int64 { return int64(len(page)) + 64 }
+// CompactionCost returns the cost of compacting a page, in bytes: its size plus a fixed overhead for reading its row.
+func CompactionCost(page []byte) int64 { return int64(len(page)) + 64 }
 
-// DatabaseSize is the size of the ID of a database in bytes.
-const DatabaseSize = 16
+// DatabaseIDSize is the size of the ID of a database in bytes.
+const DatabaseIDSize = 16
 
 // EventPrefix, followed by a metric's partition, forms the event that wakes the leader job for that metric.
 const EventPrefix = "m"
@@ -58,7 +58,7 @@ var (
 	entries  = message.Table[state.Entry, *state.Entry]{Prefix: 'e'} // database, partition
 	series   = message.Table[state.Series, *state.Series]{Prefix: 's'}
 	segments = message.Table[state.Segment, *state.Segment]{Prefix: 'g'}
-	groups   = message.Table[state.Group, *state.Group]{Prefix: 'r', Until: func(g *state.Group) fsm.Time { return fsm.Time(g.Until) }}
+	groups   = message.Table[state.Group, *state.Group]{Prefix: 'r', ExpiresAt: func(g *state.Group) fsm.Time { return fsm.Time(g.Until) }}
 )
 
 // Sizes of the key components, in bytes.
@@ -86,7 +86,7 @@ func entryKey(m *state.Metric, partition []byte) string {
 func Type() fsm.Type {
 	return fsm.Type{
 		ID: pb.TypeID, Name: "metrics", Level: Level,
-		Slot: rowSlot, Load: load, Touches: touches, Sweep: sweep, Sweeps: sweeps, Rewind: rewind, Check: check,
+		Slot: rowSlot, Load: load, CallSlots: touches, Sweep: sweep, CanSweep: sweeps, Rewind: rewind, Check: check,
 		Ops: append(blobs.Ops(), pages.Op(),
 			message.Command(OpDeclare, "declare", declare).Bulk(),
 			message.Command(OpAppend, "append", appendPage).Bulk(),
@@ -107,7 +107,7 @@ func Type() fsm.Type {
 func wakeLeader(tx *fsm.Tx, partition []byte) { tx.Emit(append([]byte(EventPrefix), partition...)) }
 
 // eachIn calls f for the rows whose keys begin with prefix and are greater than after, until f returns false.
-func eachIn[T any, P message.Of[T]](r message.Reader, t message.Table[T, P], prefix, after string, f func(key string, row P) bool) error {
+func eachIn[T any, P message.Pointer[T]](r message.Reader, t message.Table[T, P], prefix, after string, f func(key string, row P) bool) error {
 	return t.Each(r, max(prefix, after), func(key string, row P) bool {
 		isInside := len(key) > len(prefix) && key[:len(prefix)] == prefix
 		return isInside && f(key, row)

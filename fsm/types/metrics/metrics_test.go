@@ -21,7 +21,7 @@ import (
 
 func hashOf(name ...any) []byte {
 	sum := sha256.Sum256(fmt.Appendln(nil, name...))
-	return sum[:DatabaseSize]
+	return sum[:DatabaseIDSize]
 }
 
 // fixture holds one metric partition in a test cluster that checks the type's invariants after every log entry.
@@ -36,11 +36,11 @@ func newFixture(t *testing.T) *fixture {
 	return &fixture{t: t, Cluster: messagetest.NewCluster(t, Type(), 1), id: pages.Partition(hashOf("metric")[:pages.OwnerSize], 0, 1)}
 }
 
-func (fx *fixture) shard() *messagetest.Shard { return fx.At(pages.SlotOf(fx.id)) }
+func (fx *fixture) shard() *messagetest.Shard { return fx.ShardAt(pages.SlotOf(fx.id)) }
 
 func (fx *fixture) now() int64 { return int64(fx.shard().Now) }
 
-func do[R any, P message.Of[R], Q any, PQ message.Of[Q]](fx *fixture, op uint8, req PQ) P {
+func do[R any, P message.Pointer[R], Q any, PQ message.Pointer[Q]](fx *fixture, op uint8, req PQ) P {
 	fx.t.Helper()
 	resp, err := messagetest.Do[R, P](fx.shard(), op, req)
 	if err != nil {
@@ -102,10 +102,10 @@ func TestCompetingCompactionIsRejectedAndLeavesNoBlob(t *testing.T) {
 		t.Errorf("accepted = %v, %v; want true, false", first, second)
 	}
 
-	if fx.Pass(compactedPageTTL - 1); fx.pages() != 2 {
+	if fx.Advance(compactedPageTTL - 1); fx.pages() != 2 {
 		t.Errorf("got %d pages, want the compacted one to stay for queries", fx.pages())
 	}
-	if rows := fx.Pass(1); rows != 8 || fx.pages() != 1 {
+	if rows := fx.Advance(1); rows != 8 || fx.pages() != 1 {
 		t.Errorf("got these rows, want the metric, its entry, series and head, one page, and one segment with its record and block:\n%s", fx.shard().Dump())
 	}
 }
@@ -134,7 +134,7 @@ func TestAppendRejectsSamplesInClosedTimeRange(t *testing.T) {
 		t.Errorf("got the code %v, want Conflict", code)
 	}
 
-	fx.Pass(1)
+	fx.Advance(1)
 	fx.write(1)
 }
 
@@ -156,7 +156,7 @@ func TestCardinalityLimitCountsSeriesActiveInLastThreeHours(t *testing.T) {
 		rng := rand.New(rand.NewPCG(seed, 0))
 		hours := make(map[uint64]int32)
 		for step := range 60 {
-			fx.Pass(fsm.Time(rng.IntN(4) / 3 * rng.IntN(200) * Minute))
+			fx.Advance(fsm.Time(rng.IntN(4) / 3 * rng.IntN(200) * Minute))
 			id := rng.Uint64N(12)
 
 			hour := HourOf(fx.now())
@@ -187,13 +187,13 @@ func TestDuplicateTickIsRejected(t *testing.T) {
 	}
 
 	do[state.Empty](fx, OpTick, &state.Tick{Partition: fx.id, Previous: 1, Group: &state.Group{Tick: 2, Until: fx.now() + 2*Hour}})
-	if kept, left := fx.Pass(Hour), fx.Pass(Hour); kept != 1 || left != 0 {
+	if kept, left := fx.Advance(Hour), fx.Advance(Hour); kept != 1 || left != 0 {
 		t.Errorf("got %d rows after an hour and %d after two, want 1 and 0", kept, left)
 	}
 }
 
 func TestMetricSurvivesSplitsAndRestores(t *testing.T) {
-	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
+	messagetest.TestRowMigration(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
 		fx := newFixture(t)
 		rounds := 0
 		return func(c messagetest.Cluster) {
@@ -230,8 +230,8 @@ func TestLargeMetricIsDeletedInBatchesAndRejectsLateCompaction(t *testing.T) {
 		t.Error("the deleted metric has series or segments")
 	}
 
-	fx.Pass(1)
-	if rows := fx.Pass(Day); rows != 0 {
+	fx.Advance(1)
+	if rows := fx.Advance(Day); rows != 0 {
 		t.Errorf("%d rows are left:\n%s", rows, fx.shard().Dump())
 	}
 }

@@ -14,7 +14,7 @@ import (
 )
 
 // touches returns the slots that a request accesses.
-func touches(_ uint8, request any) (fsm.Slots, bool) {
+func touches(_ uint8, request any) (fsm.SlotRange, bool) {
 	if req, ok := request.(interface{ GetPartition() []byte }); ok {
 		return fsm.OneSlot(pages.SlotOf(req.GetPartition())), true
 	}
@@ -38,7 +38,7 @@ func rowSlot(key, _ []byte) (slot uint16, ok bool) {
 func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	switch rest := len(key) - 1 - pages.IDSize; {
 	case rest < 0:
-		return message.ErrKey
+		return message.ErrUnknownKey
 	case blobs.Owns(key):
 		return blobs.Load(tx, key, value)
 	case pages.Owns(key):
@@ -47,7 +47,7 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 		return loadMetric(tx, key, value)
 	case key[0] == groups.Prefix && rest == 0:
 		return groups.Load(tx, key, value)
-	case key[0] == entries.Prefix && rest == DatabaseSize:
+	case key[0] == entries.Prefix && rest == DatabaseIDSize:
 		return entries.Load(tx, key, value)
 	case key[0] == series.Prefix && rest == generationSize+idSize:
 		return series.Load(tx, key, value)
@@ -55,7 +55,7 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 		return segments.Load(tx, key, value)
 	}
 
-	return message.ErrKey
+	return message.ErrUnknownKey
 }
 
 func loadMetric(tx *fsm.Tx, key, value []byte) error {
@@ -63,12 +63,12 @@ func loadMetric(tx *fsm.Tx, key, value []byte) error {
 	if err != nil {
 		return err
 	}
-	if len(m.Database) != DatabaseSize || len(m.Active) != activeHours || len(m.Rolled) != Levels || len(m.Expired) != Levels {
-		return message.ErrKey
+	if len(m.Database) != DatabaseIDSize || len(m.Active) != activeHours || len(m.Rolled) != NumLevels || len(m.Expired) != NumLevels {
+		return message.ErrUnknownKey
 	}
 
 	m.Epoch = newEpoch(tx, m) // invalidate caches: nodes may remember series that were declared after the backup
-	metrics.Keep(tx, string(key[1:]), m)
+	metrics.PutNoCopy(tx, string(key[1:]), m)
 	return nil
 }
 
@@ -79,7 +79,7 @@ func check(r kv.Reader, _ fsm.Time) error {
 	var violation error
 	err := segments.Each(v, "", func(key string, s *state.Segment) bool {
 		blobSizes[string(s.Blob)] = int64(s.Bytes)
-		if s.Level >= Levels || key != segmentKey(key[:pages.IDSize+generationSize], s) {
+		if s.Level >= NumLevels || key != segmentKey(key[:pages.IDSize+generationSize], s) {
 			violation = errors.New("a segment does not match its key")
 		}
 		return violation == nil
@@ -92,7 +92,7 @@ func check(r kv.Reader, _ fsm.Time) error {
 func checkMetrics(v *fsm.View) (violation error) {
 	err := metrics.Each(v, "", func(partition string, m *state.Metric) bool {
 		head, headErr := pages.Head(v, []byte(partition))
-		e, entryErr := entries.Borrow(v, entryKey(m, []byte(partition)))
+		e, entryErr := entries.GetNoCopy(v, entryKey(m, []byte(partition)))
 		switch {
 		case headErr != nil || entryErr != nil:
 			violation = errors.Join(headErr, entryErr)

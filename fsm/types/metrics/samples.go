@@ -9,9 +9,9 @@ import (
 )
 
 // appendPage appends a page of samples to a metric. It wakes the leader job for the first open page, which starts the compaction
-// timer, and again when the open pages reach CompactWeight.
+// timer, and again when the open pages reach CompactionThreshold.
 func appendPage(tx *fsm.Tx, req *state.Append) (*state.Empty, error) {
-	m, err := metrics.Borrow(tx, string(req.Partition))
+	m, err := metrics.GetNoCopy(tx, string(req.Partition))
 	switch {
 	case err != nil:
 		return nil, err
@@ -28,9 +28,9 @@ func appendPage(tx *fsm.Tx, req *state.Append) (*state.Empty, error) {
 	}
 
 	oldWeight := m.OpenWeight
-	m.OpenWeight += Weight(req.Page)
+	m.OpenWeight += CompactionCost(req.Page)
 	isFirst := m.OpenedAt == 0
-	crossesThreshold := oldWeight < CompactWeight && m.OpenWeight >= CompactWeight
+	crossesThreshold := oldWeight < CompactionThreshold && m.OpenWeight >= CompactionThreshold
 
 	if isFirst {
 		m.OpenedAt = int64(tx.Now())
@@ -39,14 +39,14 @@ func appendPage(tx *fsm.Tx, req *state.Append) (*state.Empty, error) {
 		wakeLeader(tx, req.Partition)
 	}
 
-	metrics.Keep(tx, string(req.Partition), m)
+	metrics.PutNoCopy(tx, string(req.Partition), m)
 	return &state.Empty{}, nil
 }
 
 // change is the only command that adds segments. The version check ensures that the sender has seen all earlier changes, so a
 // deposed leader can neither compact pages twice nor resurrect deleted data.
 func change(tx *fsm.Tx, req *state.Change) (*state.Changed, error) {
-	m, err := metrics.Borrow(tx, string(req.Partition))
+	m, err := metrics.GetNoCopy(tx, string(req.Partition))
 	if err != nil {
 		return nil, err
 	}
@@ -72,7 +72,7 @@ func change(tx *fsm.Tx, req *state.Change) (*state.Changed, error) {
 
 	m.Version++
 	m.Closed = max(m.Closed, req.Closed)
-	for level := range min(len(req.Rolled), Levels) {
+	for level := range min(len(req.Rolled), NumLevels) {
 		m.Rolled[level] = max(m.Rolled[level], req.Rolled[level])
 	}
 
@@ -80,7 +80,7 @@ func change(tx *fsm.Tx, req *state.Change) (*state.Changed, error) {
 		m.TidiedAt = int64(tx.Now())
 	}
 
-	metrics.Keep(tx, string(req.Partition), m)
+	metrics.PutNoCopy(tx, string(req.Partition), m)
 	return &state.Changed{Metric: m}, nil
 }
 
@@ -102,7 +102,7 @@ func replaceSegments(tx *fsm.Tx, m *state.Metric, req *state.Change) error {
 			return err
 		}
 
-		segments.Keep(tx, segmentKey(scope, s), s)
+		segments.PutNoCopy(tx, segmentKey(scope, s), s)
 		countBytes(m, int64(s.Bytes))
 		if s.Level == 0 {
 			m.Longest = max(m.Longest, s.MaxTime-s.MinTime)
@@ -110,7 +110,7 @@ func replaceSegments(tx *fsm.Tx, m *state.Metric, req *state.Change) error {
 	}
 
 	for _, s := range req.Drop {
-		stored, err := segments.Borrow(tx, segmentKey(scope, s))
+		stored, err := segments.GetNoCopy(tx, segmentKey(scope, s))
 		if err != nil {
 			return err
 		}
@@ -132,8 +132,8 @@ func replaceSegments(tx *fsm.Tx, m *state.Metric, req *state.Change) error {
 // missing from the coarser levels too.
 func recordExpiry(m *state.Metric, s *state.Segment) {
 	end := int(s.Level) + 1
-	if end < Levels && s.MaxTime >= m.Rolled[end] {
-		end = Levels
+	if end < NumLevels && s.MaxTime >= m.Rolled[end] {
+		end = NumLevels
 	}
 
 	for level := int(s.Level); level < end; level++ {
@@ -165,7 +165,7 @@ func markCompacted(tx *fsm.Tx, m *state.Metric, req *state.Change) error {
 
 // deleteMetric deletes a metric's data by starting a new generation. sweepDeleted removes the old generation's rows later.
 func deleteMetric(tx *fsm.Tx, req *state.Ref) (*state.Empty, error) {
-	m, err := metrics.Borrow(tx, string(req.Partition))
+	m, err := metrics.GetNoCopy(tx, string(req.Partition))
 	if err != nil {
 		return nil, err
 	}
@@ -178,18 +178,18 @@ func deleteMetric(tx *fsm.Tx, req *state.Ref) (*state.Empty, error) {
 		return nil, err
 	}
 
-	e, err := entries.Borrow(tx, entryKey(m, req.Partition))
+	e, err := entries.GetNoCopy(tx, entryKey(m, req.Partition))
 	if err != nil {
 		return nil, err
 	}
 
-	entries.Keep(tx, entryKey(m, req.Partition), &state.Entry{Name: e.GetName()})
+	entries.PutNoCopy(tx, entryKey(m, req.Partition), &state.Entry{Name: e.GetName()})
 	m = &state.Metric{
 		Database: m.Database, Epoch: newEpoch(tx, m), Generation: m.Generation + 1, Swept: m.Swept, Folded: head.GetNext(), TidiedAt: int64(tx.Now()),
-		Active: make([]uint32, activeHours), Rolled: make([]int64, Levels), Expired: make([]int64, Levels), StoredBytes: initialStoredBytes(tx),
+		Active: make([]uint32, activeHours), Rolled: make([]int64, NumLevels), Expired: make([]int64, NumLevels), StoredBytes: initialStoredBytes(tx),
 	}
 
-	metrics.Keep(tx, string(req.Partition), m)
+	metrics.PutNoCopy(tx, string(req.Partition), m)
 	trimLater(tx, req.Partition, m)
 	tx.ExpireAt(metricKey(req.Partition), tx.Now())
 	return &state.Empty{}, nil

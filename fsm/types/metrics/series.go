@@ -23,10 +23,10 @@ func epochOf(tx *fsm.Tx, m *state.Metric) uint64 { return m.Epoch + tx.Recoverie
 func create(tx *fsm.Tx, req *state.Declare) *state.Metric {
 	m := &state.Metric{
 		Database: req.Database, Epoch: newEpoch(tx, nil), TidiedAt: int64(tx.Now()), StoredBytes: initialStoredBytes(tx),
-		Active: make([]uint32, activeHours), Rolled: make([]int64, Levels), Expired: make([]int64, Levels),
+		Active: make([]uint32, activeHours), Rolled: make([]int64, NumLevels), Expired: make([]int64, NumLevels),
 	}
 
-	entries.Keep(tx, entryKey(m, req.Partition), &state.Entry{Name: req.Entry.GetName()})
+	entries.PutNoCopy(tx, entryKey(m, req.Partition), &state.Entry{Name: req.Entry.GetName()})
 	wakeLeader(tx, req.Partition)
 	return m
 }
@@ -34,7 +34,7 @@ func create(tx *fsm.Tx, req *state.Declare) *state.Metric {
 // declare registers series and metadata ahead of their samples, creating the metric if necessary. It rejects a series whose ID
 // collides with different labels (Taken), or that would exceed the cardinality limit (Refused).
 func declare(tx *fsm.Tx, req *state.Declare) (*state.Declared, error) {
-	m, err := metrics.Borrow(tx, string(req.Partition))
+	m, err := metrics.GetNoCopy(tx, string(req.Partition))
 	if err != nil {
 		return nil, err
 	}
@@ -55,7 +55,7 @@ func declare(tx *fsm.Tx, req *state.Declare) (*state.Declared, error) {
 	rotateActive(m, HourOf(int64(tx.Now())))
 	resp, scope := &state.Declared{Epoch: epochOf(tx, m)}, generationPrefix(req.Partition, m.Generation)
 	for _, wanted := range req.Series {
-		old, err := series.Borrow(tx, seriesKey(scope, wanted.Id))
+		old, err := series.GetNoCopy(tx, seriesKey(scope, wanted.Id))
 		switch {
 		case err != nil:
 			return nil, err
@@ -64,11 +64,11 @@ func declare(tx *fsm.Tx, req *state.Declare) (*state.Declared, error) {
 		case !isActive(m, old) && ActiveSeries(m, m.ActiveHour)+weightOf(wanted) > req.MaxSeries:
 			resp.Refused = append(resp.Refused, wanted.Id)
 		default:
-			series.Keep(tx, seriesKey(scope, wanted.Id), renew(m, old, wanted))
+			series.PutNoCopy(tx, seriesKey(scope, wanted.Id), renew(m, old, wanted))
 		}
 	}
 
-	metrics.Keep(tx, string(req.Partition), m)
+	metrics.PutNoCopy(tx, string(req.Partition), m)
 	return resp, nil
 }
 
@@ -79,7 +79,7 @@ func updateMetadata(tx *fsm.Tx, key string, wanted *state.Entry) error {
 		return nil
 	}
 
-	e, err := entries.Borrow(tx, key)
+	e, err := entries.GetNoCopy(tx, key)
 	if err != nil {
 		return err
 	}
@@ -100,7 +100,7 @@ func updateMetadata(tx *fsm.Tx, key string, wanted *state.Entry) error {
 		e.Sent = nil
 	}
 
-	entries.Keep(tx, key, e)
+	entries.PutNoCopy(tx, key, e)
 	return nil
 }
 
@@ -169,7 +169,7 @@ const pruneBatchSize = 1024
 // itself if the metric is idle and empty.
 func prune(tx *fsm.Tx, req *state.Prune) (*state.Pruned, error) {
 	resp := &state.Pruned{}
-	m, err := metrics.Borrow(tx, string(req.Partition))
+	m, err := metrics.GetNoCopy(tx, string(req.Partition))
 	if err != nil || m == nil {
 		return resp, err
 	}
@@ -202,7 +202,7 @@ func prune(tx *fsm.Tx, req *state.Prune) (*state.Pruned, error) {
 		m.FirstHour = min(max(m.FirstHour, req.BeforeHour), m.LastHour)
 	}
 
-	metrics.Keep(tx, string(req.Partition), m)
+	metrics.PutNoCopy(tx, string(req.Partition), m)
 	if resp.Next != nil || max(m.LastHour, m.ActiveHour) >= req.BeforeHour {
 		return resp, nil
 	}
@@ -211,7 +211,7 @@ func prune(tx *fsm.Tx, req *state.Prune) (*state.Pruned, error) {
 
 // removeIfEmpty deletes a metric that has no series, segments or pages, and no override.
 func removeIfEmpty(tx *fsm.Tx, partition []byte, m *state.Metric) error {
-	e, entryErr := entries.Borrow(tx, entryKey(m, partition))
+	e, entryErr := entries.GetNoCopy(tx, entryKey(m, partition))
 	head, headErr := pages.Head(tx, partition)
 
 	isEmpty := !e.GetOverridden() && head.GetFirst() == head.GetNext() && m.Swept == m.Generation

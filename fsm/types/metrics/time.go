@@ -39,7 +39,7 @@ func sweeps(key []byte) bool {
 func sweep(tx *fsm.Tx, key []byte) error {
 	switch {
 	case !sweeps(key):
-		return message.ErrKey
+		return message.ErrUnknownKey
 	case key[0] == groups.Prefix:
 		return groups.Sweep(tx, key)
 	case key[0] == metrics.Prefix:
@@ -53,7 +53,7 @@ func sweep(tx *fsm.Tx, key []byte) error {
 // trim deletes the compacted pages below the page number in key, and reschedules itself if some remain.
 func trim(tx *fsm.Tx, key []byte) error {
 	partition, below := key[1:1+pages.IDSize], binary.BigEndian.Uint64(key[1+pages.IDSize:])
-	m, err := metrics.Borrow(tx, string(partition))
+	m, err := metrics.GetNoCopy(tx, string(partition))
 	if err != nil || m == nil {
 		return err
 	}
@@ -73,7 +73,7 @@ const deleteBatchSize = 256
 
 // sweepDeleted deletes one batch of rows from the oldest deleted generation of a metric, and reschedules itself.
 func sweepDeleted(tx *fsm.Tx, partition []byte) error {
-	m, err := metrics.Borrow(tx, string(partition))
+	m, err := metrics.GetNoCopy(tx, string(partition))
 	if err != nil || m.GetSwept() >= m.GetGeneration() {
 		return err
 	}
@@ -108,7 +108,7 @@ func sweepDeleted(tx *fsm.Tx, partition []byte) error {
 
 	if max(len(oldSeries), len(oldSegments)) < deleteBatchSize {
 		m.Swept++
-		metrics.Keep(tx, string(partition), m)
+		metrics.PutNoCopy(tx, string(partition), m)
 	}
 
 	tx.ExpireAt(metricKey(partition), tx.Now())
@@ -123,18 +123,18 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	}
 
 	groupErr := groups.Rewind(tx, key, func(g *state.Group) {
-		fsm.Move(r.Past, &g.Tick)
-		fsm.Move(r.Deadline, &g.Until)
+		fsm.RewindTimes(r.Past, &g.Tick)
+		fsm.RewindTimes(r.Deadline, &g.Until)
 	})
 
 	return cmp.Or(groupErr, metrics.Rewind(tx, key, func(m *state.Metric) {
-		fsm.Move(r.Past, &m.OpenedAt, &m.TidiedAt)
+		fsm.RewindTimes(r.Past, &m.OpenedAt, &m.TidiedAt)
 		m.Version++
 		m.ActiveHour = min(m.ActiveHour, HourOf(int64(r.To)))
 
 		m.Closed = min(m.Closed, max(int64(r.To)-ClosedAfter, 0))
-		for level := range Levels {
-			m.Rolled[level] = min(m.Rolled[level], Floor(m.Closed, Block(level)))
+		for level := range NumLevels {
+			m.Rolled[level] = min(m.Rolled[level], Floor(m.Closed, BlockDuration(level)))
 			m.Expired[level] = min(m.Expired[level], int64(r.To))
 		}
 	}))

@@ -31,7 +31,7 @@ func checkIndexes(v *fsm.View) error {
 		}
 
 		wantEntries++
-		if row, err := queueEntries.Borrow(v, e.key()); row == nil {
+		if row, err := queueEntries.GetNoCopy(v, e.key()); row == nil {
 			violation = errors.Join(err, errCorruptQueue)
 		}
 	}
@@ -60,7 +60,7 @@ func checkIndexes(v *fsm.View) error {
 		}
 
 		wantLogged++
-		if row, err := logEntries.Borrow(v, logKey(n)); row == nil {
+		if row, err := logEntries.GetNoCopy(v, logKey(n)); row == nil {
 			violation = errors.Join(err, errors.New("a notification is missing in its user's log"))
 		}
 		return violation == nil
@@ -91,7 +91,7 @@ func checkInboxes(v *fsm.View) error {
 	err := inboxes.Each(v, "", func(key string, head *state.InboxHead) bool {
 		var unread uint32
 		for id := head.First; id <= head.Last; id++ {
-			item, err := items.Borrow(v, itemKey(key, id))
+			item, err := items.GetNoCopy(v, itemKey(key, id))
 			if item == nil {
 				violation = errors.Join(err, errors.New("an inbox lacks an item"))
 				return false

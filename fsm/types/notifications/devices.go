@@ -101,14 +101,14 @@ func removeDevices(tx *fsm.Tx, u *state.User, matches func(*state.Device) bool) 
 // provided that the address is unowned or its claim id is req.Expected. It returns the resulting owner.
 func claim(tx *fsm.Tx, req *state.Claim) (*state.Owner, error) {
 	key := userKey(req.Address)
-	owner, err := owners.Borrow(tx, key)
+	owner, err := owners.GetNoCopy(tx, key)
 	switch {
 	case err != nil:
 		return nil, err
 	case owner != nil && owner.Claim != req.Expected:
 		return owner, nil
 	case req.Owner != nil:
-		owners.Keep(tx, key, req.Owner)
+		owners.PutNoCopy(tx, key, req.Owner)
 	case owner != nil:
 		owners.Delete(tx, key)
 	}

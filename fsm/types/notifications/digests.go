@@ -68,7 +68,7 @@ func digestMembers(r message.Reader, n *state.Notification, channel string, matc
 	}
 
 	user := userKey(n.User)
-	digest, err := digests.Borrow(r, user+string(n.Digest))
+	digest, err := digests.GetNoCopy(r, user+string(n.Digest))
 	if err != nil {
 		return nil, err
 	}
@@ -80,7 +80,7 @@ func digestMembers(r message.Reader, n *state.Notification, channel string, matc
 			continue
 		}
 
-		member, err := notifications.Borrow(r, user+string(id))
+		member, err := notifications.GetNoCopy(r, user+string(id))
 		if err != nil {
 			return nil, err
 		}

@@ -20,7 +20,7 @@ func itemKey(user string, id uint64) string { return user + numberKey(id) }
 func addItem(tx *fsm.Tx, user string, item *state.InboxEntry) error {
 	key := userKey(user)
 	now := int64(tx.Now())
-	head, err := inboxes.Borrow(tx, key)
+	head, err := inboxes.GetNoCopy(tx, key)
 	if err != nil {
 		return err
 	}
@@ -35,15 +35,15 @@ func addItem(tx *fsm.Tx, user string, item *state.InboxEntry) error {
 	head.Unread++
 	item.Id = head.Last
 	item.CreatedAt = now
-	inboxes.Keep(tx, key, head)
-	items.Keep(tx, itemKey(key, item.Id), item)
+	inboxes.PutNoCopy(tx, key, head)
+	items.PutNoCopy(tx, itemKey(key, item.Id), item)
 	tx.Emit(append([]byte{inboxEvent}, user...))
 	return nil
 }
 
 // sweepInbox deletes the expired items of an inbox. It also deletes the head row once the inbox is empty.
 func sweepInbox(tx *fsm.Tx, key string) error {
-	head, err := inboxes.Borrow(tx, key)
+	head, err := inboxes.GetNoCopy(tx, key)
 	now := int64(tx.Now())
 	if err != nil || head == nil || head.SweepAt > now { // an erased inbox leaves its entry in the expiry index
 		return err
@@ -51,7 +51,7 @@ func sweepInbox(tx *fsm.Tx, key string) error {
 
 	head.SweepAt = now
 	for expired := 0; head.First <= head.Last && expired < maxExpiredPerCommand; expired++ {
-		item, err := items.Borrow(tx, itemKey(key, head.First))
+		item, err := items.GetNoCopy(tx, itemKey(key, head.First))
 		if err != nil {
 			return err
 		}
@@ -75,7 +75,7 @@ func sweepInbox(tx *fsm.Tx, key string) error {
 	}
 
 	head.ReadTo = max(head.ReadTo, head.First-1)
-	inboxes.Keep(tx, key, head)
+	inboxes.PutNoCopy(tx, key, head)
 	expireAt(tx, inboxes.Prefix, key, head.SweepAt)
 	return nil
 }
@@ -84,7 +84,7 @@ func sweepInbox(tx *fsm.Tx, key string) error {
 // deliveries.
 func markRead(tx *fsm.Tx, req *state.MarkRead) (*state.InboxHead, error) {
 	key := userKey(req.User)
-	head, err := inboxes.Borrow(tx, key)
+	head, err := inboxes.GetNoCopy(tx, key)
 	if err != nil || head == nil {
 		return &state.InboxHead{}, err
 	}
@@ -96,7 +96,7 @@ func markRead(tx *fsm.Tx, req *state.MarkRead) (*state.InboxHead, error) {
 	}
 
 	for _, id := range ids {
-		item, err := items.Borrow(tx, itemKey(key, id))
+		item, err := items.GetNoCopy(tx, itemKey(key, id))
 		if err != nil {
 			return nil, err
 		}
@@ -105,7 +105,7 @@ func markRead(tx *fsm.Tx, req *state.MarkRead) (*state.InboxHead, error) {
 		}
 
 		item.Read = true
-		items.Keep(tx, itemKey(key, id), item)
+		items.PutNoCopy(tx, itemKey(key, id), item)
 		head.Unread--
 
 		target := &state.Target{User: req.User, Notifications: item.Notifications, Channel: pb.InApp}
@@ -122,7 +122,7 @@ func markRead(tx *fsm.Tx, req *state.MarkRead) (*state.InboxHead, error) {
 		}
 	}
 
-	inboxes.Keep(tx, key, head)
+	inboxes.PutNoCopy(tx, key, head)
 	return head, nil
 }
 
@@ -130,7 +130,7 @@ func markRead(tx *fsm.Tx, req *state.MarkRead) (*state.InboxHead, error) {
 // first.
 func readInbox(v *fsm.View, req *state.ReadInbox) (*state.InboxPage, error) {
 	key := userKey(req.User)
-	head, err := inboxes.Borrow(v, key)
+	head, err := inboxes.GetNoCopy(v, key)
 	if err != nil || head == nil {
 		return &state.InboxPage{}, err
 	}
@@ -149,7 +149,7 @@ func readInbox(v *fsm.View, req *state.ReadInbox) (*state.InboxPage, error) {
 			break
 		}
 
-		item, err := items.Borrow(v, itemKey(key, id))
+		item, err := items.GetNoCopy(v, itemKey(key, id))
 		if err != nil || item == nil {
 			return page, err
 		}

@@ -12,10 +12,10 @@ const tombstoneTTL = 2 * Retention
 
 // jobOf returns the stored job, or nil.
 func jobOf(r message.Reader, id []byte) (*state.Job, error) {
-	if j, err := endedJobs.Borrow(r, string(id)); err != nil || j != nil {
+	if j, err := endedJobs.GetNoCopy(r, string(id)); err != nil || j != nil {
 		return j, err
 	}
-	return openJobs.Borrow(r, string(id))
+	return openJobs.GetNoCopy(r, string(id))
 }
 
 // summary returns a copy of a job without its large fields, such as the variables and the audience.
@@ -39,7 +39,7 @@ func storePages(tx *fsm.Tx, req *state.StorePages) (*state.Empty, error) {
 
 	for i, page := range req.Pages {
 		key := pageKey(req.Job, req.Fingerprint, req.First+uint32(i))
-		pages.Keep(tx, key, page)
+		pages.PutNoCopy(tx, key, page)
 		expireAt(tx, pages.Prefix, key, int64(tx.Now())+Day)
 	}
 	return &state.Empty{}, nil
@@ -47,12 +47,12 @@ func storePages(tx *fsm.Tx, req *state.StorePages) (*state.Empty, error) {
 
 // sweepPage deletes a page unless its job is still open.
 func sweepPage(tx *fsm.Tx, key string) error {
-	j, err := openJobs.Borrow(tx, key[:min(JobIDSize, len(key))])
+	j, err := openJobs.GetNoCopy(tx, key[:min(JobIDSize, len(key))])
 	if err != nil {
 		return err
 	}
 
-	page, err := pages.Borrow(tx, key)
+	page, err := pages.GetNoCopy(tx, key)
 	switch {
 	case page == nil:
 	case j == nil:
@@ -94,10 +94,10 @@ func createJob(tx *fsm.Tx, req *state.CreateJob) (*state.Job, error) {
 	// A job with a local start time is due when that time is reached in the earliest time zone.
 	j.Due = j.Plan.Start
 	if j.Plan.Local {
-		j.Due = max(now, j.Plan.Start-EarliestZone)
+		j.Due = max(now, j.Plan.Start-MaxUTCOffsetMillis)
 	}
 
-	openJobs.Keep(tx, string(j.Id), j)
+	openJobs.PutNoCopy(tx, string(j.Id), j)
 	moveEntry(tx, queueEntry{}, jobEntry(j))
 	return summary(j), nil
 }
@@ -119,13 +119,13 @@ func endJob(tx *fsm.Tx, j *state.Job) {
 		ended.KeepUntil = max(ended.KeepUntil, j.Plan.Start+Retention)
 	}
 
-	endedJobs.Keep(tx, string(j.Id), ended)
+	endedJobs.PutNoCopy(tx, string(j.Id), ended)
 	expireAt(tx, endedJobs.Prefix, string(j.Id), ended.KeepUntil)
 }
 
 // fanOut creates a job's notifications for a batch of users, unless the job was cancelled. It is idempotent.
 func fanOut(tx *fsm.Tx, req *state.FanOut) (*state.Empty, error) {
-	if tombstone, err := tombstones.Borrow(tx, string(req.Job)); err != nil || tombstone != nil {
+	if tombstone, err := tombstones.GetNoCopy(tx, string(req.Job)); err != nil || tombstone != nil {
 		return &state.Empty{}, err
 	}
 
@@ -141,7 +141,7 @@ func fanOut(tx *fsm.Tx, req *state.FanOut) (*state.Empty, error) {
 // advance records the progress of a job's fan-out. A nil cursor ends the current run; the job then ends too, unless req.Start
 // schedules another run. req.Steps must match the job's step count, so that a stale or repeated command has no effect.
 func advance(tx *fsm.Tx, req *state.Advance) (*state.Empty, error) {
-	j, err := openJobs.Borrow(tx, string(req.Job))
+	j, err := openJobs.GetNoCopy(tx, string(req.Job))
 	if err != nil || j == nil || j.Steps != req.Steps {
 		return &state.Empty{}, err
 	}
@@ -163,14 +163,14 @@ func advance(tx *fsm.Tx, req *state.Advance) (*state.Empty, error) {
 		j.Due = max(j.Due, req.Start)
 	}
 
-	openJobs.Keep(tx, string(j.Id), j)
+	openJobs.PutNoCopy(tx, string(j.Id), j)
 	moveEntry(tx, before, jobEntry(j))
 	return &state.Empty{}, nil
 }
 
 // jobWork returns an open job with the page of its user list at its cursor, if it has a list.
 func jobWork(v *fsm.View, id string) (*state.Work, error) {
-	j, err := openJobs.Borrow(v, id)
+	j, err := openJobs.GetNoCopy(v, id)
 	if err != nil {
 		return nil, err
 	}
@@ -178,7 +178,7 @@ func jobWork(v *fsm.View, id string) (*state.Work, error) {
 		return nil, errCorruptQueue
 	}
 
-	page, err := pages.Borrow(v, pageKey(j.Id, j.Fingerprint, j.Cursor.GetPage()))
+	page, err := pages.GetNoCopy(v, pageKey(j.Id, j.Fingerprint, j.Cursor.GetPage()))
 	return &state.Work{Job: j, Page: page}, err
 }
 
@@ -195,7 +195,7 @@ func cancelJob(tx *fsm.Tx, req *state.JobRef) (*state.Empty, error) {
 		return &state.Empty{}, nil
 	}
 
-	endedJobs.Keep(tx, string(j.Id), j)
+	endedJobs.PutNoCopy(tx, string(j.Id), j)
 	n, err := singleUserNotification(tx, j)
 	if err != nil || n == nil {
 		return &state.Empty{}, err
@@ -212,12 +212,12 @@ func singleUserNotification(r message.Reader, j *state.Job) (*state.Notification
 	if j.User == "" {
 		return nil, nil
 	}
-	return notifications.Borrow(r, userKey(j.User)+string(notificationID(j.Id, 0)))
+	return notifications.GetNoCopy(r, userKey(j.User)+string(notificationID(j.Id, 0)))
 }
 
 // markCancelled stores a tombstone that keeps this shard from creating or starting any of the job's deliveries.
 func markCancelled(tx *fsm.Tx, req *state.JobRef) (*state.Empty, error) {
-	tombstone, err := tombstones.Borrow(tx, string(req.Job))
+	tombstone, err := tombstones.GetNoCopy(tx, string(req.Job))
 	if err == nil && tombstone == nil {
 		tombstones.Put(tx, string(req.Job), &state.Marker{KeepUntil: int64(tx.Now()) + tombstoneTTL})
 	}

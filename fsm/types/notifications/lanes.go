@@ -13,13 +13,13 @@ import (
 // channel. A delivery that waits for a busy provider is parked: it moves to a separate queue for that provider, which avoids
 // head-of-line blocking. The protobuf messages call such a queue a Lane.
 
-// SendingLane holds the deliveries that are in flight, ordered by when the leader should check that they are still running.
-const SendingLane = "sending"
+// SendingQueue holds the deliveries that are in flight, ordered by when the leader should check that they are still running.
+const SendingQueue = "sending"
 
 const jobQueuePrefix = "jobs"
 
-// IsJobLane reports whether a queue holds jobs rather than deliveries.
-func IsJobLane(queue string) bool { return strings.HasPrefix(queue, jobQueuePrefix) }
+// IsJobQueue reports whether a queue holds jobs rather than deliveries.
+func IsJobQueue(queue string) bool { return strings.HasPrefix(queue, jobQueuePrefix) }
 
 // queueEntry is an element of a queue. The zero value means no entry.
 type queueEntry struct {
@@ -62,7 +62,7 @@ func deliveryEntry(key string, n *state.Notification, i int) queueEntry {
 	case state.State_WAITING:
 		return queueEntry{strconv.Itoa(int(n.Plan.Priority)) + d.Channel + "/" + d.Parked, d.Due, key + string([]byte{byte(i)})}
 	case state.State_SENDING:
-		return queueEntry{SendingLane, d.Due, key + string([]byte{byte(i)})}
+		return queueEntry{SendingQueue, d.Due, key + string([]byte{byte(i)})}
 	}
 	return queueEntry{}
 }
@@ -77,7 +77,7 @@ func moveEntry(tx *fsm.Tx, from, to queueEntry) {
 	}
 
 	if to.queue != "" {
-		queueEntries.Keep(tx, to.key(), &state.Empty{})
+		queueEntries.PutNoCopy(tx, to.key(), &state.Empty{})
 		tx.Emit(append(append([]byte{queueEvent}, PositionAt(to.due)...), to.queue...))
 	}
 }
@@ -88,16 +88,16 @@ const (
 	inboxEvent = 'i' // followed by the user id
 )
 
-// LaneEvent decodes the event that is emitted when a queue gets a new entry.
-func LaneEvent(body []byte) (queue string, due int64, ok bool) {
+// ParseQueueEvent decodes the event that is emitted when a queue gets a new entry.
+func ParseQueueEvent(body []byte) (queue string, due int64, ok bool) {
 	if len(body) <= 1+timeSize || body[0] != queueEvent {
 		return "", 0, false
 	}
 	return string(body[1+timeSize:]), int64(binary.BigEndian.Uint64(body[1:])), true
 }
 
-// InboxEvent decodes the event that is emitted when an inbox gets a new item.
-func InboxEvent(body []byte) (user string, ok bool) {
+// ParseInboxEvent decodes the event that is emitted when an inbox gets a new item.
+func ParseInboxEvent(body []byte) (user string, ok bool) {
 	if len(body) == 0 || body[0] != inboxEvent {
 		return "", false
 	}
@@ -168,13 +168,13 @@ func findWork(v *fsm.View, req *state.FindWork) (*state.FoundWork, error) {
 // workOf loads the job or delivery that a queue entry refers to. For a waiting delivery, it also loads the user and reports
 // whether the delivery is forbidden or capped, so that the leader can skip rendering it.
 func workOf(v *fsm.View, e queueEntry, now int64) (*state.Work, error) {
-	if IsJobLane(e.queue) {
+	if IsJobQueue(e.queue) {
 		return jobWork(v, e.subject)
 	}
 
 	key := e.subject[:len(e.subject)-1]
 	index := int(e.subject[len(e.subject)-1])
-	n, err := notifications.Borrow(v, key)
+	n, err := notifications.GetNoCopy(v, key)
 	if err != nil {
 		return nil, err
 	}
@@ -233,7 +233,7 @@ func findWaiting(v *fsm.View, req *state.FindWaiting) (*state.Waiting, error) {
 	byID := make(map[string]*state.WaitingJob)
 	for _, key := range keys {
 		e, ok := parseEntry(key)
-		if ok && IsJobLane(e.queue) {
+		if ok && IsJobQueue(e.queue) {
 			continue
 		}
 

@@ -12,8 +12,8 @@ import (
 )
 
 // SlotsOf returns the slots that a request touches. It returns false if the request applies to a whole shard.
-func SlotsOf(request any) (fsm.Slots, bool) {
-	ofName := func(name string) (fsm.Slots, bool) { return fsm.OneSlot(routing.Slot(name)), true }
+func SlotsOf(request any) (fsm.SlotRange, bool) {
+	ofName := func(name string) (fsm.SlotRange, bool) { return fsm.OneSlot(routing.Slot(name)), true }
 	switch req := request.(type) {
 	case interface{ GetUser() string }:
 		return ofName(req.GetUser())
@@ -29,7 +29,7 @@ func SlotsOf(request any) (fsm.Slots, bool) {
 		return fsm.OneSlot(JobSlot(req.Job.GetId())), true
 	case *state.FanOut:
 		if len(req.Users) == 0 {
-			return fsm.Slots{}, false
+			return fsm.SlotRange{}, false
 		}
 
 		slots, _ := ofName(req.Users[0])
@@ -41,10 +41,10 @@ func SlotsOf(request any) (fsm.Slots, bool) {
 		return fsm.OneSlot(JobSlot(req.GetJob())), true
 	}
 
-	return fsm.Slots{}, false
+	return fsm.SlotRange{}, false
 }
 
-func touches(_ uint8, request any) (fsm.Slots, bool) { return SlotsOf(request) }
+func touches(_ uint8, request any) (fsm.SlotRange, bool) { return SlotsOf(request) }
 
 // rowSlot implements fsm.Type.Slot. Totals and tombstones belong to the whole shard and have no slot.
 func rowSlot(key, value []byte) (slot uint16, ok bool) {
@@ -76,7 +76,7 @@ func inherit(key, value []byte) ([]byte, bool) {
 // load implements fsm.Type.Load. It validates and stores a row that comes from another shard or from a backup.
 func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	if len(key) < 2 {
-		return message.ErrKey
+		return message.ErrUnknownKey
 	}
 
 	k := string(key[1:])
@@ -118,20 +118,20 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 		return tombstones.Load(tx, key, value)
 	}
 
-	return message.ErrKey
+	return message.ErrUnknownKey
 }
 
 // loadIf loads a row if it is valid for its key.
-func loadIf[T any, P message.Of[T]](tx *fsm.Tx, t message.Table[T, P], key, value []byte, valid func(P) bool) error {
+func loadIf[T any, P message.Pointer[T]](tx *fsm.Tx, t message.Table[T, P], key, value []byte, valid func(P) bool) error {
 	row, err := t.Decode(value)
 	if err != nil {
 		return err
 	}
 	if !valid(row) {
-		return message.ErrKey
+		return message.ErrUnknownKey
 	}
 
-	t.Keep(tx, string(key[1:]), row)
+	t.PutNoCopy(tx, string(key[1:]), row)
 	return nil
 }
 
@@ -160,20 +160,20 @@ func isValidJob(j *state.Job, key string) bool {
 // set does so, so that the totals are counted once.
 func loadTotals(tx *fsm.Tx, table message.Table[state.Totals, *state.Totals], from fsm.Origin, key string, value []byte) error {
 	part, err := table.Decode(value)
-	if err != nil || !from.Heir {
+	if err != nil || !from.OwnsFirstSlot {
 		return err
 	}
 
-	sum, err := table.Borrow(tx, key)
+	sum, err := table.GetNoCopy(tx, key)
 	if err != nil {
 		return err
 	}
 
 	if sum != nil {
-		Merge(part, sum)
+		MergeTotals(part, sum)
 		part.KeepUntil = max(part.KeepUntil, sum.KeepUntil)
 	}
 
-	table.Keep(tx, key, part)
+	table.PutNoCopy(tx, key, part)
 	return nil
 }

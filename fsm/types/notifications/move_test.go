@@ -14,10 +14,10 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-func mustDo[R any, P message.Of[R], Q any, PQ message.Of[Q]](t *testing.T, c messagetest.Cluster, op uint8, req PQ) P {
+func mustDo[R any, P message.Pointer[R], Q any, PQ message.Pointer[Q]](t *testing.T, c messagetest.Cluster, op uint8, req PQ) P {
 	t.Helper()
 	slots, _ := SlotsOf(req)
-	resp, err := messagetest.Do[R, P](c.At(slots.First), op, req)
+	resp, err := messagetest.Do[R, P](c.ShardAt(slots.First), op, req)
 	if err != nil {
 		t.Fatalf("operation %d: %v", op, err)
 	}
@@ -28,7 +28,7 @@ func TestTotalsCapsAndCancellationsSurviveSplitsAndRestores(t *testing.T) {
 	const users = 20
 	job := jobID("job", 1)
 	cancelled := jobID("job", 2)
-	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
+	messagetest.TestRowMigration(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
 		var runs uint64
 		return func(c messagetest.Cluster) {
 			for i := range users {
@@ -36,7 +36,7 @@ func TestTotalsCapsAndCancellationsSurviveSplitsAndRestores(t *testing.T) {
 				if runs == 0 {
 					p := &pb.Preference{Category: pb.Any, Channel: pb.Any, Settings: &pb.PreferenceSettings{FrequencyCap: 2}}
 					mustDo[state.User](t, c, OpPutPreferences, &state.PutPreferences{User: user, Preferences: []*pb.Preference{p}})
-					messagetest.Do[state.Empty](c.At(routing.Slot(user)), OpMarkCancelled, &state.JobRef{Job: cancelled})
+					messagetest.Do[state.Empty](c.ShardAt(routing.Slot(user)), OpMarkCancelled, &state.JobRef{Job: cancelled})
 				}
 
 				plan := &state.Plan{Template: "t", Channels: []string{pb.InApp}, Priority: 3, Lifetime: Day}
@@ -56,7 +56,7 @@ func TestTotalsCapsAndCancellationsSurviveSplitsAndRestores(t *testing.T) {
 			for _, s := range c {
 				for _, id := range [][]byte{job, cancelled} {
 					part, _ := messagetest.Do[state.Totals](s, OpJobTotals, &state.JobRef{Job: id})
-					Merge(&got, part)
+					MergeTotals(&got, part)
 				}
 			}
 

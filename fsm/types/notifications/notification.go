@@ -41,8 +41,8 @@ const (
 	ReasonNoAnswer = "no_answer"
 )
 
-// EarliestZone is the largest UTC offset of any time zone, in milliseconds.
-const EarliestZone = 14 * 3600 * 1000
+// MaxUTCOffsetMillis is the largest UTC offset of any time zone, in milliseconds.
+const MaxUTCOffsetMillis = 14 * 3600 * 1000
 
 // VariantOf deterministically assigns a user to one of the plan's variants, by weight. It returns nil if there are none.
 func VariantOf(plan *state.Plan, user string) *state.Variant {
@@ -64,7 +64,7 @@ func VariantOf(plan *state.Plan, user string) *state.Variant {
 // addNotification stores a notification for a user, unless it exists. single is true if it belongs to a single-user job.
 func addNotification(tx *fsm.Tx, user string, id []byte, plan *state.Plan, single bool) error {
 	key, now := userKey(user)+string(id), int64(tx.Now())
-	if old, err := notifications.Borrow(tx, key); err != nil || old != nil {
+	if old, err := notifications.GetNoCopy(tx, key); err != nil || old != nil {
 		return err
 	}
 
@@ -83,7 +83,7 @@ func addNotification(tx *fsm.Tx, user string, id []byte, plan *state.Plan, singl
 		},
 	}
 
-	logEntries.Keep(tx, logKey(n), &state.Empty{})
+	logEntries.PutNoCopy(tx, logKey(n), &state.Empty{})
 	expireAt(tx, notifications.Prefix, key, n.KeepUntil)
 
 	return updateNotification(tx, n, func() error {
@@ -96,7 +96,7 @@ func addNotification(tx *fsm.Tx, user string, id []byte, plan *state.Plan, singl
 			}
 
 			if plan.Local {
-				d.Due = max(now, start-EarliestZone)
+				d.Due = max(now, start-MaxUTCOffsetMillis)
 			}
 			n.Deliveries = append(n.Deliveries, d)
 		}
@@ -163,7 +163,7 @@ func updateNotification(tx *fsm.Tx, n *state.Notification, edit func() error) er
 		n.Plan.Variables = nil
 	}
 
-	notifications.Keep(tx, key, n)
+	notifications.PutNoCopy(tx, key, n)
 	for i, d := range n.Deliveries {
 		if isNew {
 			before = append(before, snapshot{})

@@ -38,14 +38,14 @@ const (
 
 	OpTemplate  = 64 // TemplateRef → Template
 	OpVersion   = 65 // TemplateRef → TemplateRef
-	OpTemplates = 66 // a message.Listing of Template
+	OpTemplates = 66 // a message.ListQuery of Template
 	OpUser      = 67 // UserRef → User
 	OpFindUsers = 68 // FindUsers → FoundUsers
 	OpJob       = 69 // JobRef → JobState
 	OpJobTotals = 70 // JobRef → Totals
 	OpJobs      = 71 // ListJobs → Jobs
 	OpDays      = 72 // ReadDays → Days
-	OpLanes     = 73 // Empty → Lanes
+	OpQueues    = 73 // Empty → Lanes
 	OpFindWork  = 74 // FindWork → FoundWork
 	OpLog       = 75 // ReadLog → Log
 	OpInbox     = 76 // ReadInbox → InboxPage
@@ -63,7 +63,7 @@ const (
 func Type() fsm.Type {
 	return fsm.Type{
 		ID: pb.TypeID, Name: "notifications", Level: 8,
-		Slot: rowSlot, Load: load, Inherit: inherit, Touches: touches, Sweep: sweep, Sweeps: sweeps, Rewind: rewind, Check: check,
+		Slot: rowSlot, Load: load, Inherit: inherit, CallSlots: touches, Sweep: sweep, CanSweep: sweeps, Rewind: rewind, Check: check,
 		Ops: []fsm.Op{
 			message.Command(OpPutTemplate, "put_template", putTemplate),
 			message.Command(OpDeleteTemplate, "delete_template", deleteTemplate).Essential(),
@@ -87,14 +87,14 @@ func Type() fsm.Type {
 
 			message.Query(OpTemplate, "template", readTemplate),
 			message.Query(OpVersion, "version", readVersion),
-			message.Listing(OpTemplates, "templates", templates),
+			message.ListQuery(OpTemplates, "templates", templates),
 			message.Query(OpUser, "user", readUser),
 			message.Scan(OpFindUsers, "find_users", findUsers).WholeShard(),
 			message.Query(OpJob, "job", readJob),
 			message.Query(OpJobTotals, "job_totals", readJobTotals).WholeShard(),
 			message.Scan(OpJobs, "jobs", listJobs).WholeShard(),
 			message.Scan(OpDays, "days", readDays).WholeShard(),
-			message.Scan(OpLanes, "lanes", listQueues).WholeShard(),
+			message.Scan(OpQueues, "lanes", listQueues).WholeShard(),
 			message.Scan(OpFindWork, "find_work", findWork).WholeShard(),
 			message.Scan(OpLog, "log", readLog),
 			message.Query(OpInbox, "inbox", readInbox),

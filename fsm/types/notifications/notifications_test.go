@@ -36,7 +36,7 @@ const testCap = 3
 
 func pick[T any](t *rapid.T, of ...T) T { return rapid.SampledFrom(of).Draw(t, "choice") }
 
-func do[R any, P message.Of[R], Q any, PQ message.Of[Q]](t *rapid.T, s *messagetest.Shard, op uint8, req PQ) P {
+func do[R any, P message.Pointer[R], Q any, PQ message.Pointer[Q]](t *rapid.T, s *messagetest.Shard, op uint8, req PQ) P {
 	resp, err := messagetest.Do[R, P](s, op, req)
 	if err != nil {
 		t.Fatalf("operation %d with {%v}: %v", op, req, err)
@@ -87,7 +87,7 @@ func (w *model) receipt(t *rapid.T) {
 
 // due returns all work that is due.
 func (w *model) due(t *rapid.T) (all []*state.Work) {
-	for _, queue := range do[state.Lanes](t, w.s, OpLanes, &state.Empty{}).Lanes {
+	for _, queue := range do[state.Lanes](t, w.s, OpQueues, &state.Empty{}).Lanes {
 		all = append(all, do[state.FoundWork](t, w.s, OpFindWork, &state.FindWork{Lane: queue, Until: int64(w.s.Now), Limit: 100}).Work...)
 	}
 	return all
@@ -173,7 +173,7 @@ func (w *model) report(t *rapid.T) {
 }
 
 func (w *model) advanceTime(t *rapid.T) {
-	w.s.Now += pick[fsm.Time](t, 0, 1, 600, 1000, 1000, ReportWithin, Day/2)
+	w.s.Now += pick[fsm.Time](t, 0, 1, 600, 1000, 1000, ReportTimeoutMillis, Day/2)
 	w.s.Sweep()
 }
 
@@ -184,7 +184,7 @@ func (w *model) checkTotals(t *rapid.T) (sum tally) {
 		for _, c := range day.Counts {
 			c.Channel = ""
 		}
-		Merge(&got, day)
+		MergeTotals(&got, day)
 	}
 
 	for _, user := range []string{"ann", "bob"} {
@@ -230,7 +230,7 @@ func TestRandomCommandsNeverStartForbiddenDeliveriesAndAllFinish(t *testing.T) {
 
 		// Everything expires eventually, except for the rows of the two users.
 		const userRows = 2
-		if rows := (messagetest.Cluster{w.s}).Pass(2 * dayTotalsTTL); rows != userRows || w.s.Expiries() != 0 {
+		if rows := (messagetest.Cluster{w.s}).Advance(2 * dayTotalsTTL); rows != userRows || w.s.Expiries() != 0 {
 			rt.Fatalf("got %d entries in the expiry index, and these rows:\n%s", w.s.Expiries(), w.s.Dump())
 		}
 	})

@@ -82,7 +82,7 @@ func isCapped(r message.Reader, u *state.User, n *state.Notification, d *state.D
 		return false, nil
 	}
 
-	h, err := histories.Borrow(r, userKey(u.Id))
+	h, err := histories.GetNoCopy(r, userKey(u.Id))
 	var used uint32
 	for _, s := range h.GetSeries() {
 		if capFor(u, s.Category, s.Channel) == rule {
@@ -110,7 +110,7 @@ const (
 func countForCaps(tx *fsm.Tx, u *state.User, category, channel string) error {
 	key := userKey(u.Id)
 	now := int64(tx.Now())
-	h, err := histories.Borrow(tx, key)
+	h, err := histories.GetNoCopy(tx, key)
 	if err != nil {
 		return err
 	}
@@ -144,17 +144,17 @@ func countForCaps(tx *fsm.Tx, u *state.User, category, channel string) error {
 
 	h.Series = append(others, current)
 	h.KeepUntil = now + Day
-	histories.Keep(tx, key, h)
+	histories.PutNoCopy(tx, key, h)
 	return nil
 }
 
 // refundCap undoes countForCaps for a message that definitely did not arrive.
 func refundCap(tx *fsm.Tx, user, category, channel string, countedAt int64) error {
-	h, err := histories.Borrow(tx, userKey(user))
+	h, err := histories.GetNoCopy(tx, userKey(user))
 	for _, s := range h.GetSeries() {
 		if i := slices.Index(s.Times, countedAt); i >= 0 && s.Category == category && s.Channel == channel {
 			s.Times = slices.Delete(s.Times, i, i+1)
-			histories.Keep(tx, userKey(user), h)
+			histories.PutNoCopy(tx, userKey(user), h)
 		}
 	}
 	return err

@@ -62,11 +62,11 @@ func receipt(tx *fsm.Tx, req *state.Receipt) (*state.Empty, error) {
 func findNotification(tx *fsm.Tx, user string, id []byte) (*state.Notification, error) {
 	key := userKey(user) + string(id)
 	if len(id) == notificationIDSize {
-		return notifications.Borrow(tx, key)
+		return notifications.GetNoCopy(tx, key)
 	}
 
 	// Opening an iterator flushes all modified rows, so try a point lookup for the common case first.
-	if n, err := notifications.Borrow(tx, userKey(user)+string(notificationID(id, 0))); err != nil || n.GetSingle() {
+	if n, err := notifications.GetNoCopy(tx, userKey(user)+string(notificationID(id, 0))); err != nil || n.GetSingle() {
 		return n, err
 	}
 
@@ -74,7 +74,7 @@ func findNotification(tx *fsm.Tx, user string, id []byte) (*state.Notification, 
 	if err != nil || len(runs) == 0 {
 		return nil, err
 	}
-	return notifications.Borrow(tx, key+runs[0])
+	return notifications.GetNoCopy(tx, key+runs[0])
 }
 
 // mayHaveArrived reports whether a message was sent, or may have been.

@@ -22,11 +22,11 @@ var (
 	openJobs      = message.Table[state.Job, *state.Job]{Prefix: 'b'}                   // id
 	pages         = message.Table[state.Page, *state.Page]{Prefix: 'p'}                 // job, fingerprint, number
 
-	endedJobs   = message.Table[state.Job, *state.Job]{Prefix: 'j', Until: keptUntil[*state.Job]}             // id
-	histories   = message.Table[state.History, *state.History]{Prefix: 'c', Until: keptUntil[*state.History]} // USER
-	digests     = message.Table[state.Digest, *state.Digest]{Prefix: 'g', Until: keptUntil[*state.Digest]}    // USER, id
-	openDigests = message.Table[state.OpenDigest, *state.OpenDigest]{                                         // USER, hash of the plan
-		Prefix: 'o', Until: func(d *state.OpenDigest) fsm.Time { return fsm.Time(d.ClosesAt) },
+	endedJobs   = message.Table[state.Job, *state.Job]{Prefix: 'j', ExpiresAt: keptUntil[*state.Job]}             // id
+	histories   = message.Table[state.History, *state.History]{Prefix: 'c', ExpiresAt: keptUntil[*state.History]} // USER
+	digests     = message.Table[state.Digest, *state.Digest]{Prefix: 'g', ExpiresAt: keptUntil[*state.Digest]}    // USER, id
+	openDigests = message.Table[state.OpenDigest, *state.OpenDigest]{                                             // USER, hash of the plan
+		Prefix: 'o', ExpiresAt: func(d *state.OpenDigest) fsm.Time { return fsm.Time(d.ClosesAt) },
 	}
 )
 
@@ -38,9 +38,9 @@ var (
 
 // These tables have no slot.
 var (
-	jobTotals  = message.Table[state.Totals, *state.Totals]{Prefix: 'y', Until: keptUntil[*state.Totals]} // job
-	dayTotals  = message.Table[state.Totals, *state.Totals]{Prefix: 's', Until: keptUntil[*state.Totals]} // template, NUL, day
-	tombstones = message.Table[state.Marker, *state.Marker]{Prefix: 'x', Until: keptUntil[*state.Marker]} // job
+	jobTotals  = message.Table[state.Totals, *state.Totals]{Prefix: 'y', ExpiresAt: keptUntil[*state.Totals]} // job
+	dayTotals  = message.Table[state.Totals, *state.Totals]{Prefix: 's', ExpiresAt: keptUntil[*state.Totals]} // template, NUL, day
+	tombstones = message.Table[state.Marker, *state.Marker]{Prefix: 'x', ExpiresAt: keptUntil[*state.Marker]} // job
 )
 
 func keptUntil[P interface{ GetKeepUntil() int64 }](row P) fsm.Time {

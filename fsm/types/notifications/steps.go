@@ -10,15 +10,15 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// ReportWithin is the time, in milliseconds, after which a leader considers an attempt lost unless it is running the attempt
+// ReportTimeoutMillis is the time, in milliseconds, after which a leader considers an attempt lost unless it is running the attempt
 // itself. It is long enough for a deposed leader to report the outcome of an HTTP request.
-const ReportWithin = 20_000
+const ReportTimeoutMillis = 20_000
 
 // otherChannelDelayMillis is how long a delivery with the route "first" is postponed while another channel is in flight.
 const otherChannelDelayMillis = 1000
 
-// Obstacle returns the reason why a plan cannot reach a user on a channel, or "" if it can.
-func Obstacle(u *state.User, plan *state.Plan, channel string) string {
+// SkipReason returns the reason why a plan cannot reach a user on a channel, or "" if it can.
+func SkipReason(u *state.User, plan *state.Plan, channel string) string {
 	hasAddress := AddressOf(u.Profile, channel) != ""
 	switch channel {
 	case pb.InApp, pb.Webhook:
@@ -41,7 +41,7 @@ func Obstacle(u *state.User, plan *state.Plan, channel string) string {
 // forbiddenReason returns the reason why a delivery must not start, or "" if it may. It does not check the frequency cap.
 func forbiddenReason(r message.Reader, u *state.User, n *state.Notification, channel string, now int64) (reason string, _ error) {
 	if !n.Single && !inject.On(inject.IgnoreJobCancel) {
-		if tombstone, err := tombstones.Borrow(r, string(JobOf(n.Id))); err != nil || tombstone != nil {
+		if tombstone, err := tombstones.GetNoCopy(r, string(JobOf(n.Id))); err != nil || tombstone != nil {
 			return ReasonCancelled, err
 		}
 	}
@@ -52,7 +52,7 @@ func forbiddenReason(r message.Reader, u *state.User, n *state.Notification, cha
 	case now >= n.ExpiresAt:
 		return ReasonExpired, nil
 	}
-	return Obstacle(u, n.Plan, channel), nil
+	return SkipReason(u, n.Plan, channel), nil
 }
 
 // members holds the notifications that are sent as one message on a channel: a single notification, or the members of a digest.
@@ -66,7 +66,7 @@ type members struct {
 func membersOf(tx *fsm.Tx, t *state.Target, matches func(*state.Delivery) bool) (members, error) {
 	m := members{tx: tx, channel: t.Channel}
 	for _, id := range t.Notifications {
-		n, err := notifications.Borrow(tx, userKey(t.User)+string(id))
+		n, err := notifications.GetNoCopy(tx, userKey(t.User)+string(id))
 		if err != nil {
 			return m, err
 		}
@@ -221,7 +221,7 @@ func (m members) begin(u *state.User, req *state.Step) error {
 		}
 
 		d.State = state.State_SENDING
-		d.Due = now + ReportWithin
+		d.Due = now + ReportTimeoutMillis
 		d.Reason = ""
 		d.Parked = ""
 		d.Attempt, d.Provider, d.Address = req.GetBegin().GetAttempt(), req.GetBegin().GetProvider(), AddressOf(u.Profile, m.channel)

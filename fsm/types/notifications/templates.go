@@ -15,7 +15,7 @@ func putTemplate(tx *fsm.Tx, req *state.PutTemplate) (*pb.Template, error) {
 }
 
 func deleteTemplate(tx *fsm.Tx, req *state.TemplateRef) (*state.Empty, error) {
-	t, err := templates.Borrow(tx, req.Id)
+	t, err := templates.GetNoCopy(tx, req.Id)
 	if err != nil {
 		return nil, err
 	}
@@ -29,9 +29,9 @@ func deleteTemplate(tx *fsm.Tx, req *state.TemplateRef) (*state.Empty, error) {
 
 func readTemplate(v *fsm.View, req *state.TemplateRef) (t *pb.Template, err error) {
 	if req.Version == "" {
-		t, err = templates.Borrow(v, req.Id)
+		t, err = templates.GetNoCopy(v, req.Id)
 	} else {
-		t, err = versions.Borrow(v, userKey(req.Id)+req.Version)
+		t, err = versions.GetNoCopy(v, userKey(req.Id)+req.Version)
 	}
 
 	if err == nil && t == nil {

@@ -40,13 +40,13 @@ func sweeps(key []byte) bool { return len(key) > 0 && sweeperOf(key) != nil }
 
 func sweep(tx *fsm.Tx, key []byte) error {
 	if !sweeps(key) {
-		return message.ErrKey
+		return message.ErrUnknownKey
 	}
 	return sweeperOf(key)(tx, key)
 }
 
 func sweepNotification(tx *fsm.Tx, key string) error {
-	n, err := notifications.Borrow(tx, key)
+	n, err := notifications.GetNoCopy(tx, key)
 	if err != nil || n == nil {
 		return err
 	}
@@ -66,39 +66,39 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	case openJobs.Prefix:
 		return openJobs.Rewind(tx, key, func(j *state.Job) {
 			before := jobEntry(j)
-			fsm.Move(r.Past, &j.CreatedAt)
-			fsm.Move(r.Date, &j.Due, &j.EstimatedStart, &j.Plan.Start)
+			fsm.RewindTimes(r.Past, &j.CreatedAt)
+			fsm.RewindTimes(r.Date, &j.Due, &j.EstimatedStart, &j.Plan.Start)
 			moveEntry(tx, before, jobEntry(j))
 		})
 	case endedJobs.Prefix:
 		return endedJobs.Rewind(tx, key, func(j *state.Job) {
-			fsm.Move(r.Past, &j.CreatedAt)
-			fsm.Move(r.Date, &j.EstimatedStart)
-			fsm.Move(r.Deadline, &j.KeepUntil)
+			fsm.RewindTimes(r.Past, &j.CreatedAt)
+			fsm.RewindTimes(r.Date, &j.EstimatedStart)
+			fsm.RewindTimes(r.Deadline, &j.KeepUntil)
 		})
 	case histories.Prefix:
 		return histories.Rewind(tx, key, func(h *state.History) {
-			fsm.Move(r.Deadline, &h.KeepUntil)
+			fsm.RewindTimes(r.Deadline, &h.KeepUntil)
 			for _, s := range h.Series {
 				for i := range s.Times {
-					fsm.Move(r.Past, &s.Times[i])
+					fsm.RewindTimes(r.Past, &s.Times[i])
 				}
 			}
 		})
 	case inboxes.Prefix:
-		return inboxes.Rewind(tx, key, func(h *state.InboxHead) { fsm.Move(r.Deadline, &h.SweepAt) })
+		return inboxes.Rewind(tx, key, func(h *state.InboxHead) { fsm.RewindTimes(r.Deadline, &h.SweepAt) })
 	case items.Prefix:
-		return items.Rewind(tx, key, func(item *state.InboxEntry) { fsm.Move(r.Past, &item.CreatedAt) })
+		return items.Rewind(tx, key, func(item *state.InboxEntry) { fsm.RewindTimes(r.Past, &item.CreatedAt) })
 	case digests.Prefix:
-		return digests.Rewind(tx, key, func(d *state.Digest) { fsm.Move(r.Deadline, &d.KeepUntil) })
+		return digests.Rewind(tx, key, func(d *state.Digest) { fsm.RewindTimes(r.Deadline, &d.KeepUntil) })
 	case openDigests.Prefix:
-		return openDigests.Rewind(tx, key, func(d *state.OpenDigest) { fsm.Move(r.Deadline, &d.ClosesAt) })
+		return openDigests.Rewind(tx, key, func(d *state.OpenDigest) { fsm.RewindTimes(r.Deadline, &d.ClosesAt) })
 	case jobTotals.Prefix:
-		return jobTotals.Rewind(tx, key, func(t *state.Totals) { fsm.Move(r.Deadline, &t.KeepUntil) })
+		return jobTotals.Rewind(tx, key, func(t *state.Totals) { fsm.RewindTimes(r.Deadline, &t.KeepUntil) })
 	case dayTotals.Prefix:
-		return dayTotals.Rewind(tx, key, func(t *state.Totals) { fsm.Move(r.Deadline, &t.KeepUntil) })
+		return dayTotals.Rewind(tx, key, func(t *state.Totals) { fsm.RewindTimes(r.Deadline, &t.KeepUntil) })
 	case tombstones.Prefix:
-		return tombstones.Rewind(tx, key, func(m *state.Marker) { fsm.Move(r.Deadline, &m.KeepUntil) })
+		return tombstones.Rewind(tx, key, func(m *state.Marker) { fsm.RewindTimes(r.Deadline, &m.KeepUntil) })
 	}
 
 	return nil
@@ -111,14 +111,14 @@ func rewindNotification(tx *fsm.Tx, n *state.Notification, r fsm.Rewind) {
 		adjust = r.Date
 	}
 
-	fsm.Move(adjust, &n.ExpiresAt, &n.KeepUntil, &n.Plan.Start)
-	fsm.Move(r.Past, &n.CreatedAt)
+	fsm.RewindTimes(adjust, &n.ExpiresAt, &n.KeepUntil, &n.Plan.Start)
+	fsm.RewindTimes(r.Past, &n.CreatedAt)
 
 	key := notificationKey(n)
 	for i, d := range n.Deliveries {
 		before := deliveryEntry(key, n, i)
-		fsm.Move(adjust, &d.Due)
-		fsm.Move(r.Past, &d.CountedAt, &d.UpdatedAt)
+		fsm.RewindTimes(adjust, &d.Due)
+		fsm.RewindTimes(r.Past, &d.CountedAt, &d.UpdatedAt)
 		moveEntry(tx, before, deliveryEntry(key, n, i))
 	}
 }

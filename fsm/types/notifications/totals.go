@@ -56,8 +56,8 @@ func (t tally) addTo(totals *state.Totals, variant, channel string) {
 	c.Clicked += t.clicked
 }
 
-// Merge adds part to sum.
-func Merge(sum, part *state.Totals) {
+// MergeTotals adds part to sum.
+func MergeTotals(sum, part *state.Totals) {
 	sum.Recipients += part.GetRecipients()
 	for _, c := range part.GetCounts() {
 		tally{c.Pending, c.Sent, c.Failed, c.Skipped, c.Unknown, c.Delivered, c.Read, c.Clicked}.addTo(sum, c.Variant, c.Channel)
@@ -98,7 +98,7 @@ func addToTotals(tx *fsm.Tx, n *state.Notification, channel string, delta tally,
 
 // mutableTotals returns a totals row that the command may modify in place, and extends its retention to at least until.
 func mutableTotals(tx *fsm.Tx, table message.Table[state.Totals, *state.Totals], key string, until int64) (*state.Totals, error) {
-	t, err := table.Borrow(tx, key)
+	t, err := table.GetNoCopy(tx, key)
 	if err != nil {
 		return nil, err
 	}
@@ -109,12 +109,12 @@ func mutableTotals(tx *fsm.Tx, table message.Table[state.Totals, *state.Totals],
 	}
 
 	t.KeepUntil = max(t.KeepUntil, until)
-	table.Keep(tx, key, t)
+	table.PutNoCopy(tx, key, t)
 	return t, nil
 }
 
 func readJobTotals(v *fsm.View, req *state.JobRef) (*state.Totals, error) {
-	return jobTotals.Borrow(v, string(req.Job))
+	return jobTotals.GetNoCopy(v, string(req.Job))
 }
 
 func readDays(v *fsm.View, req *state.ReadDays) (*state.Days, error) {
@@ -127,7 +127,7 @@ func readDays(v *fsm.View, req *state.ReadDays) (*state.Days, error) {
 	days := &state.Days{}
 	size := 0
 	for _, key := range keys {
-		day, err := dayTotals.Borrow(v, prefix+key)
+		day, err := dayTotals.GetNoCopy(v, prefix+key)
 		if err != nil {
 			return nil, err
 		}

@@ -16,7 +16,7 @@ import (
 
 // userOf returns the stored row of a user, or an empty one with revision 0. To change it, pass it to storeUser.
 func userOf(r message.Reader, id string) (*state.User, error) {
-	u, err := users.Borrow(r, userKey(id))
+	u, err := users.GetNoCopy(r, userKey(id))
 	if u == nil {
 		u = &state.User{Id: id}
 	}
@@ -28,7 +28,7 @@ func storeUser(tx *fsm.Tx, u *state.User) {
 	// Derive the revision from the Raft log position, which never repeats, even after an erasure. After a restore, the stored
 	// revision may be ahead of the log.
 	u.Revision = max(u.Revision+1, tx.Index()*fsm.MaxOps+uint64(tx.Op()))
-	users.Keep(tx, userKey(u.Id), u)
+	users.PutNoCopy(tx, userKey(u.Id), u)
 }
 
 func readUser(v *fsm.View, req *state.UserRef) (*state.User, error) { return userOf(v, req.User) }
@@ -211,20 +211,20 @@ func erase(tx *fsm.Tx, req *state.UserRef) (*state.Dropped, error) {
 // eraseNotification deletes a notification. A single-user job is kept with its user id cleared, so that a retried send is still
 // deduplicated.
 func eraseNotification(tx *fsm.Tx, key string) error {
-	n, err := notifications.Borrow(tx, key)
+	n, err := notifications.GetNoCopy(tx, key)
 	if err != nil {
 		return err
 	}
 
 	if n.Single {
-		j, err := endedJobs.Borrow(tx, string(JobOf(n.Id)))
+		j, err := endedJobs.GetNoCopy(tx, string(JobOf(n.Id)))
 		if err != nil {
 			return err
 		}
 
 		if j != nil {
 			j.User = ""
-			endedJobs.Keep(tx, string(j.Id), j)
+			endedJobs.PutNoCopy(tx, string(j.Id), j)
 		}
 	}
 

@@ -52,7 +52,7 @@ func check(r kv.Reader, now fsm.Time) error {
 	return cmp.Or(c.checkSets(), c.checkOrphans())
 }
 
-func checkEach[T any, P message.Of[T]](v *fsm.View, table message.Table[T, P], f func(P) error) (checkErr error) {
+func checkEach[T any, P message.Pointer[T]](v *fsm.View, table message.Table[T, P], f func(P) error) (checkErr error) {
 	err := table.Each(v, "", func(_ string, row P) bool {
 		if err := f(row); err != nil {
 			checkErr = fmt.Errorf("row {%v}: %w", row, err)
@@ -121,7 +121,7 @@ func (c *checker) addTask(t *state.Task) error {
 
 	if t.UniqueKey != "" && unfinished(t.State) {
 		c.rows[uniques.Prefix]++
-		if u, err := uniques.Borrow(c.v, q.scope+t.UniqueKey); u.GetHolder() != t.Id {
+		if u, err := uniques.GetNoCopy(c.v, q.scope+t.UniqueKey); u.GetHolder() != t.Id {
 			return cmp.Or(err, errors.New("unfinished without its unique key"))
 		}
 	}
@@ -223,7 +223,7 @@ func (c *checker) expect(set ordered.Set, rank uint64, t *state.Task) {
 }
 
 func (q *queue) checkTask(t *state.Task) error {
-	last, err := counters.Borrow(q.r, slotKey(q.slot))
+	last, err := counters.GetNoCopy(q.r, slotKey(q.slot))
 	if err != nil {
 		return err
 	}

@@ -19,7 +19,7 @@ func (q testQueue) childOfLargeResult() *state.NewTask {
 }
 
 // checkStoreSizeBounded fails if the rows total more than 2 MiB, which is about ten copies of a maximum-size result.
-func checkStoreSizeBounded(t *testing.T, store *fsmtest.Memory) {
+func checkStoreSizeBounded(t *testing.T, store *fsmtest.MemoryStore) {
 	t.Helper()
 	size := 0
 	for _, value := range store.Keys {

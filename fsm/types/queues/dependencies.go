@@ -52,7 +52,7 @@ func (q *queue) linkParents(t *state.Task, d *state.Dependencies) error {
 // output fits into the command's copy budget, and otherwise through the outbox.
 func (q *queue) subscribeToParent(s *state.Subscribe) error {
 	if uint16(s.Parent) == q.slot {
-		parent, err := tasks.Borrow(q.r, idKey(s.Parent))
+		parent, err := tasks.GetNoCopy(q.r, idKey(s.Parent))
 		if err != nil {
 			return err
 		}
@@ -68,7 +68,7 @@ func (q *queue) subscribeToParent(s *state.Subscribe) error {
 
 // outputBytes returns the size of the result and the error of a task, or 0 if it does not exist.
 func outputBytes(r message.Reader, id uint64) (int, error) {
-	t, err := tasks.Borrow(r, idKey(id))
+	t, err := tasks.GetNoCopy(r, idKey(id))
 	return outputSize(t), err
 }
 
@@ -78,7 +78,7 @@ func unknownParent(id uint64) *state.Parent { return &state.Parent{Id: id, Unkno
 
 // storeDependencies stores d, and updates the fields of t that are derived from it.
 func (q *queue) storeDependencies(t *state.Task, d *state.Dependencies) {
-	dependencies.Keep(q.tx, idKey(t.Id), d)
+	dependencies.PutNoCopy(q.tx, idKey(t.Id), d)
 	listBytes := 1
 
 	outputTotal := 0
@@ -138,7 +138,7 @@ func dependencyFailure(d *state.Dependencies) (end state.State, reason string) {
 func (q *queue) applyDependencies(t *state.Task, d *state.Dependencies) error {
 	wasBlocked := t.Blocked
 	q.storeDependencies(t, d)
-	tasks.Keep(q.tx, idKey(t.Id), t)
+	tasks.PutNoCopy(q.tx, idKey(t.Id), t)
 
 	end, reason := dependencyFailure(d)
 	switch waiting := t.State == state.State_WAITING; {
@@ -182,7 +182,7 @@ func openDependent(tx *fsm.Tx, id uint64) (*queue, *state.Task, *state.Dependenc
 	if err != nil {
 		return nil, nil, nil, ignoreRejection(err)
 	}
-	d, err := dependencies.Borrow(tx, idKey(id))
+	d, err := dependencies.GetNoCopy(tx, idKey(id))
 	return q, t, d, err
 }
 
@@ -207,12 +207,12 @@ func applyNotice(tx *fsm.Tx, n *state.Notice) error {
 		return err
 	}
 
-	if dedup.Shared(n.Parent) {
-		if err := dedup.Hold(tx, q.slot, n.Parent); err != nil {
+	if dedup.IsShared(n.Parent) {
+		if err := dedup.Retain(tx, q.slot, n.Parent); err != nil {
 			return err
 		}
 	} else if output.SizeVT() > 0 {
-		outputs.Keep(tx, key, output)
+		outputs.PutNoCopy(tx, key, output)
 	}
 
 	p.Id, p.State, p.Unknown, p.OutputBytes = n.Parent.Id, n.Parent.State, n.Parent.Unknown, uint32(output.SizeVT())
@@ -240,7 +240,7 @@ func (q *queue) checkParents(t *state.Task) error {
 			continue
 		}
 
-		parent, err := tasks.Borrow(q.r, idKey(p.Id))
+		parent, err := tasks.GetNoCopy(q.r, idKey(p.Id))
 		if err != nil {
 			return err
 		}
@@ -272,7 +272,7 @@ func (q *queue) updateLinks(t *state.Task, from, published state.State) error {
 		return nil
 	}
 
-	d, err := dependencies.Borrow(q.r, idKey(t.Id))
+	d, err := dependencies.GetNoCopy(q.r, idKey(t.Id))
 	for i, p := range d.GetParents() {
 		if err := dropOutput(q.tx, t.Id, i, p); err != nil {
 			return err
@@ -285,15 +285,15 @@ func (q *queue) updateLinks(t *state.Task, from, published state.State) error {
 
 // outputOf returns the output of p, which is the child's parent at index i.
 func outputOf(r message.Reader, child uint64, i int, p *state.Parent) (*state.Output, error) {
-	if dedup.Shared(p) {
-		return dedup.Borrow(r, uint16(child), p)
+	if dedup.IsShared(p) {
+		return dedup.GetNoCopy(r, uint16(child), p)
 	}
-	return outputs.Borrow(r, itemKey(child, uint32(i)))
+	return outputs.GetNoCopy(r, itemKey(child, uint32(i)))
 }
 
 // dropOutput removes a child's copy of, or reference to, the output of p, which is its parent at index i.
 func dropOutput(tx *fsm.Tx, child uint64, i int, p *state.Parent) error {
-	if dedup.Shared(p) {
+	if dedup.IsShared(p) {
 		return dedup.Release(tx, uint16(child), p)
 	}
 	if p.OutputBytes > 0 {
@@ -344,15 +344,15 @@ func getParent(v *fsm.View, req *state.ParentRef) (*state.Parent, error) {
 func getStates(v *fsm.View, req *state.TaskIDs) (*state.TaskStates, error) {
 	resp := &state.TaskStates{}
 	for _, id := range req.Ids {
-		last, err := counters.Borrow(v, slotKey(uint16(id)))
+		last, err := counters.GetNoCopy(v, slotKey(uint16(id)))
 		if err != nil {
 			return nil, err
 		}
 
-		t, err := tasks.Borrow(v, idKey(id))
+		t, err := tasks.GetNoCopy(v, idKey(id))
 		var d *state.Dependencies
 		if t.GetBlocked() {
-			d, err = dependencies.Borrow(v, idKey(id))
+			d, err = dependencies.GetNoCopy(v, idKey(id))
 		}
 		if err != nil {
 			return nil, err

@@ -13,12 +13,12 @@ import (
 // Replicas of different builds compare hashes of their rows, so the same commands must always write the same bytes.
 func TestRowsOfQueueDoNotChange(t *testing.T) {
 	compareRows(t, fsm.MinLevel, "rows.txt")
-	compareRows(t, fsm.SharesLevel, "rows-level6.txt")
+	compareRows(t, fsm.FairShareLevel, "rows-level6.txt")
 }
 
 func TestRowsWithFairnessKeysAndMessagesDoNotChange(t *testing.T) {
 	u := newFuzzClient(t, 1)
-	u.Level = FairLevel
+	u.Level = FairnessLevel
 
 	for range 60 {
 		u.step()
@@ -87,9 +87,9 @@ func TestCommandsOnQueueDoNotChange(t *testing.T) {
 func TestRowWithUnknownFieldReturnsErrCorrupt(t *testing.T) {
 	const unknown = "\xf8\x7f\x01" // field 2047
 	for place, row := range map[string]string{"task": unknown, "lease": "\x52\x03" + unknown, "timeline": "\x72\x00\x72\x03" + unknown} {
-		store := fsmtest.NewMemory()
+		store := fsmtest.NewMemoryStore()
 		store.Keys[string([]byte{TypeID, tasks.Prefix})] = []byte("\x08\x01" + row)
-		if _, err := tasks.Borrow(fsm.NewView(store.View(), TypeID), ""); !errors.Is(err, fsm.ErrCorrupt) {
+		if _, err := tasks.GetNoCopy(fsm.NewView(store.View(), TypeID), ""); !errors.Is(err, fsm.ErrCorrupt) {
 			t.Errorf("unknown field in the %s: got error %v, want ErrCorrupt", place, err)
 		}
 	}

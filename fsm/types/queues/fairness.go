@@ -65,7 +65,7 @@ func (q *queue) initialTurns() []uint64 { return slices.Repeat([]uint64{q.newTur
 
 // openShare returns the row of a fairness key, or an empty row if none is stored.
 func (q *queue) openShare(key string) (*state.Share, error) {
-	s, err := shares.Borrow(q.r, q.scope+key)
+	s, err := shares.GetNoCopy(q.r, q.scope+key)
 	return cmp.Or(s, &state.Share{Key: key}), err
 }
 
@@ -203,7 +203,7 @@ func (q *queue) storeShare(s *state.Share) error {
 	if s.Leases == 0 && len(s.Lanes) == 0 {
 		shares.Delete(q.tx, q.scope+s.Key)
 	} else {
-		shares.Keep(q.tx, q.scope+s.Key, s)
+		shares.PutNoCopy(q.tx, q.scope+s.Key, s)
 	}
 	return nil
 }

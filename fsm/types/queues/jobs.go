@@ -162,7 +162,7 @@ func (q *queue) examine(job *state.Job, id uint64) error {
 		return nil
 	}
 
-	task, err := tasks.Borrow(q.r, idKey(id))
+	task, err := tasks.GetNoCopy(q.r, idKey(id))
 	if err != nil {
 		return err
 	}

@@ -15,7 +15,7 @@ import (
 // own ordered set of ready tasks, so a lease never scans tasks that the worker cannot take.
 //
 // noLane is the lane number of a task that belongs to no lane: a task that is being created, or one that is dead because the queue
-// had reached MaxLanes. Such a task is not included in the counts of its type. The value is stored.
+// had reached MaxSubqueues. Such a task is not included in the counts of its type. The value is stored.
 const noLane = math.MaxUint32
 
 // typeOf returns the task type whose counts include t, or nil if t has no lane.
@@ -108,8 +108,8 @@ func (q *queue) checkLaneLimit(n int) error {
 		n += max(1, len(typ.Lanes))
 	}
 
-	if n > MaxLanes {
-		return fsm.Errorf(fsm.Conflict, "a queue can have %d combinations of task type and required labels: use fewer, or delete old tasks", MaxLanes)
+	if n > MaxSubqueues {
+		return fsm.Errorf(fsm.Conflict, "a queue can have %d combinations of task type and required labels: use fewer, or delete old tasks", MaxSubqueues)
 	}
 	return nil
 }

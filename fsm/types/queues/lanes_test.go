@@ -12,7 +12,7 @@ import (
 func TestFollowUpAndWorkflowTasksBeyondMaxLanesAreDeadLettered(t *testing.T) {
 	q := newTestQueue(t)
 	var limits []*state.Configure_TypeLimit
-	for i := range MaxLanes - 1 {
+	for i := range MaxSubqueues - 1 {
 		limits = append(limits, &state.Configure_TypeLimit{Type: strconv.Itoa(i), MaxRunning: 1})
 	}
 	q.configure(nil, limits...)
@@ -24,7 +24,7 @@ func TestFollowUpAndWorkflowTasksBeyondMaxLanesAreDeadLettered(t *testing.T) {
 		After:    &state.Cursor{Target: uint32(routing.Slot("q"))},
 		Messages: []*state.Message{{Kind: &state.Message_Create{Create: &state.CreateMember{Task: member}}}},
 	})
-	q.equal("types", len(q.info().Queue.Types), MaxLanes)
+	q.equal("types", len(q.info().Queue.Types), MaxSubqueues)
 	dead := mustApply[state.TaskList](q, OpListTasks, &state.ListTasks{Queue: "q", Filter: &state.Filter{State: state.State_DEAD}}).Tasks
 	q.equal("dead tasks", len(dead), 3)
 

@@ -116,7 +116,7 @@ func (q *queue) onLeaseTimer(t *state.Task) error {
 
 // openToken returns the task whose latest lease has this token. The lease may have ended.
 func openToken(tx *fsm.Tx, token *state.Token) (*queue, *state.Task, error) {
-	t, err := tasks.Borrow(tx, idKey(token.GetId()))
+	t, err := tasks.GetNoCopy(tx, idKey(token.GetId()))
 	switch {
 	case err != nil:
 		return nil, nil, err
@@ -166,7 +166,7 @@ func complete(tx *fsm.Tx, req *state.Complete) (*state.Outcome, error) {
 		return nil, err
 	}
 	if t.ResultBytes = uint32(len(req.Result)); t.ResultBytes > 0 {
-		results.Keep(tx, idKey(t.Id), &state.Result{Result: req.Result})
+		results.PutNoCopy(tx, idKey(t.Id), &state.Result{Result: req.Result})
 	}
 	if err := q.move(t, state.State_COMPLETED, change{event: state.Transition_COMPLETED, by: t.Lease.Worker}); err != nil {
 		return nil, err

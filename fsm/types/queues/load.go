@@ -29,7 +29,7 @@ func loadRow(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 		return defaults.Load(tx, key, value)
 	}
 	if len(key) < keyHeader {
-		return message.ErrKey
+		return message.ErrUnknownKey
 	}
 
 	switch key[0] {
@@ -64,11 +64,11 @@ func loadRow(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	}
 
 	for _, load := range []func(*fsm.Tx, []byte, []byte) error{outbox.Load, dedup.Load, schedules.Load} {
-		if err := load(tx, key, value); !errors.Is(err, message.ErrKey) {
+		if err := load(tx, key, value); !errors.Is(err, message.ErrUnknownKey) {
 			return err
 		}
 	}
-	return message.ErrKey
+	return message.ErrUnknownKey
 }
 
 // loadQueue stores a queue restored from a backup. The queue is paused, because its tasks may have run since the backup was taken.
@@ -88,6 +88,6 @@ func loadQueue(tx *fsm.Tx, key string, value []byte) error {
 		q.PauseMs = 0
 	}
 
-	queueRows.Keep(tx, key, q)
+	queueRows.PutNoCopy(tx, key, q)
 	return nil
 }

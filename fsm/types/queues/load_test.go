@@ -9,11 +9,11 @@ import (
 )
 
 func TestQueueRowsAreUnchangedBySplitsAndRestores(t *testing.T) {
-	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
+	messagetest.TestRowMigration(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
 		moved := newFuzzClient(t, 1)
 		control := newFuzzClient(t, 1)
 		return func(c messagetest.Cluster) {
-			moved.Shard = c.At(routing.Slot("q"))
+			moved.Shard = c.ShardAt(routing.Slot("q"))
 			for _, u := range []*fuzzClient{moved, control} {
 				mustApply[state.Empty](u.testQueue, OpPause, &state.Pause{Queue: "q"})
 				for range 60 {

@@ -282,7 +282,7 @@ func (e setEntry) subsetName(t *state.Task) string {
 func (q *queue) store(t *state.Task, before setEntries) error {
 	q.save()
 	if key := idKey(t.Id); t.State != state.State_NONE {
-		tasks.Keep(q.tx, key, t)
+		tasks.PutNoCopy(q.tx, key, t)
 	} else {
 		tasks.Delete(q.tx, key)
 		if t.BodyBytes > 0 {

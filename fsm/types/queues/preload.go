@@ -38,7 +38,7 @@ func (q *queue) firstTask(set ordered.Set, id uint64, n int) (*state.Task, error
 
 // preload prefetches the rows for ids, with one range scan for each run of ascending ids that are in one slot and at most gap
 // apart.
-func preload[T any, P message.Of[T]](r message.Reader, table message.Table[T, P], ids []uint64, gap uint64) error {
+func preload[T any, P message.Pointer[T]](r message.Reader, table message.Table[T, P], ids []uint64, gap uint64) error {
 	run := make([]string, 0, len(ids))
 	for i, id := range ids {
 		run = append(run, idKey(id))

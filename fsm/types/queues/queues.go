@@ -18,8 +18,8 @@ import (
 // TypeID is the number of the data type.
 const TypeID = 4
 
-// FairLevel is the feature level that adds fairness keys, attributes, updates of waiting tasks, and the SQS protocol.
-const FairLevel = 12
+// FairnessLevel is the feature level that adds fairness keys, attributes, updates of waiting tasks, and the SQS protocol.
+const FairnessLevel = 12
 
 // The numbers of the operations, with their messages in package queuestate. They are stored and must not change.
 // The packages outbox, workflows and schedules have more, from 30 to 49 and from 80 to 89, and 101 and 102.
@@ -67,8 +67,8 @@ const (
 	DefaultTimeoutMs   = day
 	DefaultRetentionMs = day
 
-	// MaxLanes limits the combinations of type and required labels in a queue.
-	MaxLanes = 1000
+	// MaxSubqueues limits the combinations of type and required labels in a queue.
+	MaxSubqueues = 1000
 	// MaxJobs limits the number of unfinished jobs in a queue.
 	MaxJobs = 16
 	// MaxTasks limits the number of tasks in one lease result or one page of a list.
@@ -98,13 +98,13 @@ func Type() fsm.Type {
 		message.Command(OpDeleteQueue, "delete_queue", deleteQueue).Essential(),
 		message.Command(OpStartJob, "start_job", startJob).Essential(),
 		message.Command(OpStopJob, "stop_job", stopJob).Essential(),
-		message.Command(OpSetDefaultQuota, "set_default_quota", setDefaultQuota).Essential().WholeShard().Since(fsm.SharesLevel),
-		message.Query(OpGetDefaultQuota, "get_default_quota", getDefaultQuota).WholeShard().Since(fsm.SharesLevel),
-		message.Command(OpUpdateTask, "update_task", updateTask).Essential().Since(FairLevel),
-		message.Command(OpProgress, "progress", reportProgress).Since(FairLevel),
-		message.Command(OpDropQueue, "drop_queue", dropQueue).Essential().Since(FairLevel),
-		message.Command(OpSQSChange, "sqs_change", changeMessages).Essential().Since(FairLevel),
-		message.Query(OpGetSQSQueue, "get_sqs_queue", getSQSQueue).Since(FairLevel),
+		message.Command(OpSetDefaultQuota, "set_default_quota", setDefaultQuota).Essential().WholeShard().Since(fsm.FairShareLevel),
+		message.Query(OpGetDefaultQuota, "get_default_quota", getDefaultQuota).WholeShard().Since(fsm.FairShareLevel),
+		message.Command(OpUpdateTask, "update_task", updateTask).Essential().Since(FairnessLevel),
+		message.Command(OpProgress, "progress", reportProgress).Since(FairnessLevel),
+		message.Command(OpDropQueue, "drop_queue", dropQueue).Essential().Since(FairnessLevel),
+		message.Command(OpSQSChange, "sqs_change", changeMessages).Essential().Since(FairnessLevel),
+		message.Query(OpGetSQSQueue, "get_sqs_queue", getSQSQueue).Since(FairnessLevel),
 		message.Query(OpGetTask, "get_task", getTask),
 		message.Query(OpGetLeased, "get_leased", getLeased),
 		message.Query(OpAvailable, "available", getAvailable),
@@ -118,7 +118,7 @@ func Type() fsm.Type {
 
 	ops = append(ops, beanstalkOps()...)
 	ops = slices.Concat(ops, outbox.Ops(outbox.Receiver{Apply: receive, Cost: receiveCost}), workflows.Ops(), schedules.Ops())
-	return fsm.Type{ID: TypeID, Name: "queues", Ops: ops, Sweep: sweep, Sweeps: sweeps, Rewind: rewind, Slot: rowSlot, Load: loadRow, Touches: touches, Check: check}
+	return fsm.Type{ID: TypeID, Name: "queues", Ops: ops, Sweep: sweep, CanSweep: sweeps, Rewind: rewind, Slot: rowSlot, Load: loadRow, CallSlots: touches, Check: check}
 }
 
 // keyHeader is the length of the table byte and the slot.

@@ -23,7 +23,7 @@ type testQueue struct {
 func newTestQueue(t *testing.T) testQueue { return testQueue{messagetest.New(t, Type()), t} }
 
 // mustApply executes an operation and fails the test on error.
-func mustApply[R any, PR message.Of[R], Q any, PQ message.Of[Q]](q testQueue, op uint8, req PQ) PR {
+func mustApply[R any, PR message.Pointer[R], Q any, PQ message.Pointer[Q]](q testQueue, op uint8, req PQ) PR {
 	q.t.Helper()
 	resp, err := messagetest.Do[R, PR](q.Shard, op, req)
 	if err != nil {
@@ -33,7 +33,7 @@ func mustApply[R any, PR message.Of[R], Q any, PQ message.Of[Q]](q testQueue, op
 }
 
 // wantError executes an operation and checks that it fails with an error message containing text.
-func wantError[Q any, PQ message.Of[Q]](q testQueue, text string, op uint8, req PQ) {
+func wantError[Q any, PQ message.Pointer[Q]](q testQueue, text string, op uint8, req PQ) {
 	q.t.Helper()
 	if _, err := messagetest.Do[state.Empty](q.Shard, op, req); err == nil || !strings.Contains(err.Error(), text) {
 		q.t.Fatalf("operation %d {%v}: got error %v, want %q", op, req, err, text)
@@ -175,7 +175,7 @@ func TestChangedDefaultsApplyToNewTasks(t *testing.T) {
 func TestLanesAreLimited(t *testing.T) {
 	q := newTestQueue(t)
 	var limits []*state.Configure_TypeLimit
-	for i := range MaxLanes - 1 {
+	for i := range MaxSubqueues - 1 {
 		limits = append(limits, &state.Configure_TypeLimit{Type: strconv.Itoa(i), MaxRunning: 1})
 	}
 

@@ -25,7 +25,7 @@ const BuiltinMaxBytes = 20 << 30
 const FollowUpFactor = 2
 
 func setDefaultQuota(tx *fsm.Tx, s *state.Settings) (*state.Settings, error) {
-	old, err := defaults.Borrow(tx, "")
+	old, err := defaults.GetNoCopy(tx, "")
 	if err != nil {
 		return nil, err
 	}
@@ -62,7 +62,7 @@ func withDefaults(own, fallback *state.Settings) *state.Settings {
 
 // quota returns the limits that apply to the queue. 0 means none.
 func (q *queue) quota() (tasks, bytes uint64, _ error) {
-	fallback, err := defaults.Borrow(q.r, "")
+	fallback, err := defaults.GetNoCopy(q.r, "")
 	tasks, bytes = fallback.GetMaxTasks(), fallback.GetMaxBytes()
 	if q.HasBuiltinQuota && !hasMaxBytes(fallback) {
 		bytes = BuiltinMaxBytes
@@ -109,7 +109,7 @@ func checkUsage(q *state.Queue, maxTasks, maxBytes, factor uint64) error {
 
 // countBytes updates the queue's byte count after a task has changed state.
 func (q *queue) countBytes(t *state.Task) {
-	if q.tx.Level() < fsm.SharesLevel && t.CountedBytes == 0 {
+	if q.tx.Level() < fsm.FairShareLevel && t.CountedBytes == 0 {
 		return
 	}
 
@@ -133,7 +133,7 @@ func (q *queue) checkFollowUps(req *state.Complete) error {
 	for _, n := range req.FollowUps {
 		if n.Queue == "" || n.Queue == q.Name {
 			own++
-		} else if err := outbox.CheckRoom(q.tx, q.slot, routing.Slot(n.Queue)); err != nil {
+		} else if err := outbox.CheckCapacity(q.tx, q.slot, routing.Slot(n.Queue)); err != nil {
 			return err
 		}
 	}
@@ -164,6 +164,6 @@ func (q *queue) addQuota(info *state.QueueInfo) error {
 		info.Queue.Settings.MaxBytes = &bytes
 	}
 
-	info.Outbox, err = outbox.Waiting(q.r, q.slot)
+	info.Outbox, err = outbox.PendingCount(q.r, q.slot)
 	return err
 }

@@ -26,7 +26,7 @@ func newFuzzClient(t *testing.T, seed uint64) *fuzzClient {
 func oneOf[T any](u *fuzzClient, values ...T) T { return values[u.random.Uint64()%uint64(len(values))] }
 
 // attemptCommand executes a command that may be rejected, and checks that a rejection leaves the state unchanged.
-func attemptCommand[R any, PR message.Of[R], Q any, PQ message.Of[Q]](u *fuzzClient, op uint8, req PQ) PR {
+func attemptCommand[R any, PR message.Pointer[R], Q any, PQ message.Pointer[Q]](u *fuzzClient, op uint8, req PQ) PR {
 	before := u.Dump()
 	resp, err := messagetest.Do[R, PR](u.Shard, op, req)
 	if err != nil && u.Dump() != before {
@@ -90,7 +90,7 @@ func (u *fuzzClient) step() {
 	}
 }
 
-// fairStep sends one random command that requires FairLevel. It is separate from step so that step's golden files stay valid.
+// fairStep sends one random command that requires FairnessLevel. It is separate from step so that step's golden files stay valid.
 func (u *fuzzClient) fairStep() {
 	token := oneOf(u, u.tokens[max(0, len(u.tokens)-3):]...)
 	id := oneOf(u, u.ids[max(0, len(u.ids)-8):]...)

@@ -27,7 +27,7 @@ func taskInfo(r message.Reader, t *state.Task) (info *state.TaskInfo, err error)
 		return info, err
 	}
 
-	result, err := results.Borrow(r, idKey(t.Id))
+	result, err := results.GetNoCopy(r, idKey(t.Id))
 	info.Result = result.GetResult()
 	return info, err
 }
@@ -36,7 +36,7 @@ func bodyOf(r message.Reader, t *state.Task) (*state.Body, error) {
 	if t.BodyBytes == 0 {
 		return &state.Body{}, nil
 	}
-	return bodies.Borrow(r, idKey(t.Id))
+	return bodies.GetNoCopy(r, idKey(t.Id))
 }
 
 func getTask(v *fsm.View, req *state.TaskRef) (*state.TaskInfo, error) {
@@ -68,7 +68,7 @@ func getLeased(v *fsm.View, req *state.TaskIDs) (*state.TaskList, error) {
 
 	resp := &state.TaskList{Now: int64(v.Now())}
 	for _, id := range req.Ids {
-		t, err := tasks.Borrow(v, idKey(id))
+		t, err := tasks.GetNoCopy(v, idKey(id))
 		if err != nil {
 			return nil, err
 		}

@@ -31,7 +31,7 @@ func receive(tx *fsm.Tx, slot uint16, m *state.Message) error {
 		return subscribeLate(tx, m.Subscribe)
 	case *state.Message_Notice:
 		if m.Notice.To.Workflow != "" {
-			return workflows.Notice(tx, slot, m.Notice)
+			return workflows.RecordTaskState(tx, slot, m.Notice)
 		}
 		return applyNotice(tx, m.Notice)
 	case *state.Message_FanOut:
@@ -39,11 +39,11 @@ func receive(tx *fsm.Tx, slot uint16, m *state.Message) error {
 	case *state.Message_Create:
 		return createMember(tx, m.Create)
 	case *state.Message_Created:
-		return workflows.Created(tx, slot, m.Created)
+		return workflows.RecordTaskID(tx, slot, m.Created)
 	case *state.Message_Start:
 		return startMember(tx, m.Start)
 	case *state.Message_Skipped:
-		return schedules.Skipped(tx, slot, m.Skipped)
+		return schedules.RecordSkippedRun(tx, slot, m.Skipped)
 	case *state.Message_Cancel:
 		q, t, err := openTask(tx, m.Cancel, "")
 		if err != nil {

@@ -21,9 +21,9 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	}
 
 	return cmp.Or(
-		uniques.Rewind(tx, key, func(u *state.Unique) { fsm.Move(r.Deadline, &u.HeldUntil) }),
-		windows.Rewind(tx, key, func(w *state.Window) { fsm.Move(r.Deadline, &w.HeldUntil) }),
-		jobs.Rewind(tx, key, func(j *state.Job) { fsm.Move(r.Past, &j.StartedAt, &j.FinishedAt) }),
+		uniques.Rewind(tx, key, func(u *state.Unique) { fsm.RewindTimes(r.Deadline, &u.HeldUntil) }),
+		windows.Rewind(tx, key, func(w *state.Window) { fsm.RewindTimes(r.Deadline, &w.HeldUntil) }),
+		jobs.Rewind(tx, key, func(j *state.Job) { fsm.RewindTimes(r.Past, &j.StartedAt, &j.FinishedAt) }),
 		workflows.Rewind(tx, key, r),
 		schedules.Rewind(tx, key, r),
 	)
@@ -35,7 +35,7 @@ func rewindQueue(tx *fsm.Tx, name string, r fsm.Rewind) error {
 		return err
 	}
 
-	fsm.Move(r.Deadline, &q.PausedUntil)
+	fsm.RewindTimes(r.Deadline, &q.PausedUntil)
 	q.Periods = slices.DeleteFunc(q.Periods, func(p *state.Period) bool { return p.StartedAt > q.now })
 	q.LastDeadPosition = min(q.LastDeadPosition, uint64(q.now)<<deadPositionBits)
 	if q.RecheckFrom != nil { // the leases get new positions
@@ -43,7 +43,7 @@ func rewindQueue(tx *fsm.Tx, name string, r fsm.Rewind) error {
 	}
 
 	if s := q.Settings.Sqs; s != nil {
-		fsm.Move(r.Past, &s.CreatedAt, &s.ChangedAt)
+		fsm.RewindTimes(r.Past, &s.CreatedAt, &s.ChangedAt)
 	}
 
 	q.SweepAt = 0
@@ -52,7 +52,7 @@ func rewindQueue(tx *fsm.Tx, name string, r fsm.Rewind) error {
 }
 
 func rewindTask(tx *fsm.Tx, key string, r fsm.Rewind) error {
-	t, err := tasks.Borrow(tx, key)
+	t, err := tasks.GetNoCopy(tx, key)
 	if err != nil || t == nil {
 		return err
 	}
@@ -68,22 +68,22 @@ func rewindTask(tx *fsm.Tx, key string, r fsm.Rewind) error {
 	changed := fsm.Time(t.CreatedAt)
 	for _, step := range t.Timeline {
 		changed = fsm.Time(step.At)
-		fsm.Move(r.Past, &step.At)
+		fsm.RewindTimes(r.Past, &step.At)
 	}
 
 	t.RunAt = int64(r.Due(fsm.Time(t.RunAt), changed))
 	t.ExpiresAt = int64(r.Due(fsm.Time(t.ExpiresAt), created))
 	t.UniqueUntil = int64(r.Due(fsm.Time(t.UniqueUntil), created))
 	t.DeadPosition = min(t.DeadPosition, uint64(q.now)<<deadPositionBits)
-	fsm.Move(r.Past, &t.CreatedAt, &t.FinishedAt, &t.FirstReceivedAt)
+	fsm.RewindTimes(r.Past, &t.CreatedAt, &t.FinishedAt, &t.FirstReceivedAt)
 
 	if t.Progress != nil {
-		fsm.Move(r.Past, &t.Progress.At)
+		fsm.RewindTimes(r.Past, &t.Progress.At)
 	}
 
 	if t.Lease != nil {
-		fsm.Move(r.Past, &t.Lease.StartedAt)
-		fsm.Move(r.Deadline, &t.Lease.ExpiresAt)
+		fsm.RewindTimes(r.Past, &t.Lease.StartedAt)
+		fsm.RewindTimes(r.Deadline, &t.Lease.ExpiresAt)
 	}
 	return q.store(t, before)
 }

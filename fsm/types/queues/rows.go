@@ -21,10 +21,10 @@ var (
 	bodies    = message.Table[state.Body, *state.Body]{Prefix: 'b'}         // by idKey
 	results   = message.Table[state.Result, *state.Result]{Prefix: 'r'}     // by idKey
 
-	uniques = message.Table[state.Unique, *state.Unique]{Prefix: 'u', Until: func(u *state.Unique) fsm.Time {
+	uniques = message.Table[state.Unique, *state.Unique]{Prefix: 'u', ExpiresAt: func(u *state.Unique) fsm.Time {
 		return fsm.Time(u.HeldUntil)
 	}}
-	jobs = message.Table[state.Job, *state.Job]{Prefix: 'j', Until: func(j *state.Job) fsm.Time {
+	jobs = message.Table[state.Job, *state.Job]{Prefix: 'j', ExpiresAt: func(j *state.Job) fsm.Time {
 		if j.FinishedAt == 0 {
 			return 0
 		}
@@ -71,7 +71,7 @@ const counterStride, fenceStride = 1 << 36, 1 << 20
 
 // editCounters returns the counters of a slot, for the caller to change.
 func editCounters(tx *fsm.Tx, slot uint16) (*state.Counters, error) {
-	c, err := counters.Borrow(tx, slotKey(slot))
+	c, err := counters.GetNoCopy(tx, slotKey(slot))
 	if err != nil {
 		return nil, err
 	}
@@ -82,7 +82,7 @@ func editCounters(tx *fsm.Tx, slot uint16) (*state.Counters, error) {
 	floor := tx.Recoveries() * counterStride
 	c.Task = max(c.Task, floor)
 	c.Job = max(c.Job, floor)
-	counters.Keep(tx, slotKey(slot), c)
+	counters.PutNoCopy(tx, slotKey(slot), c)
 	return c, nil
 }
 
@@ -123,7 +123,7 @@ func openQueue(r message.Reader, name string) (*queue, error) {
 	q.tx, _ = r.(*fsm.Tx)
 
 	var err error
-	if q.Queue, err = queueRows.Borrow(r, q.key()); err != nil {
+	if q.Queue, err = queueRows.GetNoCopy(r, q.key()); err != nil {
 		return nil, err
 	}
 
@@ -160,7 +160,7 @@ func (q *queue) save() {
 		q.HasBuiltinQuota = true
 	}
 	q.exists = true
-	queueRows.Keep(q.tx, q.key(), q.Queue)
+	queueRows.PutNoCopy(q.tx, q.key(), q.Queue)
 }
 
 // wake emits an event with the queue's name, at most once, so that long-polling workers check the queue again.
@@ -185,7 +185,7 @@ func laneName(typ string, number uint32) string { return strconv.Itoa(int(number
 
 // task returns a task whose id was found in one of the queue's ordered sets. A missing row means corruption.
 func (q *queue) task(id uint64) (*state.Task, error) {
-	t, err := tasks.Borrow(q.r, idKey(id))
+	t, err := tasks.GetNoCopy(q.r, idKey(id))
 	if t == nil && err == nil {
 		err = fmt.Errorf("%w: task %d is in an ordered set but has no row", fsm.ErrCorrupt, id)
 	}
@@ -195,7 +195,7 @@ func (q *queue) task(id uint64) (*state.Task, error) {
 // openTask returns a task and its queue. It returns NotFound if name is set and is not the task's queue, or if the patterns in
 // within do not allow that queue.
 func openTask(r message.Reader, id uint64, name string, within ...string) (*queue, *state.Task, error) {
-	t, err := tasks.Borrow(r, idKey(id))
+	t, err := tasks.GetNoCopy(r, idKey(id))
 	if err != nil {
 		return nil, nil, err
 	}

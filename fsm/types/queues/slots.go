@@ -6,8 +6,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// touches implements fsm.Type.Touches. Every row has a slot, so the type needs no Inherit.
-func touches(_ uint8, request any) (fsm.Slots, bool) {
+// touches implements fsm.Type.CallSlots. Every row has a slot, so the type needs no Inherit.
+func touches(_ uint8, request any) (fsm.SlotRange, bool) {
 	if req, ok := request.(*state.TaskIDs); ok && len(req.Ids) > 0 {
 		slots := fsm.OneSlot(uint16(req.Ids[0]))
 		for _, id := range req.Ids[1:] {

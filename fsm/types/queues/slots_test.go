@@ -13,7 +13,7 @@ import (
 func TestEveryOperationNamesItsSlots(t *testing.T) {
 	typ := Type()
 	tested := make(map[string]bool)
-	expect := func(want fsm.Slots, bounded bool, req proto.Message, name string) {
+	expect := func(want fsm.SlotRange, bounded bool, req proto.Message, name string) {
 		t.Helper()
 		body, _ := proto.Marshal(req)
 		for _, op := range typ.Ops {
@@ -21,7 +21,7 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 				continue
 			}
 			tested[name] = true
-			if got, ok := typ.Touched(fsm.Call{Type: TypeID, Op: op.Number, Body: body}); ok != bounded || got != want {
+			if got, ok := typ.TouchedSlots(fsm.Call{Type: TypeID, Op: op.Number, Body: body}); ok != bounded || got != want {
 				t.Errorf("%s: got %v, %v; want %v, %v", name, got, ok, want, bounded)
 			}
 		}
@@ -66,9 +66,9 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 		}
 	}
 
-	expect(fsm.Slots{First: 3, Last: 9}, true, &state.TaskIDs{Ids: []uint64{taskID(1, 5), taskID(2, 9), taskID(3, 3)}}, "get_states")
+	expect(fsm.SlotRange{First: 3, Last: 9}, true, &state.TaskIDs{Ids: []uint64{taskID(1, 5), taskID(2, 9), taskID(3, 3)}}, "get_states")
 	for _, name := range []string{"list_queues", "beanstalk_list", "pending_channels", "schedule_keys", "set_default_quota", "get_default_quota", "outbox_backlog", "list_workflows"} {
-		expect(fsm.Slots{}, false, &state.Empty{}, name)
+		expect(fsm.SlotRange{}, false, &state.Empty{}, name)
 	}
 
 	for _, op := range typ.Ops {

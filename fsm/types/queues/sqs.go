@@ -164,7 +164,7 @@ func changeMessage(tx *fsm.Tx, name string, req *state.SQSChanges_Change) (state
 		return state.SQSOutcomes_OUTDATED, nil
 	}
 
-	t, err := tasks.Borrow(tx, idKey(req.Token.Id))
+	t, err := tasks.GetNoCopy(tx, idKey(req.Token.Id))
 	if err != nil {
 		return 0, err
 	}

@@ -26,7 +26,7 @@ const maxChildren = 100
 // childrenOf returns the first tasks that have subscribed to a task.
 func childrenOf(r message.Reader, t *state.Task) (ids []uint64, err error) {
 	for i := range min(t.Subscribers, maxChildren) {
-		s, err := subscribers.Borrow(r, itemKey(t.Id, i))
+		s, err := subscribers.GetNoCopy(r, itemKey(t.Id, i))
 		if err != nil {
 			return nil, err
 		}
@@ -40,7 +40,7 @@ func childrenOf(r message.Reader, t *state.Task) (ids []uint64, err error) {
 // subscribe notifies s now if the task is finished, and again whenever the task finishes or is retried. If the task does not
 // exist, s is notified with the placeholder in missing.
 func subscribe(tx *fsm.Tx, id uint64, s *state.Subscriber, missing *state.Parent) error {
-	t, err := tasks.Borrow(tx, idKey(id))
+	t, err := tasks.GetNoCopy(tx, idKey(id))
 	if err != nil {
 		return err
 	}
@@ -49,9 +49,9 @@ func subscribe(tx *fsm.Tx, id uint64, s *state.Subscriber, missing *state.Parent
 	}
 
 	if t.State != state.State_COMPLETED {
-		subscribers.Keep(tx, itemKey(id, t.Subscribers), s)
+		subscribers.PutNoCopy(tx, itemKey(id, t.Subscribers), s)
 		t.Subscribers++
-		tasks.Keep(tx, idKey(id), t)
+		tasks.PutNoCopy(tx, idKey(id), t)
 	}
 
 	if !finished(publishedState(tx, t)) {
@@ -69,7 +69,7 @@ func subscribe(tx *fsm.Tx, id uint64, s *state.Subscriber, missing *state.Parent
 // was in flight, the subscriber gets both notifications. The retry moved the task to the back of its group, and without the
 // notifications its descendants would stay ahead of it and deadlock.
 func subscribeLate(tx *fsm.Tx, s *state.Subscribe) error {
-	t, err := tasks.Borrow(tx, idKey(s.Parent))
+	t, err := tasks.GetNoCopy(tx, idKey(s.Parent))
 	if err != nil {
 		return err
 	}
@@ -93,7 +93,7 @@ func asParent(tx *fsm.Tx, t *state.Task) (*state.Parent, error) {
 		return &state.Parent{Id: t.Id, State: t.State, Output: &state.Output{Error: t.Error}}, nil
 	}
 
-	r, err := results.Borrow(tx, idKey(t.Id))
+	r, err := results.GetNoCopy(tx, idKey(t.Id))
 	output := &state.Output{Result: r.GetResult()}
 	return &state.Parent{Id: t.Id, State: t.State, Output: output, OutputBytes: uint32(output.SizeVT())}, err
 }
@@ -157,7 +157,7 @@ func publish(tx *fsm.Tx, t *state.Task, from state.State) (err error) {
 func fanOut(tx *fsm.Tx, f *state.FanOut) error {
 	for end := min(f.To, f.From+fanOutNotices); f.From < end; f.From++ {
 		k := itemKey(f.Task, f.From)
-		s, err := subscribers.Borrow(tx, k)
+		s, err := subscribers.GetNoCopy(tx, k)
 		if err == nil && s != nil && f.Parent != nil {
 			err = notify(tx, s, f.Parent)
 		}

@@ -160,7 +160,7 @@ func (q *queue) fill(t *state.Task, n *state.NewTask) {
 
 	body := newBody(n)
 	if t.BodyBytes = uint32(body.SizeVT()); t.BodyBytes > 0 {
-		bodies.Keep(q.tx, idKey(t.Id), body)
+		bodies.PutNoCopy(q.tx, idKey(t.Id), body)
 	}
 }
 

@@ -9,7 +9,7 @@ import (
 )
 
 // windows has a row for each purged task whose unique key is still taken, so that deleting the task by its id can free the key.
-var windows = message.Table[state.Window, *state.Window]{Prefix: 'h', Until: func(w *state.Window) fsm.Time { // by idKey
+var windows = message.Table[state.Window, *state.Window]{Prefix: 'h', ExpiresAt: func(w *state.Window) fsm.Time { // by idKey
 	return fsm.Time(w.HeldUntil)
 }}
 
@@ -24,11 +24,11 @@ func (q *queue) checkUnique(key string) error {
 
 // holderOf returns the task that holds a unique key at the given time. The empty key is never taken.
 func (q *queue) holderOf(key string, at int64) (holder uint64, taken bool, _ error) {
-	if key == "" || inject.On(inject.ShareKey) {
+	if key == "" || inject.On(inject.IgnoreUniqueKey) {
 		return 0, false, nil
 	}
 
-	u, err := uniques.Borrow(q.r, q.scope+key)
+	u, err := uniques.GetNoCopy(q.r, q.scope+key)
 	if u != nil && (u.HeldUntil == 0 || at < u.HeldUntil) {
 		return u.Holder, true, nil
 	}
@@ -52,12 +52,12 @@ func (q *queue) updateUnique(t *state.Task, from state.State, event state.Transi
 	key := q.scope + t.UniqueKey
 	if unfinished(t.State) {
 		if !unfinished(from) {
-			uniques.Keep(q.tx, key, &state.Unique{Holder: t.Id})
+			uniques.PutNoCopy(q.tx, key, &state.Unique{Holder: t.Id})
 		}
 		return nil
 	}
 
-	u, err := uniques.Borrow(q.r, key)
+	u, err := uniques.GetNoCopy(q.r, key)
 	switch {
 	case u.GetHolder() != t.Id:
 	case t.State == state.State_COMPLETED && q.now < t.UniqueUntil:
@@ -80,7 +80,7 @@ func deleteWindow(tx *fsm.Tx, req *state.TaskRef) (bool, error) {
 		return false, err
 	}
 
-	u, err := uniques.Borrow(tx, q.scope+w.UniqueKey)
+	u, err := uniques.GetNoCopy(tx, q.scope+w.UniqueKey)
 	if u.GetHolder() == req.Id {
 		uniques.Delete(tx, q.scope+w.UniqueKey)
 	}

@@ -48,7 +48,7 @@ func (q *queue) replacedBy(n *state.NewTask) (*state.Task, error) {
 		return nil, err
 	}
 
-	t, err := tasks.Borrow(q.r, idKey(holder))
+	t, err := tasks.GetNoCopy(q.r, idKey(holder))
 	if err != nil || !unfinished(t.GetState()) {
 		return nil, err
 	}
@@ -115,7 +115,7 @@ func (q *queue) addSuccessor(running *state.Task, n *state.NewTask, by string) (
 	running.UniqueUntil = 0
 	t, err := q.add(n, by)
 	running.ReplacedBy = t.GetId()
-	tasks.Keep(q.tx, idKey(running.Id), running)
+	tasks.PutNoCopy(q.tx, idKey(running.Id), running)
 	return t, err
 }
 

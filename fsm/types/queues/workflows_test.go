@@ -33,7 +33,7 @@ var workflowQueues = []string{"a", "b"}
 func slotFor(name string) uint32 { return uint32(routing.Slot(name)) }
 
 // mustExec executes an operation and fails the test on error.
-func mustExec[R any, PR message.Of[R], Q any, PQ message.Of[Q]](shard *workflowShard, op uint8, req PQ) PR {
+func mustExec[R any, PR message.Pointer[R], Q any, PQ message.Pointer[Q]](shard *workflowShard, op uint8, req PQ) PR {
 	shard.t.Helper()
 	response, err := messagetest.Do[R, PR](shard.Shard, op, req)
 	if err != nil {

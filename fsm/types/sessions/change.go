@@ -43,7 +43,7 @@ func (req *TouchRequest) Decode(b []byte) error {
 	for i := range req.Uses {
 		req.Uses[i] = Use{decodeKey(&d), fsm.Time(d.Varint())}
 	}
-	return d.End("touch sessions")
+	return d.Finish("touch sessions")
 }
 
 func touch(tx *fsm.Tx, req *TouchRequest) (*Count, error) {
@@ -73,10 +73,10 @@ func touch(tx *fsm.Tx, req *TouchRequest) (*Count, error) {
 // RotateRequest replaces a session's tokens, for example when its user's privileges change. The old tokens become invalid
 // immediately, but can still be used to log out.
 type RotateRequest struct {
-	Session Key
-	Token   Hash // the access token that the client presented
-	Access  Hash // the new access token
-	Proved  bool // the user has authenticated again, which completes a required step-up and removes the flag
+	Session    Key
+	Token      Hash // the access token that the client presented
+	Access     Hash // the new access token
+	StepUpDone bool // the user has authenticated again, which completes a required step-up and removes the flag
 	// Family and Refresh are the new family secret and refresh token. They replace the session's refresh tokens, if it has any.
 	// Below fsm.RulesLevel both are zero, and the existing refresh tokens stay valid.
 	Family, Refresh Hash
@@ -89,7 +89,7 @@ type RotateRequest struct {
 // Append appends the encoding.
 func (req *RotateRequest) Append(dst []byte) []byte {
 	dst = append(append(req.Session.Append(dst), req.Token[:]...), req.Access[:]...)
-	dst = append(dst, bit(req.Proved, 1))
+	dst = append(dst, bit(req.StepUpDone, 1))
 	if req.Family == (Hash{}) {
 		return dst
 	}
@@ -102,7 +102,7 @@ func (req *RotateRequest) Append(dst []byte) []byte {
 func (req *RotateRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	req.Session, req.Token, req.Access = decodeKey(&d), decodeHash(&d), decodeHash(&d)
-	req.Proved = d.Byte() == 1
+	req.StepUpDone = d.Byte() == 1
 
 	if len(d.Rest()) > 0 {
 		req.Family, req.Refresh, req.Profile = decodeHash(&d), decodeHash(&d), decodeCiphertext(&d, MaxProfile)
@@ -111,7 +111,7 @@ func (req *RotateRequest) Decode(b []byte) error {
 			d.Fail()
 		}
 	}
-	return d.End("rotate session")
+	return d.Finish("rotate session")
 }
 
 func rotate(tx *fsm.Tx, req *RotateRequest) (*RefreshResult, error) {
@@ -129,7 +129,7 @@ func rotate(tx *fsm.Tx, req *RotateRequest) (*RefreshResult, error) {
 	case verdict != Valid && verdict != StepUp:
 		return &RefreshResult{Verdict: verdict}, nil
 	case findToken(r.access.current, &req.Token) == nil: // tokens in their grace period can be used but not exchanged
-		return &RefreshResult{Verdict: RotatedAway}, nil
+		return &RefreshResult{Verdict: Superseded}, nil
 	}
 
 	if req.Device != 0 && req.Device != r.device {
@@ -155,9 +155,9 @@ func rotate(tx *fsm.Tx, req *RotateRequest) (*RefreshResult, error) {
 
 	// Unlike a refresh, a rotation grants no grace period.
 	r.retireAccess(now, func(*token) bool { return true })
-	r.flagged = r.flagged && !req.Proved
+	r.flagged = r.flagged && !req.StepUpDone
 	r.access = ring{current: []token{newToken}}
-	r.stepUp = r.stepUp && !req.Proved
+	r.stepUp = r.stepUp && !req.StepUpDone
 	r.lastSeen = now
 	r.issued = now
 	r.put(tx, req.Session)
@@ -185,21 +185,21 @@ func (r *row) changeDevice(tx *fsm.Tx, k Key, device uint64) error {
 
 // SetAttributesRequest replaces a session's attributes, unless they have changed since Version was read.
 type SetAttributesRequest struct {
-	Session Key
-	Version uint64 // 0 if the session had no attributes
-	Sealed  []byte
+	Session    Key
+	Version    uint64 // 0 if the session had no attributes
+	Ciphertext []byte
 }
 
 // Append appends the encoding.
 func (req *SetAttributesRequest) Append(dst []byte) []byte {
-	return appendVersioned(req.Session.Append(dst), req.Version, req.Sealed)
+	return appendVersioned(req.Session.Append(dst), req.Version, req.Ciphertext)
 }
 
 // Decode decodes what Append encoded.
 func (req *SetAttributesRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	req.Session, req.Version, req.Sealed = decodeKey(&d), d.Uvarint(), decodeCiphertext(&d, MaxAttributes)
-	return d.End("set attributes")
+	req.Session, req.Version, req.Ciphertext = decodeKey(&d), d.Uvarint(), decodeCiphertext(&d, MaxAttributes)
+	return d.Finish("set attributes")
 }
 
 func appendVersioned(dst []byte, version uint64, ciphertext []byte) []byte {
@@ -216,7 +216,7 @@ func (r *Version) Append(dst []byte) []byte { return binary.AppendUvarint(dst, r
 func (r *Version) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	r.V = d.Uvarint()
-	return d.End("version")
+	return d.Finish("version")
 }
 
 // attributes are the attributes of a session, stored under its Key.
@@ -232,7 +232,7 @@ func decodeAttributes(b []byte) (fsm.Row, error) {
 	d := wire.NewDecoder(b)
 	a := &attributes{version: d.Uvarint()}
 	a.ciphertext = append([]byte(nil), decodeCiphertext(&d, MaxAttributes)...)
-	if err := d.End("attributes"); err != nil {
+	if err := d.Finish("attributes"); err != nil {
 		return nil, err
 	}
 	return a, nil
@@ -275,7 +275,7 @@ func setAttributes(tx *fsm.Tx, req *SetAttributesRequest) (*Version, error) {
 		return nil, fsm.Errorf(fsm.Conflict, "the attributes are at version %d, not %d", old.version, req.Version)
 	}
 
-	tx.PutRow(req.Session.storageKey(prefixAttributes), &attributes{old.version + 1, append([]byte(nil), req.Sealed...)})
+	tx.PutRow(req.Session.storageKey(prefixAttributes), &attributes{old.version + 1, append([]byte(nil), req.Ciphertext...)})
 	if !r.hasAttributes {
 		r.hasAttributes = true
 		r.put(tx, req.Session)
@@ -320,18 +320,18 @@ func (req *MarkRequest) Decode(b []byte) error {
 	if req.Signal < NetworkChanged || req.Signal > TwoNetworks || req.Action < Flag || req.Action > EndSession {
 		d.Fail()
 	}
-	return d.End("mark session")
+	return d.Finish("mark session")
 }
 
-func mark(tx *fsm.Tx, req *MarkRequest) (*Done, error) {
+func mark(tx *fsm.Tx, req *MarkRequest) (*FoundResult, error) {
 	r, err := loadSession(tx, req.Session)
 	if err != nil || r == nil {
-		return &Done{}, err
+		return &FoundResult{}, err
 	}
 
-	r.emit(tx, Event{Kind: EventMarked, Session: req.Session, Mark: req.Signal})
+	r.emit(tx, Event{Kind: EventMarked, Session: req.Session, Signal: req.Signal})
 	if req.Action == EndSession {
-		return &Done{true}, endSession(tx, req.Session, r, Suspicious)
+		return &FoundResult{true}, endSession(tx, req.Session, r, Suspicious)
 	}
 
 	r.flagged = true
@@ -342,7 +342,7 @@ func mark(tx *fsm.Tx, req *MarkRequest) (*Done, error) {
 
 	r.put(tx, req.Session)
 	r.emit(tx, Event{Kind: EventChanged, Session: req.Session})
-	return &Done{true}, nil
+	return &FoundResult{true}, nil
 }
 
 // AmendRequest changes a session without recording a risk signal.
@@ -364,13 +364,13 @@ func (req *AmendRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	req.Session, req.Unflag = decodeKey(&d), d.Byte() == 1
 	req.Profile = decodeCiphertext(&d, MaxProfile)
-	return d.End("amend session")
+	return d.Finish("amend session")
 }
 
-func amend(tx *fsm.Tx, req *AmendRequest) (*Done, error) {
+func amend(tx *fsm.Tx, req *AmendRequest) (*FoundResult, error) {
 	r, err := loadSession(tx, req.Session)
 	if err != nil || r == nil {
-		return &Done{}, err
+		return &FoundResult{}, err
 	}
 
 	r.flagged = r.flagged && !req.Unflag
@@ -380,18 +380,18 @@ func amend(tx *fsm.Tx, req *AmendRequest) (*Done, error) {
 
 	r.put(tx, req.Session)
 	r.emit(tx, Event{Kind: EventChanged, Session: req.Session})
-	return &Done{true}, nil
+	return &FoundResult{true}, nil
 }
 
 // requireStepUp makes a session invalid until its user reauthenticates. It does not record a risk signal.
-func requireStepUp(tx *fsm.Tx, req *GetRequest) (*Done, error) {
+func requireStepUp(tx *fsm.Tx, req *GetRequest) (*FoundResult, error) {
 	r, err := loadSession(tx, req.Session)
 	if err != nil || r == nil {
-		return &Done{}, err
+		return &FoundResult{}, err
 	}
 
 	r.stepUp = true
 	r.put(tx, req.Session)
 	r.emit(tx, Event{Kind: EventChanged, Session: req.Session})
-	return &Done{true}, nil
+	return &FoundResult{true}, nil
 }

@@ -54,7 +54,7 @@ func TestAttributesOfExpiredSessionCannotBeChanged(t *testing.T) {
 	s.wantCode(s.do(OpSetAttributes, &SetAttributesRequest{l.Key, 1, []byte("two")}), fsm.NotFound)
 
 	i := must[Info](s, s.query(OpValidate, &ValidateRequest{Session: l.Key, Token: l.access, Attributes: true}))
-	if i.Verdict != IdleTooLong || len(i.Attributes) != 0 {
+	if i.Verdict != IdleExpired || len(i.Attributes) != 0 {
 		t.Errorf("got %+v, want IdleTooLong without attributes", i)
 	}
 }
@@ -63,9 +63,9 @@ func TestMarkAppliesRiskAction(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", withRefreshTokens)
 	mark := func(signal RiskSignal, act RiskAction, profile string) bool {
-		return must[Done](s, s.do(OpMark, &MarkRequest{l.Key, signal, act, []byte(profile)})).Found
+		return must[FoundResult](s, s.do(OpMark, &MarkRequest{l.Key, signal, act, []byte(profile)})).Found
 	}
-	marked := func(signal RiskSignal) Event { return Event{Kind: EventMarked, Session: l.Key, Mark: signal} }
+	marked := func(signal RiskSignal) Event { return Event{Kind: EventMarked, Session: l.Key, Signal: signal} }
 	changed := Event{Kind: EventChanged, Session: l.Key}
 
 	if !mark(NetworkChanged, Flag, "") {
@@ -116,7 +116,7 @@ func TestAmendClearsFlagButKeepsStepUp(t *testing.T) {
 	l := s.create("ada", nil)
 	amend := func(req AmendRequest) bool {
 		req.Session = l.Key
-		return must[Done](s, s.do(OpAmend, &req)).Found
+		return must[FoundResult](s, s.do(OpAmend, &req)).Found
 	}
 
 	s.do(OpMark, &MarkRequest{Session: l.Key, Signal: DeviceChanged, Action: RequireStepUp, Profile: []byte("elsewhere")})

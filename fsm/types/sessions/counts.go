@@ -38,7 +38,7 @@ func decodeCounts(b []byte) (fsm.Row, error) {
 	d := wire.NewDecoder(b)
 	c := new(counts)
 	c.each(func(n *uint64) { *n = d.Uvarint() })
-	if err := d.End("session counts"); err != nil {
+	if err := d.Finish("session counts"); err != nil {
 		return nil, err
 	}
 	return c, nil

@@ -12,25 +12,25 @@ import (
 // CreateRequest starts a session. The proposing node generates the secrets of the tokens. The request only contains
 // their hashes.
 type CreateRequest struct {
-	User       UserKey
-	Kind       Kind
-	Idle, Life fsm.Millis // idle timeout (0 for none) and access token lifetime
-	Access     Hash       // the first access token
-	Device     uint64     // hash of the device fingerprint, or 0
-	Login      uint64     // hash of the login name, or 0
-	Profile    []byte     // encrypted
-	Attributes []byte     // encrypted; may be empty
-	// RefreshLife is how long refresh tokens are valid, or 0 for a session without refresh tokens.
-	RefreshLife     fsm.Millis
+	User                   UserKey
+	Kind                   Kind
+	IdleTimeout, AccessTTL fsm.Millis // idle timeout (0 for none) and access token lifetime
+	Access                 Hash       // the first access token
+	Device                 uint64     // hash of the device fingerprint, or 0
+	Login                  uint64     // hash of the login name, or 0
+	Profile                []byte     // encrypted
+	Attributes             []byte     // encrypted; may be empty
+	// RefreshTTL is how long refresh tokens are valid, or 0 for a session without refresh tokens.
+	RefreshTTL      fsm.Millis
 	Family, Refresh Hash // the family secret and the first refresh token
-	// Sessions and Devices limit how many sessions and devices the user may have, including this one; 0 means no limit
+	// MaxSessions and MaxDevices limit how many sessions and devices the user may have, including this one; 0 means no limit
 	// except MaxSessions. If a limit is exceeded and Evict is true, the user's oldest sessions end. Otherwise the new
 	// session is rejected.
-	Sessions, Devices uint32
-	Evict             bool
-	// SessionsOfKind and DevicesOfKind make the limit count only sessions of this Kind. Guest marks an impersonated session, which
+	MaxSessions, MaxDevices uint32
+	Evict                   bool
+	// SessionsOfKind and DevicesOfKind make the limit count only sessions of this Kind. Impersonated marks an impersonated session, which
 	// later limits do not count. All three require fsm.RulesLevel.
-	SessionsOfKind, DevicesOfKind, Guest bool
+	SessionsOfKind, DevicesOfKind, Impersonated bool
 }
 
 const (
@@ -44,19 +44,19 @@ const (
 
 // Append appends the encoding.
 func (req *CreateRequest) Append(dst []byte) []byte {
-	flags := bit(req.RefreshLife > 0, createRefresh) | bit(req.Evict, createEvict) | bit(req.Guest, createGuest)
+	flags := bit(req.RefreshTTL > 0, createRefresh) | bit(req.Evict, createEvict) | bit(req.Impersonated, createGuest)
 	flags |= bit(req.SessionsOfKind, createSessionsOfKind) | bit(req.DevicesOfKind, createDevicesOfKind)
 	dst = append(dst, flags, byte(req.Kind))
 	dst = append(dst, req.User[:]...)
-	dst = appendMillis(appendMillis(dst, req.Idle), req.Life)
+	dst = appendMillis(appendMillis(dst, req.IdleTimeout), req.AccessTTL)
 	dst = append(dst, req.Access[:]...)
 	dst = binary.LittleEndian.AppendUint64(dst, req.Device)
 	dst = binary.LittleEndian.AppendUint64(dst, req.Login)
 	dst = appendCiphertext(appendCiphertext(dst, req.Profile), req.Attributes)
-	dst = binary.AppendUvarint(binary.AppendUvarint(dst, uint64(req.Sessions)), uint64(req.Devices))
+	dst = binary.AppendUvarint(binary.AppendUvarint(dst, uint64(req.MaxSessions)), uint64(req.MaxDevices))
 
-	if req.RefreshLife > 0 {
-		dst = appendMillis(dst, req.RefreshLife)
+	if req.RefreshTTL > 0 {
+		dst = appendMillis(dst, req.RefreshTTL)
 		dst = append(append(dst, req.Family[:]...), req.Refresh[:]...)
 	}
 	return dst
@@ -67,29 +67,29 @@ func (req *CreateRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	flags := d.Byte()
 	req.Evict = flags&createEvict != 0
-	req.Guest = flags&createGuest != 0
+	req.Impersonated = flags&createGuest != 0
 	req.SessionsOfKind = flags&createSessionsOfKind != 0
 	req.DevicesOfKind = flags&createDevicesOfKind != 0
 	req.Kind = Kind(d.Byte())
 	req.User = decodeUser(&d)
-	req.Idle, req.Life = decodeMillis(&d), decodeMillis(&d)
+	req.IdleTimeout, req.AccessTTL = decodeMillis(&d), decodeMillis(&d)
 	req.Access = decodeHash(&d)
 	req.Device, req.Login = d.Uint64(), d.Uint64()
 	req.Profile, req.Attributes = decodeCiphertext(&d, MaxProfile), decodeCiphertext(&d, MaxAttributes)
-	req.Sessions, req.Devices = d.Uint32(), d.Uint32()
+	req.MaxSessions, req.MaxDevices = d.Uint32(), d.Uint32()
 
 	if flags&createRefresh != 0 {
-		req.RefreshLife = decodeMillis(&d)
+		req.RefreshTTL = decodeMillis(&d)
 		req.Family, req.Refresh = decodeHash(&d), decodeHash(&d)
-		if req.RefreshLife == 0 {
+		if req.RefreshTTL == 0 {
 			d.Fail()
 		}
 	}
 
-	if flags >= createUnused || req.Kind < Web || req.Kind > numKinds || req.Life == 0 {
+	if flags >= createUnused || req.Kind < Web || req.Kind > numKinds || req.AccessTTL == 0 {
 		d.Fail()
 	}
-	return d.End("create session")
+	return d.Finish("create session")
 }
 
 // CreateResult describes the new session.
@@ -112,7 +112,7 @@ func (r *CreateResult) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	r.Session = decodeKey(&d)
 	r.Until, r.RefreshUntil, r.Evicted = fsm.Time(d.Varint()), fsm.Time(d.Varint()), d.Uint32()
-	return d.End("created session")
+	return d.Finish("created session")
 }
 
 func create(tx *fsm.Tx, req *CreateRequest) (*CreateResult, error) {
@@ -136,12 +136,12 @@ func create(tx *fsm.Tx, req *CreateRequest) (*CreateResult, error) {
 	k := Key{req.User, newSessionNumber(tx)}
 
 	r := &row{
-		kind: req.Kind, created: now, lastSeen: now, idleTimeout: req.Idle, accessTTL: req.Life, until: now + fsm.Time(req.Life), issued: now,
-		lines: 1, impersonated: req.Guest, device: req.Device, login: req.Login, profile: append([]byte(nil), req.Profile...),
+		kind: req.Kind, created: now, lastSeen: now, idleTimeout: req.IdleTimeout, accessTTL: req.AccessTTL, until: now + fsm.Time(req.AccessTTL), issued: now,
+		lines: 1, impersonated: req.Impersonated, device: req.Device, login: req.Login, profile: append([]byte(nil), req.Profile...),
 	}
 	r.access.add(req.Access, r.lines)
-	if req.RefreshLife > 0 {
-		r.refreshUntil = now + fsm.Time(req.RefreshLife)
+	if req.RefreshTTL > 0 {
+		r.refreshUntil = now + fsm.Time(req.RefreshTTL)
 		r.family = req.Family
 		r.refresh.add(req.Refresh, r.lines)
 	}
@@ -187,8 +187,8 @@ type sessionToEnd struct {
 // first expired sessions that have not been swept, then the sessions to evict. It writes nothing, and reads the user's sessions only
 // if a limit may be exceeded.
 func selectSessionsToEnd(tx *fsm.Tx, u *user, req *CreateRequest) ([]sessionToEnd, error) {
-	sessions := int(req.Sessions)
-	devices := int(req.Devices)
+	sessions := int(req.MaxSessions)
+	devices := int(req.MaxDevices)
 	if sessions == 0 || sessions > MaxSessions {
 		sessions = MaxSessions
 	}

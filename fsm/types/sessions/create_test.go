@@ -26,7 +26,7 @@ func TestCreateStoresRequestFields(t *testing.T) {
 
 	i := s.get(l.Key)
 	if i.Verdict != Valid || i.Kind != Mobile || i.Login != 5 || string(i.Profile) != "sealed ada" || i.Created != s.now ||
-		i.Seen != s.now || i.Until != l.until || i.RefreshUntil != l.refreshUntil || i.Flagged || i.StepUp {
+		i.LastSeen != s.now || i.Until != l.until || i.RefreshUntil != l.refreshUntil || i.Flagged || i.StepUp {
 		t.Errorf("get = %+v, want the fields of the create request", i)
 	}
 
@@ -67,8 +67,8 @@ func TestSessionsOfOneEntryHaveAscendingNumbers(t *testing.T) {
 func withLimits(device uint64, sessions, devices uint32, evict bool) func(*CreateRequest) {
 	return func(req *CreateRequest) {
 		req.Device = device
-		req.Sessions = sessions
-		req.Devices = devices
+		req.MaxSessions = sessions
+		req.MaxDevices = devices
 		req.Evict = evict
 	}
 }
@@ -142,8 +142,8 @@ func TestCreateEndsExpiredSessionsBeforeEvicting(t *testing.T) {
 		t.Run(fmt.Sprintf("evict=%v", evict), func(t *testing.T) {
 			s := newShard(t)
 			oldest := s.create("ada", nil)
-			idle := s.create("ada", func(req *CreateRequest) { req.Idle = minute })
-			short := s.create("ada", func(req *CreateRequest) { req.Idle, req.Life = 0, minute })
+			idle := s.create("ada", func(req *CreateRequest) { req.IdleTimeout = minute })
+			short := s.create("ada", func(req *CreateRequest) { req.IdleTimeout, req.AccessTTL = 0, minute })
 			s.now += fsm.Time(minute)
 			req := s.request("ada", withLimits(0, 3, 0, evict))
 
@@ -166,7 +166,7 @@ func TestUserHasAtMostMaxSessions(t *testing.T) {
 	s := newShard(t)
 	var calls []fsm.Call
 	for range MaxSessions {
-		calls = append(calls, call(OpCreate, s.request("ada", func(req *CreateRequest) { req.Sessions = MaxSessions + 5 })))
+		calls = append(calls, call(OpCreate, s.request("ada", func(req *CreateRequest) { req.MaxSessions = MaxSessions + 5 })))
 	}
 
 	for len(calls) > 0 {
@@ -176,7 +176,7 @@ func TestUserHasAtMostMaxSessions(t *testing.T) {
 	}
 
 	for _, sessions := range []uint32{0, MaxSessions, MaxSessions + 5} {
-		s.wantCode(s.do(OpCreate, s.request("ada", func(req *CreateRequest) { req.Sessions = sessions })), fsm.Exhausted)
+		s.wantCode(s.do(OpCreate, s.request("ada", func(req *CreateRequest) { req.MaxSessions = sessions })), fsm.Exhausted)
 	}
 
 	s.create("ada", func(req *CreateRequest) { req.Evict = true })
@@ -191,10 +191,10 @@ func TestInvalidCreateRequestsAreNotDecoded(t *testing.T) {
 	tests := map[string]func(*CreateRequest){
 		"no kind":         func(req *CreateRequest) { req.Kind = 0 },
 		"unknown kind":    func(req *CreateRequest) { req.Kind = numKinds + 1 },
-		"no life":         func(req *CreateRequest) { req.Life = 0 },
-		"long life":       func(req *CreateRequest) { req.Life = MaxLife + 1 },
-		"long idleness":   func(req *CreateRequest) { req.Idle = MaxLife + 1 },
-		"long refresh":    func(req *CreateRequest) { req.RefreshLife = MaxLife + 1 },
+		"no life":         func(req *CreateRequest) { req.AccessTTL = 0 },
+		"long life":       func(req *CreateRequest) { req.AccessTTL = MaxLife + 1 },
+		"long idleness":   func(req *CreateRequest) { req.IdleTimeout = MaxLife + 1 },
+		"long refresh":    func(req *CreateRequest) { req.RefreshTTL = MaxLife + 1 },
 		"much profile":    func(req *CreateRequest) { req.Profile = make([]byte, MaxProfile+1) },
 		"many attributes": func(req *CreateRequest) { req.Attributes = make([]byte, MaxAttributes+1) },
 	}

@@ -55,8 +55,8 @@ var (
 	sampleHash = Hash{0xaa, 1, 31: 0xff}
 	otherHash  = Hash{0xbb, 2, 31: 0xee}
 	sampleInfo = Info{
-		Session: sampleKey, Verdict: StepUp, Kind: Mobile, Flagged: true, StepUp: true, Created: epoch, Seen: epoch + 5,
-		Until: epoch + 1000, RefreshUntil: epoch + 100_000, Idle: MaxLife, Login: 1 << 63, Profile: []byte("sealed"),
+		Session: sampleKey, Verdict: StepUp, Kind: Mobile, Flagged: true, StepUp: true, Created: epoch, LastSeen: epoch + 5,
+		Until: epoch + 1000, RefreshUntil: epoch + 100_000, IdleTimeout: MaxLife, Login: 1 << 63, Profile: []byte("sealed"),
 		Version: 300, Attributes: []byte("also sealed"),
 	}
 	emptyInfo = Info{Verdict: UnknownToken, Profile: []byte{}, Attributes: []byte{}}
@@ -69,14 +69,14 @@ func codecs() map[string]codec {
 			return &eventCodec{e}, err
 		}, Samples: map[string]encoder{
 			"ended":  &eventCodec{Event{Kind: EventEnded, Session: sampleKey, Reason: Reused}},
-			"marked": &eventCodec{Event{Kind: EventMarked, Session: sampleKey, Mark: Burst}},
+			"marked": &eventCodec{Event{Kind: EventMarked, Session: sampleKey, Signal: Burst}},
 		}},
 		"row_session": rowCodec(decodeRow, map[string]encoder{
 			"plain": &row{kind: Web, created: epoch, lastSeen: epoch, accessTTL: day, until: epoch + fsm.Time(day), issued: epoch, access: ring{current: tokensOf(0, sampleHash)}},
 			"whole": &row{
 				kind: API, flagged: true, stepUp: true, created: epoch, lastSeen: epoch + 300, idleTimeout: minute, accessTTL: hour, until: epoch + 5, issued: epoch + 200,
-				access: ring{tokensOf(0, sampleHash, otherHash), tokensOf(epoch+7+fsm.Time(Grace), otherHash)}, device: 1 << 63, login: 5, profile: []byte("sealed"),
-				refreshUntil: epoch + fsm.Time(day), family: otherHash, refresh: ring{tokensOf(0, otherHash), tokensOf(epoch+9+fsm.Time(Grace), sampleHash, otherHash)},
+				access: ring{tokensOf(0, sampleHash, otherHash), tokensOf(epoch+7+fsm.Time(DefaultGrace), otherHash)}, device: 1 << 63, login: 5, profile: []byte("sealed"),
+				refreshUntil: epoch + fsm.Time(day), family: otherHash, refresh: ring{tokensOf(0, otherHash), tokensOf(epoch+9+fsm.Time(DefaultGrace), sampleHash, otherHash)},
 			},
 			"lines": &row{
 				kind: Mobile, created: epoch, lastSeen: epoch + 300, accessTTL: hour, until: epoch + fsm.Time(hour), issued: epoch + 200, lines: 300,
@@ -118,11 +118,11 @@ func codecs() map[string]codec {
 func requests() map[string]codec {
 	return map[string]codec{
 		"create_request": messageCodec[CreateRequest](map[string]encoder{
-			"plain": &CreateRequest{User: sampleKey.User, Kind: Web, Life: 1, Access: sampleHash, Profile: []byte{}, Attributes: []byte{}},
+			"plain": &CreateRequest{User: sampleKey.User, Kind: Web, AccessTTL: 1, Access: sampleHash, Profile: []byte{}, Attributes: []byte{}},
 			"whole": &CreateRequest{
-				User: sampleKey.User, Kind: API, Idle: MaxLife, Life: MaxLife, Access: sampleHash, Device: 1 << 63, Login: 7,
-				Profile: []byte("sealed"), Attributes: []byte("also sealed"), RefreshLife: MaxLife, Family: otherHash, Refresh: sampleHash,
-				Sessions: 300, Devices: 1<<32 - 1, Evict: true,
+				User: sampleKey.User, Kind: API, IdleTimeout: MaxLife, AccessTTL: MaxLife, Access: sampleHash, Device: 1 << 63, Login: 7,
+				Profile: []byte("sealed"), Attributes: []byte("also sealed"), RefreshTTL: MaxLife, Family: otherHash, Refresh: sampleHash,
+				MaxSessions: 300, MaxDevices: 1<<32 - 1, Evict: true,
 			},
 		}),
 		"reissue_request": messageCodec[ReissueRequest](map[string]encoder{"both": &ReissueRequest{sampleKey, epoch, sampleHash, otherHash}}),
@@ -130,7 +130,7 @@ func requests() map[string]codec {
 			"two": &TouchRequest{[]Use{{sampleKey, epoch}, {Key{Number: 1}, -1}}},
 		}),
 		"refresh_request": messageCodec[RefreshRequest](map[string]encoder{
-			"one":   &RefreshRequest{Session: sampleKey, Family: sampleHash, Token: otherHash, Access: Hash{1}, Next: Hash{2}},
+			"one":   &RefreshRequest{Session: sampleKey, Family: sampleHash, Token: otherHash, Access: Hash{1}, NextRefresh: Hash{2}},
 			"grace": &RefreshRequest{sampleKey, sampleHash, otherHash, Hash{1}, Hash{2}, [numKinds]fsm.Millis{0, MaxGrace, 300}, 0},
 			"again": &RefreshRequest{sampleKey, sampleHash, otherHash, Hash{1}, Hash{2}, [numKinds]fsm.Millis{}, epoch},
 		}),
@@ -139,7 +139,7 @@ func requests() map[string]codec {
 		}),
 		"rotate_request": messageCodec[RotateRequest](map[string]encoder{
 			"plain":  &RotateRequest{Session: sampleKey, Token: sampleHash, Access: otherHash},
-			"proved": &RotateRequest{Session: sampleKey, Token: sampleHash, Access: otherHash, Proved: true},
+			"proved": &RotateRequest{Session: sampleKey, Token: sampleHash, Access: otherHash, StepUpDone: true},
 			"family": &RotateRequest{sampleKey, sampleHash, otherHash, true, Hash{1}, Hash{2}, []byte("sealed"), 7},
 		}),
 		"logout_request": messageCodec[LogoutRequest](map[string]encoder{
@@ -171,7 +171,7 @@ func requests() map[string]codec {
 func responses() map[string]codec {
 	return map[string]codec{
 		"create_result": messageCodec[CreateResult](map[string]encoder{"one": &CreateResult{sampleKey, epoch, epoch + 5, 300}}),
-		"done":          messageCodec[Done](map[string]encoder{"found": &Done{true}, "missing": &Done{}}),
+		"done":          messageCodec[FoundResult](map[string]encoder{"found": &FoundResult{true}, "missing": &FoundResult{}}),
 		"count":         messageCodec[Count](map[string]encoder{"many": &Count{1<<32 - 1}}),
 		"version":       messageCodec[Version](map[string]encoder{"one": &Version{1<<64 - 1}}),
 		"logout_result": messageCodec[LogoutResult](map[string]encoder{
@@ -182,8 +182,8 @@ func responses() map[string]codec {
 			"reused": &RefreshResult{Verdict: ReusedToken},
 		}),
 		"info": messageCodec[Info](map[string]encoder{"whole": &sampleInfo, "unknown": &emptyInfo}),
-		"infos": messageCodec[Infos](map[string]encoder{
-			"none": &Infos{List: []Info{}}, "more": &Infos{List: []Info{sampleInfo, emptyInfo}, More: true, Next: sampleKey},
+		"infos": messageCodec[InfoPage](map[string]encoder{
+			"none": &InfoPage{List: []Info{}}, "more": &InfoPage{List: []Info{sampleInfo, emptyInfo}, More: true, Next: sampleKey},
 		}),
 		"saved": messageCodec[Saved](map[string]encoder{"one": &Saved{true, sampleHash, epoch, []byte("sealed")}}),
 		"saved_list": messageCodec[SavedList](map[string]encoder{
@@ -218,7 +218,7 @@ func TestEncodingOfAttributesDoesNotChange(t *testing.T) {
 	}
 }
 
-func TestTruncatedAndTrailing(t *testing.T) { fsmtest.Truncated(t, codecs()) }
+func TestTruncatedAndTrailing(t *testing.T) { fsmtest.CheckTruncated(t, codecs()) }
 
 func TestInvalidRequestsAreNotDecoded(t *testing.T) {
 	tests := map[string]struct {
@@ -230,7 +230,7 @@ func TestInvalidRequestsAreNotDecoded(t *testing.T) {
 		"no reason":           {&RevokeRequest{0, nil}, &RevokeRequest{}},
 		"unknown reason":      {&RevokeRequest{numReasons + 1, nil}, &RevokeRequest{}},
 		"no reason for all":   {&RevokeUserRequest{}, &RevokeUserRequest{}},
-		"many attributes":     {&SetAttributesRequest{Sealed: make([]byte, MaxAttributes+1)}, &SetAttributesRequest{}},
+		"many attributes":     {&SetAttributesRequest{Ciphertext: make([]byte, MaxAttributes+1)}, &SetAttributesRequest{}},
 		"no sign":             {&MarkRequest{Action: Flag}, &MarkRequest{}},
 		"unknown sign":        {&MarkRequest{Signal: TwoNetworks + 1, Action: Flag}, &MarkRequest{}},
 		"unknown scope":       {&LogoutRequest{Scope: Everywhere + 1}, &LogoutRequest{}},
@@ -239,7 +239,7 @@ func TestInvalidRequestsAreNotDecoded(t *testing.T) {
 		"a long grace":        {&RefreshRequest{Grace: [numKinds]fsm.Millis{0, MaxGrace + 1, 0}}, &RefreshRequest{}},
 		"much profile, amend": {&AmendRequest{Profile: make([]byte, MaxProfile+1)}, &AmendRequest{}},
 		"much profile":        {&MarkRequest{Signal: Burst, Action: Flag, Profile: make([]byte, MaxProfile+1)}, &MarkRequest{}},
-		"much content, saved": {&SaveRequest{Sealed: make([]byte, MaxSaved+1)}, &SaveRequest{}},
+		"much content, saved": {&SaveRequest{Ciphertext: make([]byte, MaxSaved+1)}, &SaveRequest{}},
 	}
 
 	for name, test := range tests {
@@ -271,7 +271,7 @@ func exercise(r *row) {
 	r.access.add(sampleHash, 1)
 	r.hashPrefixes()
 	r.refresh.dropExpired(epoch)
-	r.access.dropExpired(epoch + fsm.Time(Grace))
+	r.access.dropExpired(epoch + fsm.Time(DefaultGrace))
 	r.Append(nil)
 }
 

@@ -47,7 +47,7 @@ func TestExpiredSessionCannotBeRevoked(t *testing.T) {
 		t.Errorf("%d sessions were revoked, want 0", n)
 	}
 
-	s.wantVerdict(l, l.access, IdleTooLong)
+	s.wantVerdict(l, l.access, IdleExpired)
 	s.sweep()
 	s.wantEnded(l, Idle)
 }
@@ -75,7 +75,7 @@ func TestRevokeUserFiltersByLoginAndExcept(t *testing.T) {
 			s := newShard(t)
 			logins := []*client{nil, s.create("ada", nil), s.create("ada", inLogin(7)), s.create("ada", inLogin(7)), s.create("ada", inLogin(8))}
 			other := s.create("bob", inLogin(7))
-			expired := s.create("ada", func(req *CreateRequest) { req.Idle, req.Login = minute, 7 })
+			expired := s.create("ada", func(req *CreateRequest) { req.IdleTimeout, req.Login = minute, 7 })
 			s.now += fsm.Time(minute)
 
 			req := &RevokeUserRequest{User: keyOf("ada"), Reason: LoggedOut, Login: test.loginHash}
@@ -275,7 +275,7 @@ func TestExpiryIndexStaysSmall(t *testing.T) {
 	const interval = 2 * hour
 	tests := map[string]func(s *shard){
 		"evicted": func(s *shard) {
-			s.create("ada", func(req *CreateRequest) { withRefreshTokens(req); req.Sessions, req.Evict = 1, true })
+			s.create("ada", func(req *CreateRequest) { withRefreshTokens(req); req.MaxSessions, req.Evict = 1, true })
 		},
 		"logged out": func(s *shard) { s.revoke(LoggedOut, s.create("ada", withRefreshTokens)) },
 		"erased": func(s *shard) {
@@ -312,7 +312,7 @@ func TestExpiryIndexStaysSmall(t *testing.T) {
 func TestManyExpiredSessionsNeedSeveralSweeps(t *testing.T) {
 	s := newShard(t)
 	for i := range 3 * fsm.MaxSweep / 2 {
-		s.create(fmt.Sprint(i%5), func(req *CreateRequest) { req.Idle = minute })
+		s.create(fmt.Sprint(i%5), func(req *CreateRequest) { req.IdleTimeout = minute })
 	}
 
 	s.now += fsm.Time(minute)

@@ -79,7 +79,7 @@ func decodeEnded(b []byte) (e ended, err error) {
 	if e.kind < Web || e.kind > numKinds || e.reason < LoggedOut || e.reason > numReasons {
 		d.Fail()
 	}
-	return e, d.End("ended session")
+	return e, d.Finish("ended session")
 }
 
 // moveToHistory ends a session: it deletes the session's rows, emits the event, enqueues logout notices and, unless the reason is

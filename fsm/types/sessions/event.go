@@ -23,13 +23,13 @@ type Event struct {
 	Kind    EventKind
 	Session Key
 	Reason  Reason
-	Mark    RiskSignal
+	Signal  RiskSignal
 	Profile string // encrypted; only set by DecodeEvent
 }
 
 const (
 	eventBytes = 3 + KeyBytes
-	// eventHasProfile is set in the byte that holds Event.Mark if a profile follows.
+	// eventHasProfile is set in the byte that holds Event.Signal if a profile follows.
 	eventHasProfile = 0x80
 )
 
@@ -43,9 +43,9 @@ func (r *row) emit(tx *fsm.Tx, e Event) {
 func (e Event) appendWith(dst, profile []byte) []byte {
 	dst = e.Session.Append(append(dst, byte(e.Kind)))
 	if len(profile) == 0 {
-		return append(dst, byte(e.Reason), byte(e.Mark))
+		return append(dst, byte(e.Reason), byte(e.Signal))
 	}
-	return appendCiphertext(append(dst, byte(e.Reason), byte(e.Mark)|eventHasProfile), profile)
+	return appendCiphertext(append(dst, byte(e.Reason), byte(e.Signal)|eventHasProfile), profile)
 }
 
 // Changed returns an EventChanged without a profile.
@@ -61,14 +61,14 @@ func DecodeEvent(b []byte) (e Event, err error) {
 	d := wire.NewDecoder(b)
 	e.Kind, e.Session = EventKind(d.Byte()), decodeKey(&d)
 
-	e.Reason, e.Mark = Reason(d.Byte()), RiskSignal(d.Byte())
-	if e.Mark&eventHasProfile != 0 {
-		e.Mark &^= eventHasProfile
+	e.Reason, e.Signal = Reason(d.Byte()), RiskSignal(d.Byte())
+	if e.Signal&eventHasProfile != 0 {
+		e.Signal &^= eventHasProfile
 		if e.Profile = string(decodeCiphertext(&d, MaxProfile)); e.Profile == "" {
 			d.Fail()
 		}
 	}
-	return e, d.End("session event")
+	return e, d.Finish("session event")
 }
 
 // RiskSignal is an indication that a session's token may have been stolen. The values are stored and must not change.

@@ -16,10 +16,10 @@ func TestExchangedTokenExpiresWithItsGracePeriod(t *testing.T) {
 		t.Errorf("expiry before the exchange = %d, want 65000", end)
 	}
 
-	r.retireLine(1, 20_000, 20_000+fsm.Time(Grace))
+	r.retireLine(1, 20_000, 20_000+fsm.Time(DefaultGrace))
 	r.access.add(next, 1)
 	r.lastSeen = 20_000
-	if end := r.tokenExpiry(&old); end != 20_000+fsm.Time(Grace) {
+	if end := r.tokenExpiry(&old); end != 20_000+fsm.Time(DefaultGrace) {
 		t.Errorf("expiry of the exchanged token = %d, want the end of its grace period", end)
 	}
 

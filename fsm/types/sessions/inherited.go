@@ -40,7 +40,7 @@ func (r *ring) appendWithoutLines(dst []byte, base fsm.Time) []byte {
 	}
 
 	if len(r.exchanged) > 0 { // all were replaced at the same time, which is stored once
-		dst = appendTime(dst, r.exchanged[0].expiry-fsm.Time(Grace), base)
+		dst = appendTime(dst, r.exchanged[0].expiry-fsm.Time(DefaultGrace), base)
 	}
 	return dst
 }
@@ -49,7 +49,7 @@ func decodeRingWithoutLines(d *wire.Decoder, base fsm.Time) (r ring) {
 	n := d.Byte()
 	r.current, r.exchanged = decodeTokensWithoutLines(d, int(n>>4)), decodeTokensWithoutLines(d, int(n&15))
 	if len(r.exchanged) > 0 {
-		end := decodeTime(d, base) + fsm.Time(Grace)
+		end := decodeTime(d, base) + fsm.Time(DefaultGrace)
 		for i := range r.exchanged {
 			r.exchanged[i].expiry = end
 		}
@@ -61,7 +61,7 @@ func decodeTokensWithoutLines(d *wire.Decoder, n int) []token {
 	if n > maxLegacyTokens {
 		d.Fail()
 	}
-	if d.Bad() || n == 0 {
+	if d.Failed() || n == 0 {
 		return nil
 	}
 

@@ -35,7 +35,7 @@ func TestLegacySessionStaysValidAfterUpgrade(t *testing.T) {
 		s.now++
 		use(s, l)
 
-		s.now += fsm.Time(Grace)
+		s.now += fsm.Time(DefaultGrace)
 		if got := s.refresh(l, l.refresh).Verdict; got != Valid {
 			t.Errorf("after a %s: got verdict %d, want %d", name, got, Valid)
 		}

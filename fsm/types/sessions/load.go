@@ -43,10 +43,10 @@ func rowSlot(key, _ []byte) (uint16, bool) {
 // loadRow implements fsm.Type.Load.
 func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	if len(key) == 0 {
-		return message.ErrKey
+		return message.ErrUnknownKey
 	}
 	if size, _ := keySize(key[0]); len(key) != 1+size {
-		return message.ErrKey
+		return message.ErrUnknownKey
 	}
 
 	switch key[0] {
@@ -83,7 +83,7 @@ func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 // sessions as it loads them.
 func loadCounts(tx *fsm.Tx, from fsm.Origin, value []byte) error {
 	source, err := decodeCounts(value)
-	if err != nil || !from.Heir {
+	if err != nil || !from.OwnsFirstSlot {
 		return err
 	}
 
@@ -99,7 +99,7 @@ func loadCounts(tx *fsm.Tx, from fsm.Origin, value []byte) error {
 
 func loadNotice(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	n, err := notices.Decode(value)
-	if err != nil || !from.Heir {
+	if err != nil || !from.OwnsFirstSlot {
 		return err
 	}
 	if len(n.Session) != KeyBytes || n.Kind > numKinds {
@@ -122,7 +122,7 @@ func loadOutboxes(tx *fsm.Tx, from fsm.Origin, value []byte) error {
 		}
 
 		err := changeOutbox(tx, source.Subscription.Receiver, func(o *pb.Outbox) {
-			if o.Subscription = source.Subscription; !from.Heir {
+			if o.Subscription = source.Subscription; !from.OwnsFirstSlot {
 				return
 			}
 
@@ -144,7 +144,7 @@ func loadOutboxes(tx *fsm.Tx, from fsm.Origin, value []byte) error {
 
 // changeOutbox changes the outbox of a receiver, and creates it first if necessary.
 func changeOutbox(tx *fsm.Tx, receiver uint64, change func(*pb.Outbox)) error {
-	all, err := outboxes.Borrow(tx, "")
+	all, err := outboxes.GetNoCopy(tx, "")
 	if err != nil {
 		return err
 	}
@@ -157,6 +157,6 @@ func changeOutbox(tx *fsm.Tx, receiver uint64, change func(*pb.Outbox)) error {
 	}
 
 	change(o)
-	outboxes.Keep(tx, "", all)
+	outboxes.PutNoCopy(tx, "", all)
 	return nil
 }

@@ -11,7 +11,7 @@ import (
 )
 
 func TestMovedSessionsKeepTheirCountsAndNotices(t *testing.T) {
-	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
+	messagetest.TestRowMigration(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
 		helper := newShard(t)
 		random := rand.New(rand.NewPCG(1, 1))
 		receivers := protoRequest{&pb.Subscriptions{Version: 2, List: []*pb.Subscription{{Receiver: 1, Reasons: 1 << Evicted, MaxBacklog: 100}}}}
@@ -25,12 +25,12 @@ func TestMovedSessionsKeepTheirCountsAndNotices(t *testing.T) {
 
 			for range 8 {
 				user := NewUserKey(uint16(random.IntN(12)*5500), "ann")
-				req := helper.request("", func(c *CreateRequest) { c.User, c.Sessions, c.Evict, c.Attributes = user, 1, true, []byte("a") })
+				req := helper.request("", func(c *CreateRequest) { c.User, c.MaxSessions, c.Evict, c.Attributes = user, 1, true, []byte("a") })
 				if old, ok := live[user]; ok {
 					evicted[old] = 1
 				}
 
-				s := c.At(user.Slot())
+				s := c.ShardAt(user.Slot())
 				live[user] = must[CreateResult](helper, s.Call(OpCreate, req.Append(nil))).Session
 				s.Call(OpSave, (&SaveRequest{Token: Hash{user[0], user[1]}, Until: s.Now + 1000}).Append(nil))
 			}
@@ -59,8 +59,8 @@ func TestMovedSessionsKeepTheirCountsAndNotices(t *testing.T) {
 
 			later := c.Restore(1)
 			later[0].Call(OpSubscribe, protoRequest{&pb.Subscriptions{Version: 3}}.Append(nil))
-			later.Pass(fsm.Time(MaxLife))
-			if rows := later.Pass(fsm.Time(MaxLife)); rows != 2 {
+			later.Advance(fsm.Time(MaxLife))
+			if rows := later.Advance(fsm.Time(MaxLife)); rows != 2 {
 				t.Errorf("%d rows never expire, want only the counts and the list of outboxes", rows)
 			}
 		}

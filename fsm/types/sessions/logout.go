@@ -38,7 +38,7 @@ func (req *LogoutRequest) Decode(b []byte) error {
 	if req.Scope > Everywhere {
 		d.Fail()
 	}
-	return d.End("log out")
+	return d.Finish("log out")
 }
 
 // LogoutResult contains the verdict on the token and the number of sessions that ended.
@@ -56,7 +56,7 @@ func (r *LogoutResult) Append(dst []byte) []byte {
 func (r *LogoutResult) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	r.Verdict, r.Ended.N = Verdict(d.Byte()), d.Uint32()
-	return d.End("logged out")
+	return d.Finish("logged out")
 }
 
 // logout ends sessions for the holder of a token, even if the token is no longer valid for anything else.
@@ -79,17 +79,17 @@ func logout(tx *fsm.Tx, req *LogoutRequest) (*LogoutResult, error) {
 
 	r := stored.(*row)
 	result := &LogoutResult{Verdict: r.accessVerdict(&req.Token, tx.Now())}
-	if result.Verdict == RotatedAway || (r.refreshUntil != 0 && equalHashes(&r.family, &req.Token)) {
+	if result.Verdict == Superseded || (r.refreshUntil != 0 && equalHashes(&r.family, &req.Token)) {
 		result.Verdict = Valid // any token that the session has issued may end it
 	}
 
 	var ended *Count
 	switch {
-	case result.Verdict == UnknownToken || result.Verdict == RotatedAway:
+	case result.Verdict == UnknownToken || result.Verdict == Superseded:
 		return result, nil
 	case req.Scope == Everywhere:
 		ended, err = revokeUser(tx, &RevokeUserRequest{User: req.Session.User, Reason: LoggedOut})
-	case req.Scope == WholeLogin && r.login != 0 && !inject.On(inject.LoginApart):
+	case req.Scope == WholeLogin && r.login != 0 && !inject.On(inject.PartialLogout):
 		ended, err = revokeUser(tx, &RevokeUserRequest{User: req.Session.User, Reason: LoggedOut, Login: r.login})
 	default:
 		ended, err = revoke(tx, &RevokeRequest{Reason: LoggedOut, Sessions: []Key{req.Session}})

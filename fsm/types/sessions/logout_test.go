@@ -30,11 +30,11 @@ func TestLogoutAcceptsAnyIssuedToken(t *testing.T) {
 			l := s.create("ada", withRefreshTokens)
 			other := s.create("ada", withRefreshTokens)
 			h := token(s, l)
-			s.now += fsm.Time(Grace)
+			s.now += fsm.Time(DefaultGrace)
 
 			for ended := range 2 {
 				r := must[LogoutResult](s, s.do(OpLogout, &LogoutRequest{l.Key, h, ThisSession}))
-				if r.Verdict == UnknownToken || r.Verdict == RotatedAway || int(r.Ended.N) != 1-ended {
+				if r.Verdict == UnknownToken || r.Verdict == Superseded || int(r.Ended.N) != 1-ended {
 					t.Errorf("logout %d = %+v, want the token accepted and only the first logout to end a session", ended+1, r)
 				}
 			}

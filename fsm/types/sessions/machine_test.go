@@ -21,8 +21,8 @@ type failer interface {
 // outcomes, events, results or stores diverge.
 type shard struct {
 	t                          failer
-	reg, uncachedReg           *fsm.Registry   // of the first and the second machine
-	cachedStore, uncachedStore *fsmtest.Memory // their stores
+	reg, uncachedReg           *fsm.Registry        // of the first and the second machine
+	cachedStore, uncachedStore *fsmtest.MemoryStore // their stores
 	machine                    *fsm.Machine
 	index                      uint64
 	now                        fsm.Time
@@ -48,7 +48,7 @@ func newShard(t failer) *shard {
 	}
 
 	s := &shard{
-		t: t, reg: reg, uncachedReg: reg.WithMemory(1), cachedStore: fsmtest.NewMemory(), uncachedStore: fsmtest.NewMemory(), now: epoch,
+		t: t, reg: reg, uncachedReg: reg.WithMemory(1), cachedStore: fsmtest.NewMemoryStore(), uncachedStore: fsmtest.NewMemoryStore(), now: epoch,
 		hasEnded: make(map[Key]bool),
 	}
 
@@ -56,7 +56,7 @@ func newShard(t failer) *shard {
 	return s
 }
 
-func (s *shard) open(reg *fsm.Registry, store *fsmtest.Memory) *fsm.Machine {
+func (s *shard) open(reg *fsm.Registry, store *fsmtest.MemoryStore) *fsm.Machine {
 	m, err := fsm.Open(reg, store)
 	if err != nil {
 		s.t.Fatalf("open: %v", err)
@@ -152,7 +152,7 @@ func (s *shard) query(op uint8, req encoder) fsm.Result {
 	if err != nil {
 		s.t.Fatalf("query: %v", err)
 	}
-	if !s.reg.Point(calls) {
+	if !s.reg.AllPointQueries(calls) {
 		return want[0]
 	}
 
@@ -315,13 +315,13 @@ func keyOf(name string) UserKey { return NewUserKey(7, name) }
 
 // request returns a request for a web session of one day with an idle timeout of 30 minutes. change may modify it.
 func (s *shard) request(user string, change func(*CreateRequest)) *CreateRequest {
-	req := &CreateRequest{User: keyOf(user), Kind: Web, Idle: 30 * minute, Life: day, Profile: []byte("sealed " + user)}
+	req := &CreateRequest{User: keyOf(user), Kind: Web, IdleTimeout: 30 * minute, AccessTTL: day, Profile: []byte("sealed " + user)}
 	req.Access, req.Family, req.Refresh = s.secret(), s.secret(), s.secret()
 	if change != nil {
 		change(req)
 	}
 
-	if req.RefreshLife == 0 {
+	if req.RefreshTTL == 0 {
 		req.Family = Hash{}
 		req.Refresh = Hash{}
 	}
@@ -329,7 +329,9 @@ func (s *shard) request(user string, change func(*CreateRequest)) *CreateRequest
 }
 
 // withRefreshTokens requests a session of one hour without an idle timeout, with refresh tokens for 30 days.
-func withRefreshTokens(req *CreateRequest) { req.Idle, req.Life, req.RefreshLife = 0, hour, 30*day }
+func withRefreshTokens(req *CreateRequest) {
+	req.IdleTimeout, req.AccessTTL, req.RefreshTTL = 0, hour, 30*day
+}
 
 func (s *shard) create(user string, change func(*CreateRequest)) *client {
 	s.t.Helper()
@@ -375,12 +377,12 @@ func (s *shard) touch(at fsm.Time, logins ...*client) uint32 {
 // refresh uses a refresh token. If that succeeds, the login gets the new tokens.
 func (s *shard) refresh(l *client, token Hash) RefreshResult {
 	s.t.Helper()
-	req := &RefreshRequest{Session: l.Key, Family: l.family, Token: token, Access: s.secret(), Next: s.secret()}
+	req := &RefreshRequest{Session: l.Key, Family: l.family, Token: token, Access: s.secret(), NextRefresh: s.secret()}
 
 	r := must[RefreshResult](s, s.do(OpRefresh, req))
 	if r.Verdict == Valid {
 		l.access = req.Access
-		l.refresh = req.Next
+		l.refresh = req.NextRefresh
 		l.until = r.Until
 	}
 	return r
@@ -388,7 +390,7 @@ func (s *shard) refresh(l *client, token Hash) RefreshResult {
 
 func (s *shard) rotate(l *client, token Hash, proved bool) Verdict {
 	s.t.Helper()
-	req := &RotateRequest{Session: l.Key, Token: token, Access: s.secret(), Proved: proved}
+	req := &RotateRequest{Session: l.Key, Token: token, Access: s.secret(), StepUpDone: proved}
 
 	r := must[RefreshResult](s, s.do(OpRotate, req))
 	if r.Verdict == Valid {
@@ -416,12 +418,12 @@ func (s *shard) get(k Key) Info { s.t.Helper(); return must[Info](s, s.query(OpG
 
 func (s *shard) list(user string) []Info {
 	s.t.Helper()
-	return must[Infos](s, s.query(OpList, &ListRequest{keyOf(user)})).List
+	return must[InfoPage](s, s.query(OpList, &ListRequest{keyOf(user)})).List
 }
 
 func (s *shard) history(user string) []Info {
 	s.t.Helper()
-	return must[Infos](s, s.query(OpHistory, &ListRequest{keyOf(user)})).List
+	return must[InfoPage](s, s.query(OpHistory, &ListRequest{keyOf(user)})).List
 }
 
 func (s *shard) counts() Counts {

@@ -33,22 +33,22 @@ func (req *ValidateRequest) Decode(b []byte) error {
 	mode := d.Byte()
 	req.Attributes = mode == 1
 	req.Family = mode == 2
-	return d.End("validate session")
+	return d.Finish("validate session")
 }
 
 // Info describes a session.
 type Info struct {
-	Session       Key
-	Verdict       Verdict
-	Reason        Reason // if the session has ended
-	Kind          Kind
-	Flagged       bool
-	StepUp        bool
-	Created, Seen fsm.Time
+	Session           Key
+	Verdict           Verdict
+	Reason            Reason // if the session has ended
+	Kind              Kind
+	Flagged           bool
+	StepUp            bool
+	Created, LastSeen fsm.Time
 	// Until is when the access token expires without further use or, for an ended session, when the session ended.
 	Until        fsm.Time
 	RefreshUntil fsm.Time // 0 without refresh tokens
-	Idle         fsm.Millis
+	IdleTimeout  fsm.Millis
 	Login        uint64
 	Profile      []byte
 	Version      uint64 // version of the attributes; 0 if there are none or they were not requested
@@ -63,11 +63,11 @@ const (
 // Append appends the encoding.
 func (i *Info) Append(dst []byte) []byte {
 	dst = append(i.Session.Append(dst), byte(i.Verdict), byte(i.Reason), byte(i.Kind), bit(i.Flagged, infoFlagged)|bit(i.StepUp, infoStepUp))
-	for _, t := range [...]fsm.Time{i.Created, i.Seen, i.Until, i.RefreshUntil} {
+	for _, t := range [...]fsm.Time{i.Created, i.LastSeen, i.Until, i.RefreshUntil} {
 		dst = binary.AppendVarint(dst, int64(t))
 	}
 
-	dst = appendMillis(dst, i.Idle)
+	dst = appendMillis(dst, i.IdleTimeout)
 	dst = binary.LittleEndian.AppendUint64(dst, i.Login)
 	dst = appendCiphertext(dst, i.Profile)
 	return appendVersioned(dst, i.Version, i.Attributes)
@@ -77,7 +77,7 @@ func (i *Info) Append(dst []byte) []byte {
 func (i *Info) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	i.decode(&d)
-	return d.End("session")
+	return d.Finish("session")
 }
 
 func (i *Info) decode(d *wire.Decoder) {
@@ -87,11 +87,11 @@ func (i *Info) decode(d *wire.Decoder) {
 	i.Flagged = bits&infoFlagged != 0
 	i.StepUp = bits&infoStepUp != 0
 
-	for _, t := range [...]*fsm.Time{&i.Created, &i.Seen, &i.Until, &i.RefreshUntil} {
+	for _, t := range [...]*fsm.Time{&i.Created, &i.LastSeen, &i.Until, &i.RefreshUntil} {
 		*t = fsm.Time(d.Varint())
 	}
 
-	i.Idle = decodeMillis(d)
+	i.IdleTimeout = decodeMillis(d)
 	i.Login = d.Uint64()
 	i.Profile = decodeCiphertext(d, MaxProfile)
 	i.Version, i.Attributes = d.Uvarint(), decodeCiphertext(d, MaxAttributes)
@@ -102,8 +102,8 @@ const minInfoBytes = KeyBytes + 20
 
 func (r *row) info(k Key) Info {
 	return Info{
-		Session: k, Kind: r.kind, Flagged: r.flagged, StepUp: r.stepUp, Created: r.created, Seen: r.lastSeen, Until: r.accessExpiry(),
-		RefreshUntil: r.refreshUntil, Idle: r.idleTimeout, Login: r.login, Profile: r.profile,
+		Session: k, Kind: r.kind, Flagged: r.flagged, StepUp: r.stepUp, Created: r.created, LastSeen: r.lastSeen, Until: r.accessExpiry(),
+		RefreshUntil: r.refreshUntil, IdleTimeout: r.idleTimeout, Login: r.login, Profile: r.profile,
 	}
 }
 
@@ -126,11 +126,11 @@ func (r *row) accessVerdict(h *Hash, t fsm.Time) Verdict {
 	case current == nil && !inGrace && !wasReplaced:
 		return UnknownToken
 	case current == nil && !inGrace:
-		return RotatedAway
+		return Superseded
 	case t >= r.until || (current != nil && current.expiry != 0 && t >= current.expiry):
-		return TimeOver
+		return LifetimeExpired
 	case t >= r.accessExpiry():
-		return IdleTooLong
+		return IdleExpired
 	case r.stepUp:
 		return StepUp
 	}
@@ -164,7 +164,7 @@ func validate(v *fsm.View, req *ValidateRequest) (*Info, error) {
 	if req.Family {
 		verdict = cmp.Or(r.familyVerdict(&req.Token, v.Now()), Valid)
 	}
-	if verdict == UnknownToken || verdict == RotatedAway {
+	if verdict == UnknownToken || verdict == Superseded {
 		return &Info{Verdict: verdict}, nil
 	}
 
@@ -216,7 +216,7 @@ func viewEnded(v reader, k Key) (*ended, error) {
 
 func (e *ended) info(k Key) Info {
 	return Info{
-		Session: k, Verdict: Ended, Reason: e.reason, Kind: e.kind, Created: e.created, Seen: e.lastSeen, Until: e.endedAt,
+		Session: k, Verdict: Ended, Reason: e.reason, Kind: e.kind, Created: e.created, LastSeen: e.lastSeen, Until: e.endedAt,
 		Profile: append([]byte(nil), e.profile...),
 	}
 }
@@ -231,7 +231,7 @@ func (req *GetRequest) Append(dst []byte) []byte { return req.Session.Append(dst
 func (req *GetRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	req.Session = decodeKey(&d)
-	return d.End("get session")
+	return d.Finish("get session")
 }
 
 // get returns a session with its attributes, or the history record of an ended session.
@@ -282,18 +282,18 @@ func (req *ListRequest) Append(dst []byte) []byte { return append(dst, req.User[
 func (req *ListRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	req.User = decodeUser(&d)
-	return d.End("list sessions")
+	return d.Finish("list sessions")
 }
 
-// Infos is a page of sessions. If More is true, the next page starts after Next.
-type Infos struct {
+// InfoPage is a page of sessions. If More is true, the next page starts after Next.
+type InfoPage struct {
 	List []Info
 	More bool
 	Next Key
 }
 
 // Append appends the encoding.
-func (r *Infos) Append(dst []byte) []byte {
+func (r *InfoPage) Append(dst []byte) []byte {
 	dst = r.Next.Append(append(dst, bit(r.More, 1)))
 	dst = binary.AppendUvarint(dst, uint64(len(r.List)))
 	for i := range r.List {
@@ -303,7 +303,7 @@ func (r *Infos) Append(dst []byte) []byte {
 }
 
 // Decode decodes what Append encoded.
-func (r *Infos) Decode(b []byte) error {
+func (r *InfoPage) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	r.More = d.Byte() == 1
 	r.Next = decodeKey(&d)
@@ -312,11 +312,11 @@ func (r *Infos) Decode(b []byte) error {
 	for i := range r.List {
 		r.List[i].decode(&d)
 	}
-	return d.End("sessions")
+	return d.Finish("sessions")
 }
 
-func list(v *fsm.View, req *ListRequest) (*Infos, error) {
-	var page Infos
+func list(v *fsm.View, req *ListRequest) (*InfoPage, error) {
+	var page InfoPage
 	err := sessionsOf(v, req.User, func(k Key, row *row) {
 		if row.expiryReason(v.Now()) == 0 {
 			info := row.info(k)
@@ -356,7 +356,7 @@ func sessionsOf(v *fsm.View, userKey UserKey, f func(Key, *row)) error {
 
 // history returns the ended sessions of a user, in the order in which they were created. It includes expired sessions
 // that were not swept yet, because list no longer returns them.
-func history(v *fsm.View, req *ListRequest) (*Infos, error) {
+func history(v *fsm.View, req *ListRequest) (*InfoPage, error) {
 	from := req.User.storageKey(prefixEnded)
 	it, err := v.Iter(from, prefixEnd(from))
 	if err != nil {
@@ -364,7 +364,7 @@ func history(v *fsm.View, req *ListRequest) (*Infos, error) {
 	}
 	defer it.Close()
 
-	var page Infos
+	var page InfoPage
 	for it.Next() {
 		e, err := decodeEnded(it.Value())
 		if err != nil {
@@ -412,10 +412,10 @@ func (req *ScanRequest) Decode(b []byte) error {
 	if req.Limit == 0 || req.Limit > MaxScan {
 		d.Fail()
 	}
-	return d.End("scan sessions")
+	return d.Finish("scan sessions")
 }
 
-func scan(v *fsm.View, req *ScanRequest) (*Infos, error) {
+func scan(v *fsm.View, req *ScanRequest) (*InfoPage, error) {
 	from := append(req.After.storageKey(prefixSession), 0)
 	it, err := v.Iter(from, []byte{prefixSession + 1})
 	if err != nil {
@@ -423,7 +423,7 @@ func scan(v *fsm.View, req *ScanRequest) (*Infos, error) {
 	}
 	defer it.Close()
 
-	var page Infos
+	var page InfoPage
 	size := 0
 	for n := uint32(0); it.Next(); n++ {
 		if n == req.Limit || size > maxPageBytes {
@@ -458,7 +458,7 @@ func (req *CountsRequest) Append(dst []byte) []byte { return dst }
 // Decode decodes what Append encoded.
 func (req *CountsRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	return d.End("counts")
+	return d.Finish("counts")
 }
 
 // Counts are the session statistics of a shard.

@@ -14,7 +14,7 @@ func TestScanReturnsAllLiveSessionsOnce(t *testing.T) {
 	for i := range 12 {
 		l := s.create(fmt.Sprint(i%4), func(req *CreateRequest) {
 			if i%3 == 0 {
-				req.Idle = minute
+				req.IdleTimeout = minute
 			}
 		})
 
@@ -33,7 +33,7 @@ func TestScanReturnsAllLiveSessionsOnce(t *testing.T) {
 		var got []Key
 		req := &ScanRequest{Limit: limit}
 		for {
-			page := must[Infos](s, s.query(OpScan, req))
+			page := must[InfoPage](s, s.query(OpScan, req))
 			if len(page.List) > int(limit) {
 				t.Fatalf("a page has %d sessions, want at most %d", len(page.List), limit)
 			}
@@ -136,7 +136,7 @@ func TestHistoryOfUsersWithAdjacentKeysIsSeparate(t *testing.T) {
 	}
 
 	for _, u := range users {
-		h := must[Infos](s, s.query(OpHistory, &ListRequest{u})).List
+		h := must[InfoPage](s, s.query(OpHistory, &ListRequest{u})).List
 		if len(h) != 2 || h[0].Session.User != u || h[1].Session.User != u {
 			t.Errorf("history of %x = %+v, want only that user's 2 sessions", u, h)
 		}

@@ -13,20 +13,20 @@ import (
 // own, and a family secret that all refresh tokens of the session share and that proves that the session issued it. This
 // distinguishes a reused token from a forged one. Only reuse revokes the session (RFC 9700, section 4.14.2).
 type RefreshRequest struct {
-	Session       Key
-	Family, Token Hash // presented by the client
-	Access, Next  Hash // the new access token and refresh token
+	Session             Key
+	Family, Token       Hash // presented by the client
+	Access, NextRefresh Hash // the new access token and refresh token
 	// Grace is how long the exchanged tokens stay valid. There is one value per Kind, because only the shard knows the session's
 	// kind. 0 selects the default grace period.
 	Grace [numKinds]fsm.Millis
-	// Again is when this refresh was first executed, if the request is a retry after a lost response. Otherwise it is 0.
-	Again fsm.Time
+	// FirstAttemptAt is when this refresh was first executed, if the request is a retry after a lost response. Otherwise it is 0.
+	FirstAttemptAt fsm.Time
 }
 
 // Append appends the encoding.
 func (req *RefreshRequest) Append(dst []byte) []byte {
 	dst = req.Session.Append(dst)
-	for _, h := range [...]*Hash{&req.Family, &req.Token, &req.Access, &req.Next} {
+	for _, h := range [...]*Hash{&req.Family, &req.Token, &req.Access, &req.NextRefresh} {
 		dst = append(dst, h[:]...)
 	}
 
@@ -37,19 +37,19 @@ func (req *RefreshRequest) Append(dst []byte) []byte {
 	for _, grace := range req.Grace {
 		dst = appendMillis(dst, grace)
 	}
-	return binary.AppendVarint(dst, int64(req.Again))
+	return binary.AppendVarint(dst, int64(req.FirstAttemptAt))
 }
 
 // hasOptionalFields reports whether Grace or Again is set. They are encoded only in that case.
 func (req *RefreshRequest) hasOptionalFields() bool {
-	return req.Grace != [numKinds]fsm.Millis{} || req.Again != 0
+	return req.Grace != [numKinds]fsm.Millis{} || req.FirstAttemptAt != 0
 }
 
 // Decode decodes what Append encoded.
 func (req *RefreshRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	req.Session = decodeKey(&d)
-	req.Family, req.Token, req.Access, req.Next = decodeHash(&d), decodeHash(&d), decodeHash(&d), decodeHash(&d)
+	req.Family, req.Token, req.Access, req.NextRefresh = decodeHash(&d), decodeHash(&d), decodeHash(&d), decodeHash(&d)
 
 	if len(d.Rest()) > 0 {
 		for i := range req.Grace {
@@ -58,12 +58,12 @@ func (req *RefreshRequest) Decode(b []byte) error {
 			}
 		}
 
-		if req.Again = fsm.Time(d.Varint()); !req.hasOptionalFields() {
+		if req.FirstAttemptAt = fsm.Time(d.Varint()); !req.hasOptionalFields() {
 			d.Fail()
 		}
 	}
 
-	return d.End("refresh session")
+	return d.Finish("refresh session")
 }
 
 // Verdict is the result of checking a token. The values are stored in results and must not change. 9 is reserved.
@@ -71,14 +71,14 @@ type Verdict uint8
 
 // Verdicts.
 const (
-	Valid        Verdict = 1
-	UnknownToken Verdict = 2 // forged, replaced long ago, or of a session that ended long ago
-	Ended        Verdict = 3 // the accompanying Reason says why
-	IdleTooLong  Verdict = 4 // the idle timeout has passed
-	TimeOver     Verdict = 5 // the token has reached the end of its lifetime
-	RotatedAway  Verdict = 6 // the token was replaced by a refresh or a rotation
-	StepUp       Verdict = 7 // the user must authenticate again
-	ReusedToken  Verdict = 8 // a refresh token was reused, which ended the session
+	Valid           Verdict = 1
+	UnknownToken    Verdict = 2 // forged, replaced long ago, or of a session that ended long ago
+	Ended           Verdict = 3 // the accompanying Reason says why
+	IdleExpired     Verdict = 4 // the idle timeout has passed
+	LifetimeExpired Verdict = 5 // the token has reached the end of its lifetime
+	Superseded      Verdict = 6 // the token was replaced by a refresh or a rotation
+	StepUp          Verdict = 7 // the user must authenticate again
+	ReusedToken     Verdict = 8 // a refresh token was reused, which ended the session
 )
 
 // RefreshResult is the result of a refresh or of a rotation.
@@ -100,7 +100,7 @@ func (r *RefreshResult) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	r.Verdict, r.Reason = Verdict(d.Byte()), Reason(d.Byte())
 	r.Until, r.RefreshUntil = fsm.Time(d.Varint()), fsm.Time(d.Varint())
-	return d.End("refreshed session")
+	return d.Finish("refreshed session")
 }
 
 // familyVerdict returns the verdict that rejects a refresh token family at time t, or 0 if the family is accepted. r is nil for an ended
@@ -110,11 +110,11 @@ func (r *row) familyVerdict(family *Hash, t fsm.Time) Verdict {
 	case r == nil || r.refreshUntil == 0:
 		return UnknownToken
 	case !equalHashes(&r.family, family) && containsPrefix(r.replaced, family):
-		return RotatedAway
+		return Superseded
 	case !equalHashes(&r.family, family):
 		return UnknownToken
 	case t >= r.refreshUntil:
-		return TimeOver
+		return LifetimeExpired
 	}
 	return 0
 }
@@ -128,10 +128,10 @@ func refresh(tx *fsm.Tx, req *RefreshRequest) (*RefreshResult, error) {
 	now := tx.Now()
 	if rejection := r.familyVerdict(&req.Family, now); rejection != 0 {
 		switch {
-		case rejection != RotatedAway:
+		case rejection != Superseded:
 		case tx.Level() < fsm.RulesLevel:
 			rejection = UnknownToken
-		case req.Again != 0:
+		case req.FirstAttemptAt != 0:
 			return nil, errExchanged
 		}
 		return &RefreshResult{Verdict: rejection}, nil
@@ -139,13 +139,13 @@ func refresh(tx *fsm.Tx, req *RefreshRequest) (*RefreshResult, error) {
 
 	// The family matches, but the token is neither current nor in its grace period. Treat that as reuse, unless the token may have
 	// been dropped from a full ring or the request is a retry.
-	if findToken(r.refresh.current, &req.Token) == nil && !r.refresh.inGracePeriod(&req.Token, now) && !inject.On(inject.ForgiveReuse) {
+	if findToken(r.refresh.current, &req.Token) == nil && !r.refresh.inGracePeriod(&req.Token, now) && !inject.On(inject.AcceptReusedToken) {
 		switch {
-		case req.Again == 0 && r.refresh.mayHaveOverflowed(tx):
-			return &RefreshResult{Verdict: RotatedAway}, nil
-		case req.Again == 0:
+		case req.FirstAttemptAt == 0 && r.refresh.mayHaveOverflowed(tx):
+			return &RefreshResult{Verdict: Superseded}, nil
+		case req.FirstAttemptAt == 0:
 			return endOnReuse(tx, req.Session, r)
-		case req.Again < r.issued:
+		case req.FirstAttemptAt < r.issued:
 			return nil, errExchanged
 		}
 	}
@@ -160,7 +160,7 @@ func refresh(tx *fsm.Tx, req *RefreshRequest) (*RefreshResult, error) {
 		}
 	}
 
-	graceEnd := now + fsm.Time(cmp.Or(req.Grace[r.kind-1], Grace))
+	graceEnd := now + fsm.Time(cmp.Or(req.Grace[r.kind-1], DefaultGrace))
 
 	// If the token was already exchanged, by a concurrent request or by one whose response was lost, start a new line so that both
 	// clients can continue.
@@ -172,7 +172,7 @@ func refresh(tx *fsm.Tx, req *RefreshRequest) (*RefreshResult, error) {
 	}
 
 	r.lines = max(r.lines, line)
-	r.refresh.add(req.Next, line)
+	r.refresh.add(req.NextRefresh, line)
 	r.access.add(req.Access, line)
 	if len(r.refresh.current) > maxLines {
 		r.retireLine(r.refresh.current[0].line, now, graceEnd)
@@ -254,20 +254,20 @@ func (req *ReissueRequest) Append(dst []byte) []byte {
 func (req *ReissueRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	req.Session, req.At, req.Access, req.Refresh = decodeKey(&d), fsm.Time(d.Varint()), decodeHash(&d), decodeHash(&d)
-	return d.End("reissue tokens")
+	return d.Finish("reissue tokens")
 }
 
-// Done is the result of commands that change one session. Found is false if there is no such session.
-type Done struct{ Found bool }
+// FoundResult is the result of commands that change one session. Found is false if there is no such session.
+type FoundResult struct{ Found bool }
 
 // Append appends the encoding.
-func (r *Done) Append(dst []byte) []byte { return append(dst, bit(r.Found, 1)) }
+func (r *FoundResult) Append(dst []byte) []byte { return append(dst, bit(r.Found, 1)) }
 
 // Decode decodes what Append encoded.
-func (r *Done) Decode(b []byte) error {
+func (r *FoundResult) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	r.Found = d.Byte() == 1
-	return d.End("changed session")
+	return d.Finish("changed session")
 }
 
 // bit returns b if set is true, and 0 otherwise.
@@ -278,10 +278,10 @@ func bit(set bool, b byte) byte {
 	return 0
 }
 
-func reissue(tx *fsm.Tx, req *ReissueRequest) (*Done, error) {
+func reissue(tx *fsm.Tx, req *ReissueRequest) (*FoundResult, error) {
 	r, err := loadSession(tx, req.Session)
 	if err != nil || r == nil {
-		return &Done{}, err
+		return &FoundResult{}, err
 	}
 
 	withRefresh := req.Refresh != Hash{}
@@ -292,7 +292,7 @@ func reissue(tx *fsm.Tx, req *ReissueRequest) (*Done, error) {
 		return nil, errExchanged
 	}
 	if findToken(r.access.current, &req.Access) != nil { // a retry of the same command
-		return &Done{true}, nil
+		return &FoundResult{true}, nil
 	}
 	if len(r.access.current) >= maxLines || (withRefresh && len(r.refresh.current) >= maxLines) {
 		return nil, fsm.Errorf(fsm.Exhausted, "the result was requested %d times: begin another session", maxLines)
@@ -312,7 +312,7 @@ func reissue(tx *fsm.Tx, req *ReissueRequest) (*Done, error) {
 
 	r.access.add(req.Access, line)
 	r.put(tx, req.Session)
-	return &Done{true}, nil
+	return &FoundResult{true}, nil
 }
 
 var errExchanged = fsm.Errorf(fsm.Conflict, "the tokens were exchanged since")

@@ -13,7 +13,7 @@ func TestReissuedAndLostTokensAreBothValid(t *testing.T) {
 
 	l.access, l.refresh = s.secret(), s.secret()
 	for range 2 * maxLegacyTokens { // repeating the request issues no further tokens
-		if r := must[Done](s, s.reissue(l, s.now, l.access, l.refresh)); !r.Found {
+		if r := must[FoundResult](s, s.reissue(l, s.now, l.access, l.refresh)); !r.Found {
 			t.Fatal("reissue: Found = false, want true")
 		}
 	}
@@ -47,7 +47,7 @@ func TestReissueIsRejectedAfterExchange(t *testing.T) {
 			l := s.create("ada", withRefreshTokens)
 			created, access := s.now, s.secret()
 			s.now += 5
-			must[Done](s, s.reissue(l, created, access, Hash{}))
+			must[FoundResult](s, s.reissue(l, created, access, Hash{}))
 			exchange(s, l)
 			exchanged := s.now
 			s.now++
@@ -58,7 +58,7 @@ func TestReissueIsRejectedAfterExchange(t *testing.T) {
 
 			again := *l
 			again.access, again.refresh = s.secret(), s.secret()
-			must[Done](s, s.reissue(l, exchanged, again.access, again.refresh)) // repeats the exchange itself
+			must[FoundResult](s, s.reissue(l, exchanged, again.access, again.refresh)) // repeats the exchange itself
 			s.wantVerdict(l, again.access, Valid)
 			if r := s.refresh(&again, again.refresh); r.Verdict != Valid {
 				t.Errorf("refresh with the token reissued for the exchange = %+v, want Valid", r)
@@ -81,7 +81,7 @@ func TestReissueWorksAfterConcurrentRefreshes(t *testing.T) {
 
 	for _, at := range []fsm.Time{first, s.now} {
 		access := s.secret()
-		must[Done](s, s.reissue(l, at, access, Hash{}))
+		must[FoundResult](s, s.reissue(l, at, access, Hash{}))
 		s.wantVerdict(l, access, Valid)
 	}
 }
@@ -92,7 +92,7 @@ func TestNumberOfReissuesIsLimited(t *testing.T) {
 	s.wantCode(s.reissue(l, s.now, s.secret(), s.secret()), fsm.Conflict)
 
 	for range maxLines - 1 {
-		if r := must[Done](s, s.reissue(l, s.now, s.secret(), Hash{})); !r.Found {
+		if r := must[FoundResult](s, s.reissue(l, s.now, s.secret(), Hash{})); !r.Found {
 			t.Fatal("reissue: Found = false, want true")
 		}
 	}
@@ -100,7 +100,7 @@ func TestNumberOfReissuesIsLimited(t *testing.T) {
 	s.wantCode(s.reissue(l, s.now, s.secret(), Hash{}), fsm.Exhausted)
 	s.wantVerdict(l, l.access, Valid)
 	s.revoke(LoggedOut, l)
-	if r := must[Done](s, s.reissue(l, s.now, l.access, Hash{})); r.Found {
+	if r := must[FoundResult](s, s.reissue(l, s.now, l.access, Hash{})); r.Found {
 		t.Error("reissue found a session that has ended")
 	}
 
@@ -124,15 +124,15 @@ func TestRotateReplacesAllAccessTokens(t *testing.T) {
 	}
 
 	s.wantEvents(Event{Kind: EventChanged, Session: l.Key})
-	s.wantVerdict(l, old.access, RotatedAway)
-	s.wantVerdict(l, again, RotatedAway)
+	s.wantVerdict(l, old.access, Superseded)
+	s.wantVerdict(l, again, Superseded)
 
 	s.wantVerdict(l, l.access, Valid)
-	if i := s.get(l.Key); i.Seen != s.now || i.Until != old.until {
+	if i := s.get(l.Key); i.LastSeen != s.now || i.Until != old.until {
 		t.Errorf("get after the rotation = %+v, want a new last use and an unchanged expiry", i)
 	}
 
-	if v := s.rotate(l, old.access, false); v != RotatedAway {
+	if v := s.rotate(l, old.access, false); v != Superseded {
 		t.Errorf("rotate with the old token = %d, want RotatedAway", v)
 	}
 	if r := s.refresh(l, l.refresh); r.Verdict != Valid {
@@ -140,7 +140,7 @@ func TestRotateReplacesAllAccessTokens(t *testing.T) {
 	}
 
 	s.now += fsm.Time(hour)
-	if v := s.rotate(l, l.access, false); v != TimeOver {
+	if v := s.rotate(l, l.access, false); v != LifetimeExpired {
 		t.Errorf("rotate with an expired access token = %d, want expired", v)
 	}
 
@@ -154,29 +154,29 @@ func TestRotateReplacesAllAccessTokens(t *testing.T) {
 // validate.
 func TestRotateRequiresCurrentToken(t *testing.T) {
 	s := newShard(t)
-	l := s.create("ada", func(req *CreateRequest) { withRefreshTokens(req); req.Idle = minute })
+	l := s.create("ada", func(req *CreateRequest) { withRefreshTokens(req); req.IdleTimeout = minute })
 	old := *l
 	s.refresh(l, l.refresh)
 
 	s.wantVerdict(l, old.access, Valid)
-	if v := s.rotate(l, old.access, true); v != RotatedAway {
+	if v := s.rotate(l, old.access, true); v != Superseded {
 		t.Errorf("rotate in the grace period = %d, want RotatedAway", v)
 	}
 
 	s.wantEvents()
 	s.wantVerdict(l, old.access, Valid)
-	s.now += fsm.Time(Grace)
-	if v := s.rotate(l, old.access, true); v != RotatedAway {
+	s.now += fsm.Time(DefaultGrace)
+	if v := s.rotate(l, old.access, true); v != Superseded {
 		t.Errorf("rotate after the grace period = %d, want RotatedAway", v)
 	}
 
 	s.now += fsm.Time(minute)
-	if v := s.rotate(l, l.access, true); v != IdleTooLong {
+	if v := s.rotate(l, l.access, true); v != IdleExpired {
 		t.Errorf("rotate after the idle timeout = %d, want idle", v)
 	}
 
 	s.now += fsm.Time(hour)
-	if v := s.rotate(l, l.access, true); v != TimeOver {
+	if v := s.rotate(l, l.access, true); v != LifetimeExpired {
 		t.Errorf("rotate with an expired access token = %d, want expired", v)
 	}
 
@@ -191,7 +191,7 @@ func TestRotateRequiresCurrentToken(t *testing.T) {
 
 func TestRememberedSessionExpiresWithItsRefreshToken(t *testing.T) {
 	s := newShard(t)
-	l := s.create("ada", func(req *CreateRequest) { req.Idle, req.Life, req.RefreshLife = minute, hour, day })
+	l := s.create("ada", func(req *CreateRequest) { req.IdleTimeout, req.AccessTTL, req.RefreshTTL = minute, hour, day })
 	s.now = l.refreshUntil + 5
 	if i := s.get(l.Key); i.Verdict != Ended || i.Reason != Expired || i.Until != l.refreshUntil {
 		t.Errorf("got %+v, want expired at the end of the refresh token", i)

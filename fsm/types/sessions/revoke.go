@@ -57,7 +57,7 @@ func (req *RevokeRequest) Decode(b []byte) error {
 	for i := range req.Sessions {
 		req.Sessions[i] = decodeKey(&d)
 	}
-	return d.End("revoke sessions")
+	return d.Finish("revoke sessions")
 }
 
 func decodeReason(d *wire.Decoder) Reason {
@@ -78,7 +78,7 @@ func (r *Count) Append(dst []byte) []byte { return binary.AppendUvarint(dst, uin
 func (r *Count) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	r.N = d.Uint32()
-	return d.End("number of sessions")
+	return d.Finish("number of sessions")
 }
 
 func revoke(tx *fsm.Tx, req *RevokeRequest) (*Count, error) {
@@ -124,7 +124,7 @@ func (req *RevokeUserRequest) Append(dst []byte) []byte {
 func (req *RevokeUserRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	req.User, req.Reason, req.Except, req.Login = decodeUser(&d), decodeReason(&d), d.Uvarint(), d.Uint64()
-	return d.End("revoke sessions of a user")
+	return d.Finish("revoke sessions of a user")
 }
 
 func revokeUser(tx *fsm.Tx, req *RevokeUserRequest) (*Count, error) {
@@ -140,7 +140,7 @@ func revokeUser(tx *fsm.Tx, req *RevokeUserRequest) (*Count, error) {
 		if err != nil {
 			return nil, err
 		}
-		if (e.number == req.Except && !inject.On(inject.SpareNone)) || (req.Login != 0 && r.login != req.Login) {
+		if (e.number == req.Except && !inject.On(inject.RevokeExcepted)) || (req.Login != 0 && r.login != req.Login) {
 			continue
 		}
 
@@ -170,7 +170,7 @@ func (req *PurgeUserRequest) Append(dst []byte) []byte { return append(dst, req.
 func (req *PurgeUserRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	req.User = decodeUser(&d)
-	return d.End("purge a user")
+	return d.Finish("purge a user")
 }
 
 func purgeUser(tx *fsm.Tx, req *PurgeUserRequest) (*Count, error) {

@@ -18,7 +18,7 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	case prefixSaved:
 		stored, err := tx.Row(key, decodeSaved)
 		if stored != nil {
-			fsm.Move(r.Deadline, &stored.(*saved).until)
+			fsm.RewindTimes(r.Deadline, &stored.(*saved).until)
 			tx.PutRow(key, stored)
 		}
 		return err
@@ -26,7 +26,7 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 		return rewindEnded(tx, key, r)
 	}
 
-	return notices.Rewind(tx, key, func(n *pb.Notice) { fsm.Move(r.Past, &n.AtMs) })
+	return notices.Rewind(tx, key, func(n *pb.Notice) { fsm.RewindTimes(r.Past, &n.AtMs) })
 }
 
 func (r *row) rewind(by fsm.Rewind) {
@@ -42,11 +42,11 @@ func (r *row) rewind(by fsm.Rewind) {
 
 	r.lastSeen = max(r.lastSeen, r.created)
 	r.issued = max(r.issued, r.created)
-	fsm.Move(by.Deadline, &r.until, &r.refreshUntil)
+	fsm.RewindTimes(by.Deadline, &r.until, &r.refreshUntil)
 
 	for _, tokens := range [...][]token{r.access.current, r.access.exchanged, r.refresh.current, r.refresh.exchanged} {
 		for i := range tokens {
-			fsm.Move(by.Deadline, &tokens[i].expiry)
+			fsm.RewindTimes(by.Deadline, &tokens[i].expiry)
 		}
 	}
 }
@@ -59,7 +59,7 @@ func rewindEnded(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 
 	e, err := decodeEnded(value)
 	if err == nil && e.endedAt > r.To {
-		fsm.Move(r.Past, &e.created, &e.lastSeen, &e.endedAt)
+		fsm.RewindTimes(r.Past, &e.created, &e.lastSeen, &e.endedAt)
 		tx.Set(key, e.append(nil))
 	}
 	return err

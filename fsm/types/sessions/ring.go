@@ -134,7 +134,7 @@ func decodeRing(d *wire.Decoder, base fsm.Time, newestLine uint32) (r ring) {
 
 	for _, tokens := range [...]*[]token{&r.current, &r.exchanged} {
 		n := d.Count(len(Hash{}) + 1)
-		if d.Bad() || n == 0 {
+		if d.Failed() || n == 0 {
 			continue
 		}
 

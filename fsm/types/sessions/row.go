@@ -196,7 +196,7 @@ func decodeRow(b []byte) (fsm.Row, error) {
 	if r.kind < Web || r.kind > numKinds || r.idleTimeout < 0 || r.accessTTL < 0 {
 		d.Fail()
 	}
-	if err := d.End("session"); err != nil {
+	if err := d.Finish("session"); err != nil {
 		return nil, err
 	}
 

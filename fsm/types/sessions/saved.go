@@ -34,7 +34,7 @@ func decodeSaved(b []byte) (fsm.Row, error) {
 	d := wire.NewDecoder(b)
 	s := &saved{tombstone: d.Byte() == 1, until: fsm.Time(d.Varint())}
 	s.ciphertext = append([]byte(nil), decodeCiphertext(&d, MaxSaved)...)
-	if err := d.End("saved session"); err != nil {
+	if err := d.Finish("saved session"); err != nil {
 		return nil, err
 	}
 	return s, nil
@@ -46,22 +46,22 @@ func (h *Hash) storageKey(prefix byte) []byte {
 
 // SaveRequest saves a framework's session, which expires at Until.
 type SaveRequest struct {
-	Token  Hash
-	Until  fsm.Time
-	Sealed []byte
+	Token      Hash
+	Until      fsm.Time
+	Ciphertext []byte
 }
 
 // Append appends the encoding.
 func (req *SaveRequest) Append(dst []byte) []byte {
 	dst = binary.AppendVarint(append(dst, req.Token[:]...), int64(req.Until))
-	return appendCiphertext(dst, req.Sealed)
+	return appendCiphertext(dst, req.Ciphertext)
 }
 
 // Decode decodes what Append encoded.
 func (req *SaveRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	req.Token, req.Until, req.Sealed = decodeHash(&d), fsm.Time(d.Varint()), decodeCiphertext(&d, MaxSaved)
-	return d.End("save session")
+	req.Token, req.Until, req.Ciphertext = decodeHash(&d), fsm.Time(d.Varint()), decodeCiphertext(&d, MaxSaved)
+	return d.Finish("save session")
 }
 
 // ErrDropped is returned when a dropped session is saved, and ErrExpired when an expired one is saved.
@@ -70,7 +70,7 @@ var (
 	ErrExpired = fsm.Errorf(fsm.Conflict, "the session has expired: it cannot be saved again")
 )
 
-func save(tx *fsm.Tx, req *SaveRequest) (*Done, error) {
+func save(tx *fsm.Tx, req *SaveRequest) (*FoundResult, error) {
 	key := req.Token.storageKey(prefixSaved)
 	stored, err := tx.Row(key, decodeSaved)
 	if err != nil {
@@ -93,15 +93,15 @@ func save(tx *fsm.Tx, req *SaveRequest) (*Done, error) {
 		tx.ExpireAt(key, sweepAt(tx, until))
 	}
 
-	tx.PutRow(key, &saved{until: until, ciphertext: append([]byte(nil), req.Sealed...)})
-	return &Done{prev != nil && prev.until > tx.Now()}, nil
+	tx.PutRow(key, &saved{until: until, ciphertext: append([]byte(nil), req.Ciphertext...)})
+	return &FoundResult{prev != nil && prev.until > tx.Now()}, nil
 }
 
 // TouchSavedLevel is the feature level of OpTouchSaved.
 const TouchSavedLevel = 12
 
 // touchSaved changes the expiry of a session that exists. It ignores the data in the request.
-func touchSaved(tx *fsm.Tx, req *SaveRequest) (*Done, error) {
+func touchSaved(tx *fsm.Tx, req *SaveRequest) (*FoundResult, error) {
 	stored, err := tx.Row(req.Token.storageKey(prefixSaved), decodeSaved)
 	if err != nil {
 		return nil, fmt.Errorf("read saved session: %w", err)
@@ -109,9 +109,9 @@ func touchSaved(tx *fsm.Tx, req *SaveRequest) (*Done, error) {
 
 	s, _ := stored.(*saved)
 	if s == nil || s.tombstone || s.until <= tx.Now() {
-		return &Done{}, nil
+		return &FoundResult{}, nil
 	}
-	return save(tx, &SaveRequest{Token: req.Token, Until: req.Until, Sealed: s.ciphertext})
+	return save(tx, &SaveRequest{Token: req.Token, Until: req.Until, Ciphertext: s.ciphertext})
 }
 
 // DropRequest ends a framework's session. It is also the request of OpFindSaved.
@@ -124,10 +124,10 @@ func (req *DropRequest) Append(dst []byte) []byte { return append(dst, req.Token
 func (req *DropRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	req.Token = decodeHash(&d)
-	return d.End("drop session")
+	return d.Finish("drop session")
 }
 
-func drop(tx *fsm.Tx, req *DropRequest) (*Done, error) {
+func drop(tx *fsm.Tx, req *DropRequest) (*FoundResult, error) {
 	key := req.Token.storageKey(prefixSaved)
 	stored, err := tx.Row(key, decodeSaved)
 	if err != nil {
@@ -136,16 +136,16 @@ func drop(tx *fsm.Tx, req *DropRequest) (*Done, error) {
 
 	s, _ := stored.(*saved)
 	if s == nil || s.tombstone {
-		return &Done{}, nil
+		return &FoundResult{}, nil
 	}
 
 	if inject.On(inject.NoTombstone) {
 		tx.DeleteRow(key)
-		return &Done{s.until > tx.Now()}, nil
+		return &FoundResult{s.until > tx.Now()}, nil
 	}
 
 	tx.PutRow(key, &saved{tombstone: true, until: max(s.until, tx.Now()+tombstoneTTL)})
-	return &Done{s.until > tx.Now()}, nil
+	return &FoundResult{s.until > tx.Now()}, nil
 }
 
 // sweepSaved turns an expired saved session into a tombstone, and deletes an expired tombstone.
@@ -172,27 +172,27 @@ func sweepSaved(tx *fsm.Tx, key []byte) error {
 
 // Saved is a framework's session. Found is false if there is none.
 type Saved struct {
-	Found  bool
-	Token  Hash
-	Until  fsm.Time
-	Sealed []byte
+	Found      bool
+	Token      Hash
+	Until      fsm.Time
+	Ciphertext []byte
 }
 
 // Append appends the encoding.
 func (r *Saved) Append(dst []byte) []byte {
 	dst = append(append(dst, bit(r.Found, 1)), r.Token[:]...)
-	return appendCiphertext(binary.AppendVarint(dst, int64(r.Until)), r.Sealed)
+	return appendCiphertext(binary.AppendVarint(dst, int64(r.Until)), r.Ciphertext)
 }
 
 // Decode decodes what Append encoded.
 func (r *Saved) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	r.decode(&d)
-	return d.End("saved session")
+	return d.Finish("saved session")
 }
 
 func (r *Saved) decode(d *wire.Decoder) {
-	r.Found, r.Token, r.Until, r.Sealed = d.Byte() == 1, decodeHash(d), fsm.Time(d.Varint()), decodeCiphertext(d, MaxSaved)
+	r.Found, r.Token, r.Until, r.Ciphertext = d.Byte() == 1, decodeHash(d), fsm.Time(d.Varint()), decodeCiphertext(d, MaxSaved)
 }
 
 func findSaved(v *fsm.View, req *DropRequest) (*Saved, error) {
@@ -205,7 +205,7 @@ func findSaved(v *fsm.View, req *DropRequest) (*Saved, error) {
 	if s == nil || s.tombstone || s.until <= v.Now() {
 		return &Saved{}, nil
 	}
-	return &Saved{Found: true, Token: req.Token, Until: s.until, Sealed: s.ciphertext}, nil
+	return &Saved{Found: true, Token: req.Token, Until: s.until, Ciphertext: s.ciphertext}, nil
 }
 
 // ScanSavedRequest reads the framework sessions of a shard, up to Limit at a time.
@@ -226,7 +226,7 @@ func (req *ScanSavedRequest) Decode(b []byte) error {
 	if req.Limit == 0 || req.Limit > MaxScan {
 		d.Fail()
 	}
-	return d.End("scan saved sessions")
+	return d.Finish("scan saved sessions")
 }
 
 // SavedList is a page of framework sessions. If More is true, the next page starts after Next.
@@ -258,7 +258,7 @@ func (r *SavedList) Decode(b []byte) error {
 	for i := range r.List {
 		r.List[i].decode(&d)
 	}
-	return d.End("saved sessions")
+	return d.Finish("saved sessions")
 }
 
 func scanSaved(v *fsm.View, req *ScanSavedRequest) (*SavedList, error) {

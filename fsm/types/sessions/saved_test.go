@@ -15,20 +15,20 @@ func (s *shard) save(token Hash, until fsm.Time, text string) fsm.Result {
 // saveNew saves a session, and fails the test if it already existed.
 func (s *shard) saveNew(token Hash, until fsm.Time, text string) {
 	s.t.Helper()
-	if must[Done](s, s.save(token, until, text)).Found {
+	if must[FoundResult](s, s.save(token, until, text)).Found {
 		s.t.Fatalf("the session was already saved")
 	}
 }
 
 func (s *shard) drop(token Hash) bool {
 	s.t.Helper()
-	return must[Done](s, s.do(OpDrop, &DropRequest{token})).Found
+	return must[FoundResult](s, s.do(OpDrop, &DropRequest{token})).Found
 }
 
 func (s *shard) find(token Hash) (string, bool) {
 	s.t.Helper()
 	r := must[Saved](s, s.query(OpFindSaved, &DropRequest{token}))
-	return string(r.Sealed), r.Found
+	return string(r.Ciphertext), r.Found
 }
 
 // wantSaved fails the test unless the saved session has this content; "" means that there is none.
@@ -48,7 +48,7 @@ func TestSavedSessionIsFoundUntilItExpires(t *testing.T) {
 	s.wantSaved(token, "one")
 
 	s.wantSaved(s.secret(), "")
-	if !must[Done](s, s.save(token, s.now+1000, "two")).Found {
+	if !must[FoundResult](s, s.save(token, s.now+1000, "two")).Found {
 		t.Error("the second save did not find the session")
 	}
 
@@ -312,12 +312,12 @@ func TestPagesAreLimitedInBytes(t *testing.T) {
 		s.create(fmt.Sprint(i), func(req *CreateRequest) { req.Profile = make([]byte, MaxProfile) })
 	}
 
-	r := must[Infos](s, s.query(OpScan, &ScanRequest{Limit: MaxScan}))
+	r := must[InfoPage](s, s.query(OpScan, &ScanRequest{Limit: MaxScan}))
 	if size := MaxProfile * len(r.List); !r.More || size <= maxPageBytes || size > maxPageBytes+2*MaxProfile {
 		t.Errorf("the first page has %d of 300 sessions, more: %v", len(r.List), r.More)
 	}
 
-	rest := must[Infos](s, s.query(OpScan, &ScanRequest{After: r.Next, Limit: MaxScan}))
+	rest := must[InfoPage](s, s.query(OpScan, &ScanRequest{After: r.Next, Limit: MaxScan}))
 	if n := len(r.List) + len(rest.List); n != 300 || rest.More {
 		t.Errorf("%d sessions on both pages, more: %v", n, rest.More)
 	}

@@ -108,14 +108,14 @@ func Type() fsm.Type {
 			message.Query(OpOutboxes, "outboxes", readOutboxes).WholeShard(),
 			message.Query(OpNotices, "notices", nextNotices).WholeShard(),
 		},
-		Sweep:   sweep,
-		Sweeps:  isSweepable,
-		Rewind:  rewind,
-		Slot:    rowSlot,
-		Load:    loadRow,
-		Touches: touches,
-		Inherit: inherit,
-		Check:   check,
+		Sweep:     sweep,
+		CanSweep:  isSweepable,
+		Rewind:    rewind,
+		Slot:      rowSlot,
+		Load:      loadRow,
+		CallSlots: touches,
+		Inherit:   inherit,
+		Check:     check,
 	}
 }
 
@@ -167,8 +167,8 @@ const (
 	MaxSaved      = 64 << 10
 	// MaxLife is the maximum lifetime of a session in milliseconds: 400 days, the longest that browsers keep cookies.
 	MaxLife fsm.Millis = 400 * 24 * 3600 * 1000
-	// Grace is the default time in milliseconds for which a token stays valid after it was exchanged. It covers in-flight requests
+	// DefaultGrace is the default time in milliseconds for which a token stays valid after it was exchanged. It covers in-flight requests
 	// and clients whose response was lost. A policy can raise it to MaxGrace.
-	Grace    fsm.Millis = 10_000
-	MaxGrace fsm.Millis = 120_000
+	DefaultGrace fsm.Millis = 10_000
+	MaxGrace     fsm.Millis = 120_000
 )

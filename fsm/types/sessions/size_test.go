@@ -20,9 +20,9 @@ func TestStoredSessionSizeIsBounded(t *testing.T) {
 		"web": {nil, false, false, 300},
 		"with everything": {func(req *CreateRequest) {
 			withRefreshTokens(req)
-			req.Idle = day
-			req.Life = 30 * day
-			req.RefreshLife = MaxLife
+			req.IdleTimeout = day
+			req.AccessTTL = 30 * day
+			req.RefreshTTL = MaxLife
 			req.Device = 1 << 63
 			req.Login = 1 << 63
 		}, false, false, 300},
@@ -58,7 +58,7 @@ func TestStoredSessionSizeIsBounded(t *testing.T) {
 					s.refresh(l, l.refresh)
 				}
 
-				if s.now += fsm.Time(Grace); test.touch {
+				if s.now += fsm.Time(DefaultGrace); test.touch {
 					s.touch(s.now, l)
 				}
 			}

@@ -16,8 +16,8 @@ func (h *Hash) Slot() uint16 { return binary.BigEndian.Uint16(h[:]) }
 // Slot returns the hash slot of the session.
 func (u Use) Slot() uint16 { return u.Session.Slot() }
 
-// touches implements fsm.Type.Touches.
-func touches(_ uint8, request any) (fsm.Slots, bool) {
+// touches implements fsm.Type.CallSlots.
+func touches(_ uint8, request any) (fsm.SlotRange, bool) {
 	switch req := request.(type) {
 	case interface{ slot() uint16 }:
 		return fsm.OneSlot(req.slot()), true
@@ -26,11 +26,11 @@ func touches(_ uint8, request any) (fsm.Slots, bool) {
 	case *RevokeRequest:
 		return slotRange(req.Sessions)
 	}
-	return fsm.Slots{}, false
+	return fsm.SlotRange{}, false
 }
 
 // slotRange returns the smallest slot range that covers all items, or false if list is empty.
-func slotRange[T interface{ Slot() uint16 }](list []T) (s fsm.Slots, ok bool) {
+func slotRange[T interface{ Slot() uint16 }](list []T) (s fsm.SlotRange, ok bool) {
 	if len(list) == 0 {
 		return s, false
 	}

@@ -14,7 +14,7 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 	k := Key{user, 1}
 	saved := Hash{0, 7}
 	requests := map[uint8]encoder{
-		OpCreate: &CreateRequest{User: user, Kind: Web, Life: 1}, OpReissue: &ReissueRequest{Session: k},
+		OpCreate: &CreateRequest{User: user, Kind: Web, AccessTTL: 1}, OpReissue: &ReissueRequest{Session: k},
 		OpRefresh: &RefreshRequest{Session: k}, OpRotate: &RotateRequest{Session: k}, OpLogout: &LogoutRequest{Session: k},
 		OpRevokeUser: &RevokeUserRequest{User: user, Reason: Revoked}, OpPurgeUser: &PurgeUserRequest{user},
 		OpSetAttributes: &SetAttributesRequest{Session: k}, OpMark: &MarkRequest{Session: k, Signal: Burst, Action: Flag},
@@ -38,7 +38,7 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 		if op.Number == OpTouch || op.Number == OpRevoke {
 			want.First = 3
 		}
-		if got, ok := typ.Touched(call(op.Number, req)); !ok || got != want {
+		if got, ok := typ.TouchedSlots(call(op.Number, req)); !ok || got != want {
 			t.Errorf("%s touches %v (%v), want %v", op.Name, got, ok, want)
 		}
 	}
@@ -54,7 +54,7 @@ func TestSplitShardsAreConsistentAndCountEachSessionOnce(t *testing.T) {
 		moved = must[CreateResult](parent, parent.do(OpCreate, req)).Session
 	}
 
-	parent.applyEntry(fsm.Entry{Kind: fsm.Split, Division: fsm.Division{Child: 2, Whole: fsm.Slots{Last: 200}, At: 100}})
+	parent.applyEntry(fsm.Entry{Kind: fsm.Split, Split: fsm.SplitSpec{Child: 2, Whole: fsm.SlotRange{Last: 200}, At: 100}})
 	child.cachedStore = parent.cachedStore.Child
 	child.uncachedStore = parent.uncachedStore.Child
 	child.index = parent.index

@@ -38,10 +38,10 @@ func TestSessionsExpireOnTime(t *testing.T) {
 		before Verdict // verdict before the sweep
 		reason Reason  // reason after the sweep
 	}{
-		"idle":              {func(req *CreateRequest) { req.Idle, req.Life = minute, hour }, minute, IdleTooLong, Idle},
-		"absolute":          {func(req *CreateRequest) { req.Idle, req.Life = 0, hour }, hour, TimeOver, Expired},
-		"absolute and idle": {func(req *CreateRequest) { req.Idle, req.Life = hour, minute }, minute, TimeOver, Expired},
-		"both at once":      {func(req *CreateRequest) { req.Idle, req.Life = hour, hour }, hour, TimeOver, Expired},
+		"idle":              {func(req *CreateRequest) { req.IdleTimeout, req.AccessTTL = minute, hour }, minute, IdleExpired, Idle},
+		"absolute":          {func(req *CreateRequest) { req.IdleTimeout, req.AccessTTL = 0, hour }, hour, LifetimeExpired, Expired},
+		"absolute and idle": {func(req *CreateRequest) { req.IdleTimeout, req.AccessTTL = hour, minute }, minute, LifetimeExpired, Expired},
+		"both at once":      {func(req *CreateRequest) { req.IdleTimeout, req.AccessTTL = hour, hour }, hour, LifetimeExpired, Expired},
 	}
 
 	for name, test := range tests {
@@ -71,7 +71,7 @@ func TestSessionsExpireOnTime(t *testing.T) {
 
 func TestTouchResetsIdleTimeout(t *testing.T) {
 	s := newShard(t)
-	l := s.create("ada", func(req *CreateRequest) { req.Idle, req.Life = minute, hour })
+	l := s.create("ada", func(req *CreateRequest) { req.IdleTimeout, req.AccessTTL = minute, hour })
 	half := fsm.Time(minute / 2)
 
 	s.now += half
@@ -98,12 +98,12 @@ func TestTouchResetsIdleTimeout(t *testing.T) {
 	}
 
 	s.now += fsm.Time(minute)
-	s.wantVerdict(l, l.access, IdleTooLong)
+	s.wantVerdict(l, l.access, IdleExpired)
 	if n := s.touch(s.now-1, l); n != 0 {
 		t.Errorf("a use that was reported too late changed %d sessions, want 0", n)
 	}
 
-	s.wantVerdict(l, l.access, IdleTooLong)
+	s.wantVerdict(l, l.access, IdleExpired)
 	s.sweep()
 	s.wantEnded(l, Idle)
 	if n := s.touch(s.now, l); n != 0 {
@@ -116,26 +116,26 @@ func TestTouchResetsIdleTimeout(t *testing.T) {
 
 func TestTouchDoesNotExtendLifetime(t *testing.T) {
 	s := newShard(t)
-	l := s.create("ada", func(req *CreateRequest) { req.Idle, req.Life = 40*minute, hour })
+	l := s.create("ada", func(req *CreateRequest) { req.IdleTimeout, req.AccessTTL = 40*minute, hour })
 	for range 3 {
 		s.now += fsm.Time(20*minute) - 1
 		s.touch(s.now, l)
 	}
 
 	s.now = l.until
-	s.wantVerdict(l, l.access, TimeOver)
+	s.wantVerdict(l, l.access, LifetimeExpired)
 }
 
 // After its idle timeout, a session with refresh tokens needs a refresh. A touch is not enough.
 func TestTouchDoesNotReviveIdleAccessToken(t *testing.T) {
 	s := newShard(t)
-	l := s.create("ada", func(req *CreateRequest) { req.Idle, req.Life, req.RefreshLife = minute, hour, 30*day })
+	l := s.create("ada", func(req *CreateRequest) { req.IdleTimeout, req.AccessTTL, req.RefreshTTL = minute, hour, 30*day })
 	s.now += fsm.Time(minute)
 	if n := s.touch(s.now, l); n != 0 {
 		t.Errorf("touch changed %d sessions, want 0", n)
 	}
 
-	s.wantVerdict(l, l.access, IdleTooLong)
+	s.wantVerdict(l, l.access, IdleExpired)
 	s.wantSessions("ada", l)
 	if r := s.refresh(l, l.refresh); r.Verdict != Valid || r.Until != s.now+fsm.Time(hour) {
 		t.Errorf("refresh = %+v, want Valid with the expected expiry", r)
@@ -156,19 +156,19 @@ func TestRefreshInvalidatesOldTokensAfterGracePeriod(t *testing.T) {
 	s.wantEvents(Event{Kind: EventChanged, Session: l.Key})
 	s.wantVerdict(l, l.access, Valid)
 	s.wantVerdict(l, first.access, Valid) // a request with this token may be in flight
-	s.now += fsm.Time(Grace) - 1
+	s.now += fsm.Time(DefaultGrace) - 1
 	s.wantVerdict(l, first.access, Valid)
 	s.now++
-	s.wantVerdict(l, first.access, RotatedAway)
+	s.wantVerdict(l, first.access, Superseded)
 	s.wantVerdict(l, l.access, Valid)
 
 	s.now += fsm.Time(2 * hour)
-	s.wantVerdict(l, l.access, TimeOver)
+	s.wantVerdict(l, l.access, LifetimeExpired)
 	second := *l
 	s.refresh(l, l.refresh)
 	s.wantVerdict(l, l.access, Valid)
-	s.wantVerdict(l, first.access, RotatedAway)
-	s.wantVerdict(l, second.access, RotatedAway) // an exchange does not make an expired token valid again
+	s.wantVerdict(l, first.access, Superseded)
+	s.wantVerdict(l, second.access, Superseded) // an exchange does not make an expired token valid again
 	s.check()
 }
 
@@ -181,7 +181,7 @@ func TestAccessTokenDoesNotOutliveRefreshToken(t *testing.T) {
 	}
 
 	s.now += 5
-	s.wantVerdict(l, l.access, TimeOver)
+	s.wantVerdict(l, l.access, LifetimeExpired)
 	if r := s.refresh(l, l.refresh); r.Verdict != UnknownToken {
 		t.Errorf("refresh with an expired refresh token = %+v, want a rejection", r)
 	}
@@ -193,14 +193,14 @@ func TestAccessTokenDoesNotOutliveRefreshToken(t *testing.T) {
 // A refresh never shortens a session, because its entry in the expiry index would be too late.
 func TestRefreshDoesNotShortenSession(t *testing.T) {
 	s := newShard(t)
-	l := s.create("ada", func(req *CreateRequest) { req.Idle, req.Life, req.RefreshLife = 0, hour, minute })
+	l := s.create("ada", func(req *CreateRequest) { req.IdleTimeout, req.AccessTTL, req.RefreshTTL = 0, hour, minute })
 	until := l.until
 	if r := s.refresh(l, l.refresh); r.Verdict != Valid || r.Until != until {
 		t.Errorf("refresh = %+v, want Valid with the expected expiry", r)
 	}
 
 	s.now += fsm.Time(minute)
-	if r := s.refresh(l, l.refresh); r.Verdict != TimeOver {
+	if r := s.refresh(l, l.refresh); r.Verdict != LifetimeExpired {
 		t.Errorf("refresh with an expired refresh token = %+v, want a rejection", r)
 	}
 
@@ -223,7 +223,7 @@ func TestConcurrentRefreshesStartTheirOwnLines(t *testing.T) {
 			t.Fatalf("refresh in tab %d = %+v, want Valid", i, r)
 		}
 		tabs[i] = *l
-		s.now += fsm.Time(Grace) / maxLines
+		s.now += fsm.Time(DefaultGrace) / maxLines
 	}
 
 	for round := range 3 {
@@ -255,7 +255,7 @@ func TestEveryExchangedTokenHasGracePeriod(t *testing.T) {
 		s.refresh(l, l.refresh)
 	}
 
-	s.now += fsm.Time(Grace) - 1
+	s.now += fsm.Time(DefaultGrace) - 1
 	for i := range old {
 		s.wantVerdict(&old[i], old[i].access, Valid)
 		if r := s.refresh(&old[i], old[i].refresh); r.Verdict != Valid {
@@ -281,7 +281,7 @@ func TestUnusedLineExpires(t *testing.T) {
 	}
 
 	s.wantVerdict(l, l.access, Valid)
-	s.wantVerdict(&lost, lost.access, RotatedAway)
+	s.wantVerdict(&lost, lost.access, Superseded)
 	s.check()
 }
 
@@ -322,7 +322,7 @@ func TestRefreshDropsOldestLinesOverLimit(t *testing.T) {
 		tabs[i] = *l
 	}
 
-	s.now += fsm.Time(Grace)
+	s.now += fsm.Time(DefaultGrace)
 	for i := maxLines; i < len(tabs); i++ {
 		if r := s.refresh(&tabs[i], tabs[i].refresh); r.Verdict != Valid {
 			t.Fatalf("refresh in tab %d = %+v, want Valid", i, r)
@@ -344,11 +344,11 @@ func TestTokenDroppedFromFullRingIsNotTreatedAsReuse(t *testing.T) {
 		s.refresh(l, l.refresh)
 	}
 
-	if r := s.refresh(l, first); r.Verdict != RotatedAway {
+	if r := s.refresh(l, first); r.Verdict != Superseded {
 		t.Errorf("refresh with a dropped token in its grace period = %+v, want RotatedAway", r)
 	}
 
-	s.now += fsm.Time(Grace)
+	s.now += fsm.Time(DefaultGrace)
 	if r := s.refresh(l, first); r.Verdict != ReusedToken {
 		t.Errorf("refresh with a dropped token after its grace period = %+v, want ReusedToken", r)
 	}
@@ -358,7 +358,7 @@ func TestTokenDroppedFromFullRingIsNotTreatedAsReuse(t *testing.T) {
 
 // The grace period depends on the kind of the session.
 func TestGracePeriodDependsOnKind(t *testing.T) {
-	graces := [numKinds]fsm.Millis{Grace, 3 * Grace, MaxGrace}
+	graces := [numKinds]fsm.Millis{DefaultGrace, 3 * DefaultGrace, MaxGrace}
 	for i, grace := range graces {
 		for wait, want := range map[fsm.Millis]Verdict{grace - 1: Valid, grace: ReusedToken} {
 			s := newShard(t)
@@ -408,7 +408,7 @@ func TestRefreshRetryAfterLostResponse(t *testing.T) {
 		}
 
 		s.wantVerdict(l, l.access, Valid)
-		if lost.refresh = req.Next; test.code == fsm.OK && s.refresh(&lost, lost.refresh).Verdict != Valid {
+		if lost.refresh = req.NextRefresh; test.code == fsm.OK && s.refresh(&lost, lost.refresh).Verdict != Valid {
 			t.Errorf("%s: the new refresh token is not valid", name)
 		}
 		s.check()
@@ -422,11 +422,11 @@ func TestRefreshTokenReuseEndsSession(t *testing.T) {
 		ends      bool
 	}{
 		"at once":                  {1, 0, false},
-		"in the last moment":       {1, Grace - 1, false},
-		"after the grace":          {1, Grace, true},
+		"in the last moment":       {1, DefaultGrace - 1, false},
+		"after the grace":          {1, DefaultGrace, true},
 		"long after":               {1, 20 * day, true},
-		"of the one before, early": {2, Grace - 1, false},
-		"of the one before, late":  {2, Grace, true},
+		"of the one before, early": {2, DefaultGrace - 1, false},
+		"of the one before, late":  {2, DefaultGrace, true},
 		"of a very old one":        {9, hour, true},
 	}
 

@@ -53,7 +53,7 @@ func decodeUserRow(b []byte) (fsm.Row, error) {
 		u.ended[i] = d.Uvarint()
 	}
 
-	if err := d.End("user of sessions"); err != nil {
+	if err := d.Finish("user of sessions"); err != nil {
 		return nil, err
 	}
 	return u, nil
@@ -108,7 +108,7 @@ func (u *user) sessionsOverLimit(device uint64, maxSessions, maxDevices int) []u
 		}
 
 		maxOthers := maxDevices
-		if device != 0 && !inject.On(inject.DeviceMore) {
+		if device != 0 && !inject.On(inject.ExceedDeviceLimit) {
 			maxOthers--
 		}
 
@@ -127,7 +127,7 @@ func (u *user) sessionsOverLimit(device uint64, maxSessions, maxDevices int) []u
 	}
 
 	for _, e := range u.live {
-		if maxSessions == 0 || remaining < maxSessions || (inject.On(inject.OneTooMany) && remaining == maxSessions) {
+		if maxSessions == 0 || remaining < maxSessions || (inject.On(inject.ExceedSessionLimit) && remaining == maxSessions) {
 			break
 		}
 		if !evictedDevices[e.device] {

@@ -90,15 +90,15 @@ func (c *partitionUpdate) todayCounts() *state.Counts {
 func (c *partitionUpdate) addCounts(e *state.Entry, counts *state.Counts) {
 	e.Counts = cmp.Or(e.Counts, &state.Counts{})
 	if AddCounts(e.Counts, counts); counts.Searched > 0 {
-		e.Slow = plus(e.Slow, Weigh(counts.Searched*One, c.tx.Now(), Slow))
-		e.Fast = plus(e.Fast, Weigh(counts.Searched*One, c.tx.Now(), Fast))
+		e.Slow = plus(e.Slow, WeightAt(counts.Searched*UnitWeight, c.tx.Now(), PopularityHalfLife))
+		e.Fast = plus(e.Fast, WeightAt(counts.Searched*UnitWeight, c.tx.Now(), TrendHalfLife))
 	}
 }
 
 // applyTally adds the events for one phrase. A published phrase is republished only after its counts have grown noticeably, which
 // limits the number of changes that nodes must follow.
 func (c *partitionUpdate) applyTally(r *state.Report, t *state.Tally) error {
-	e, err := published.Borrow(c.tx, c.id+t.Normal)
+	e, err := published.GetNoCopy(c.tx, c.id+t.Normal)
 	if err != nil {
 		return err
 	}
@@ -107,7 +107,7 @@ func (c *partitionUpdate) applyTally(r *state.Report, t *state.Tally) error {
 	}
 
 	c.addCounts(e, t.Counts)
-	published.Keep(c.tx, c.id+t.Normal, e)
+	published.PutNoCopy(c.tx, c.id+t.Normal, e)
 	if t.Counts.Searched == 0 {
 		return nil
 	}
@@ -125,7 +125,7 @@ func (c *partitionUpdate) applyTally(r *state.Report, t *state.Tally) error {
 // learn counts the events for a candidate (unpublished) phrase, and publishes it once enough distinct users have searched for it.
 func (c *partitionUpdate) learn(r *state.Report, t *state.Tally) error {
 	key, now := c.id+string(t.Hash), int64(c.tx.Now())
-	e, err := learning.Borrow(c.tx, key)
+	e, err := learning.GetNoCopy(c.tx, key)
 	switch {
 	case err != nil:
 		return err
@@ -138,7 +138,7 @@ func (c *partitionUpdate) learn(r *state.Report, t *state.Tally) error {
 	}
 
 	c.addCounts(e, t.Counts)
-	learning.Keep(c.tx, key, e)
+	learning.PutNoCopy(c.tx, key, e)
 	if len(t.Voters) == 0 {
 		return nil
 	}
@@ -206,7 +206,7 @@ func (c *partitionUpdate) updateTop(e *state.Entry) {
 // changeUser applies f to a user's row, and extends the row's TTL to idleTTL.
 func (c *partitionUpdate) changeUser(hash []byte, f func(*state.User)) error {
 	key, now := c.id+string(hash), int64(c.tx.Now())
-	u, err := users.Borrow(c.tx, key)
+	u, err := users.GetNoCopy(c.tx, key)
 	if err != nil {
 		return err
 	}
@@ -224,7 +224,7 @@ func (c *partitionUpdate) changeUser(hash []byte, f func(*state.User)) error {
 		u.CountedBytes = uint32(len(key) + u.SizeVT())
 		c.totals.UserBytes += int64(u.CountedBytes)
 	}
-	users.Keep(c.tx, key, u)
+	users.PutNoCopy(c.tx, key, u)
 	return nil
 }
 
@@ -287,7 +287,7 @@ func putUser(tx *fsm.Tx, req *state.PutUser) (*state.Empty, error) {
 
 func deleteUser(tx *fsm.Tx, req *state.Ref) (*state.Empty, error) {
 	key := string(req.Partition) + string(req.Hash)
-	u, err := users.Borrow(tx, key)
+	u, err := users.GetNoCopy(tx, key)
 	if err != nil {
 		return nil, err
 	}
@@ -302,12 +302,12 @@ func uncountUser(tx *fsm.Tx, partition []byte, u *state.User) error {
 		return nil
 	}
 
-	p, err := partitions.Borrow(tx, string(partition))
+	p, err := partitions.GetNoCopy(tx, string(partition))
 	if p == nil || p.DroppedUntil != 0 {
 		return err
 	}
 	p.UserBytes -= int64(u.CountedBytes)
-	partitions.Keep(tx, string(partition), p)
+	partitions.PutNoCopy(tx, string(partition), p)
 	return nil
 }
 

@@ -13,10 +13,10 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-func touches(_ uint8, request any) (fsm.Slots, bool) {
+func touches(_ uint8, request any) (fsm.SlotRange, bool) {
 	req, ok := request.(interface{ GetPartition() []byte })
 	if !ok {
-		return fsm.Slots{}, false
+		return fsm.SlotRange{}, false
 	}
 	return fsm.OneSlot(pages.SlotOf(req.GetPartition())), true
 }
@@ -51,7 +51,7 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 		return pages.Load(tx, key, value)
 	}
 	if !isRow(key) {
-		return message.ErrKey
+		return message.ErrUnknownKey
 	}
 
 	switch key[0] {
@@ -83,7 +83,7 @@ func check(r kv.Reader, _ fsm.Time) error {
 		return found[id]
 	}
 	allUsers := users
-	allUsers.Until = nil // expired rows count until they are swept
+	allUsers.ExpiresAt = nil // expired rows count until they are swept
 
 	var problem error
 	err := errors.Join(
@@ -121,7 +121,7 @@ func check(r kv.Reader, _ fsm.Time) error {
 }
 
 func checkTotals(v *fsm.View, id string, found *state.Partition) error {
-	p, err := partitions.Borrow(v, id)
+	p, err := partitions.GetNoCopy(v, id)
 	if err != nil || p.GetDroppedUntil() != 0 {
 		return err
 	}

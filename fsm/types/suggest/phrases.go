@@ -21,8 +21,8 @@ type partitionUpdate struct {
 
 // beginUpdate loads a partition's totals and statistics for modification. It fails if the index was deleted.
 func beginUpdate(tx *fsm.Tx, partition []byte) (*partitionUpdate, error) {
-	totals, totalsErr := partitions.Borrow(tx, string(partition))
-	s, statsErr := stats.Borrow(tx, string(partition))
+	totals, totalsErr := partitions.GetNoCopy(tx, string(partition))
+	s, statsErr := stats.GetNoCopy(tx, string(partition))
 	if err := cmp.Or(totalsErr, statsErr); err != nil {
 		return nil, err
 	}
@@ -37,8 +37,8 @@ const targetPageBytes = 100 << 10
 
 // finish stores the partition's totals, and appends pages if any phrases changed.
 func (c *partitionUpdate) finish() error {
-	partitions.Keep(c.tx, c.id, c.totals)
-	stats.Keep(c.tx, c.id, c.stats)
+	partitions.PutNoCopy(c.tx, c.id, c.totals)
+	stats.PutNoCopy(c.tx, c.id, c.stats)
 	if len(c.page.Phrases) == 0 {
 		return nil
 	}
@@ -68,13 +68,13 @@ func (c *partitionUpdate) finish() error {
 // publish stores a phrase with its current sums, and adds it to the changes that nodes follow.
 func (c *partitionUpdate) publish(e *state.Entry, p *state.Phrase) {
 	e.Published = &state.Phrase{Normal: p.Normal, Text: p.Text, Category: p.Category, Aliases: p.Aliases, Slow: plus(e.Imported, e.Slow), Fast: trendOf(e.Fast)}
-	published.Keep(c.tx, c.id+p.Normal, e)
+	published.PutNoCopy(c.tx, c.id+p.Normal, e)
 	c.page.Phrases = append(c.page.Phrases, e.Published)
 }
 
 // stopLearning deletes the row of a candidate phrase and returns its counts, or nil if there is no such row.
 func (c *partitionUpdate) stopLearning(hash []byte) (*state.Entry, error) {
-	e, err := learning.Borrow(c.tx, c.id+string(hash))
+	e, err := learning.GetNoCopy(c.tx, c.id+string(hash))
 	if e == nil {
 		return nil, err
 	}
@@ -94,7 +94,7 @@ func put(tx *fsm.Tx, req *state.Put) (*state.Stored, error) {
 	entries := make([]*state.Entry, len(req.Imports))
 	cost := c.totals.Cost
 	for i, imp := range req.Imports {
-		if entries[i], err = published.Borrow(tx, c.id+imp.Phrase.Normal); err != nil {
+		if entries[i], err = published.GetNoCopy(tx, c.id+imp.Phrase.Normal); err != nil {
 			return nil, err
 		}
 		cost += int64(imp.Cost) - int64(entries[i].GetCost())
@@ -123,7 +123,7 @@ func (c *partitionUpdate) replace(e *state.Entry, imp *state.Import) (err error)
 		c.totals.Phrases++
 	}
 
-	old, p, imported := e.Published, imp.Phrase, Weigh(imp.Weight, c.tx.Now(), Slow)
+	old, p, imported := e.Published, imp.Phrase, WeightAt(imp.Weight, c.tx.Now(), PopularityHalfLife)
 	hasSameTexts := old.GetText() == p.Text && old.GetCategory() == p.Category && slices.Equal(old.GetAliases(), p.Aliases)
 	if hasSameTexts && e.Weight == imp.Weight && e.Cost == imp.Cost && !hasGrown(imported, e.Imported) {
 		return nil
@@ -146,7 +146,7 @@ func deletePhrases(tx *fsm.Tx, req *state.Delete) (*state.Empty, error) {
 
 	for _, ref := range req.Phrases {
 		_, learnErr := c.stopLearning(ref.Hash)
-		e, err := published.Borrow(tx, c.id+ref.Normal)
+		e, err := published.GetNoCopy(tx, c.id+ref.Normal)
 		if err := cmp.Or(err, learnErr); err != nil {
 			return nil, err
 		}

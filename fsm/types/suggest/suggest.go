@@ -55,15 +55,15 @@ var (
 	published  = message.Table[state.Entry, *state.Entry]{Prefix: 'p'} // normal form
 	learning   = message.Table[state.Entry, *state.Entry]{Prefix: 'l'} // hash; the rows have no text
 
-	users              = message.Table[state.User, *state.User]{Prefix: 'u', Until: func(u *state.User) fsm.Time { return fsm.Time(u.Until) }}          // hash
-	idempotencyRecords = message.Table[state.Receipt, *state.Receipt]{Prefix: 'r', Until: func(r *state.Receipt) fsm.Time { return fsm.Time(r.Until) }} // id
+	users              = message.Table[state.User, *state.User]{Prefix: 'u', ExpiresAt: func(u *state.User) fsm.Time { return fsm.Time(u.Until) }}          // hash
+	idempotencyRecords = message.Table[state.Receipt, *state.Receipt]{Prefix: 'r', ExpiresAt: func(r *state.Receipt) fsm.Time { return fsm.Time(r.Until) }} // id
 )
 
 // Type returns the state machine.
 func Type() fsm.Type {
 	return fsm.Type{
 		ID: pb.TypeID, Name: "suggest", Level: Level,
-		Slot: rowSlot, Load: load, Touches: touches, Sweep: sweep, Sweeps: sweeps, Rewind: rewind, Check: check,
+		Slot: rowSlot, Load: load, CallSlots: touches, Sweep: sweep, CanSweep: sweeps, Rewind: rewind, Check: check,
 		Ops: []fsm.Op{
 			message.Command(OpPut, "put", put).Bulk(),
 			message.Command(OpDelete, "delete", deletePhrases).Essential(),
@@ -84,7 +84,7 @@ func Type() fsm.Type {
 
 // position reads only single rows, so that nodes can poll it often without forcing the shard to write out its pending changes.
 func position(v *fsm.View, req *state.Ref) (*state.Position, error) {
-	p, err := partitions.Borrow(v, string(req.Partition))
+	p, err := partitions.GetNoCopy(v, string(req.Partition))
 	head, headErr := pages.Head(v, req.Partition)
 	return &state.Position{Partition: p, First: head.GetFirst(), Next: head.GetNext(), Era: head.GetEra()}, cmp.Or(err, headErr)
 }
@@ -110,14 +110,14 @@ func readUser(v *fsm.View, req *state.Ref) (*state.User, error) {
 }
 
 func readCounts(v *fsm.View, req *state.Ref) (*state.Counts, error) {
-	e, err := published.Borrow(v, string(req.Partition)+req.Normal)
+	e, err := published.GetNoCopy(v, string(req.Partition)+req.Normal)
 	if e == nil && err == nil {
-		e, err = learning.Borrow(v, string(req.Partition)+string(req.Hash))
+		e, err = learning.GetNoCopy(v, string(req.Partition)+string(req.Hash))
 	}
 	return cmp.Or(e.GetCounts(), &state.Counts{}), err
 }
 
 func readStats(v *fsm.View, req *state.Ref) (*state.Stats, error) {
-	s, err := stats.Borrow(v, string(req.Partition))
+	s, err := stats.GetNoCopy(v, string(req.Partition))
 	return cmp.Or(s, &state.Stats{}), err
 }

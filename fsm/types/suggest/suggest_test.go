@@ -32,9 +32,9 @@ func newFixture(t *testing.T) *fixture {
 	return &fixture{t: t, Cluster: messagetest.NewCluster(t, Type(), 1), id: pages.Partition(hashOf("index")[:pages.OwnerSize], 1, Partitions)}
 }
 
-func (fx *fixture) shard() *messagetest.Shard { return fx.At(pages.SlotOf(fx.id)) }
+func (fx *fixture) shard() *messagetest.Shard { return fx.ShardAt(pages.SlotOf(fx.id)) }
 
-func do[R any, P message.Of[R], Q any, PQ message.Of[Q]](fx *fixture, op uint8, req PQ) P {
+func do[R any, P message.Pointer[R], Q any, PQ message.Pointer[Q]](fx *fixture, op uint8, req PQ) P {
 	fx.t.Helper()
 	resp, err := messagetest.Do[R, P](fx.shard(), op, req)
 	if err != nil {
@@ -47,7 +47,7 @@ func do[R any, P message.Of[R], Q any, PQ message.Of[Q]](fx *fixture, op uint8, 
 func (fx *fixture) put(maxCost int64, texts ...string) (isStored bool) {
 	req := &state.Put{Partition: fx.id, MaxCost: maxCost}
 	for _, text := range texts {
-		req.Imports = append(req.Imports, &state.Import{Phrase: &state.Phrase{Normal: text, Text: text}, Hash: hashOf(text), Weight: One, Cost: 1})
+		req.Imports = append(req.Imports, &state.Import{Phrase: &state.Phrase{Normal: text, Text: text}, Hash: hashOf(text), Weight: UnitWeight, Cost: 1})
 	}
 	return do[state.Stored](fx, OpPut, req).RefusedCost == 0
 }
@@ -70,7 +70,7 @@ func (fx *fixture) pages(from uint64) *pagestate.Pages {
 
 // decayedSearches returns the number of searches that s represents at now, after exponential decay.
 func decayedSearches(s *state.Sum, now fsm.Time, halfLife int64) float64 {
-	return float64(s.Units) / One * math.Exp2(float64(s.Era)-float64(now)/float64(halfLife))
+	return float64(s.Units) / UnitWeight * math.Exp2(float64(s.Era)-float64(now)/float64(halfLife))
 }
 
 // The published sum must stay within a factor of about 2^(1/16) of the exact decayed sum, for any number of searches.
@@ -84,11 +84,11 @@ func TestPublishedSumTracksExponentialDecay(t *testing.T) {
 		for range 100 {
 			passed := rng.Int64N(1 << rng.IntN(33))
 			count := 1 + rng.Uint64N(1<<rng.IntN(14))
-			fx.Pass(fsm.Time(passed))
+			fx.Advance(fsm.Time(passed))
 			fx.search("a", 1, count, nil)
 
-			want = want*math.Exp2(-float64(passed)/Slow) + float64(count)
-			if got := decayedSearches(fx.list()[0].Slow, fx.shard().Now, Slow); got > 1.005*want || got < 0.95*want {
+			want = want*math.Exp2(-float64(passed)/PopularityHalfLife) + float64(count)
+			if got := decayedSearches(fx.list()[0].Slow, fx.shard().Now, PopularityHalfLife); got > 1.005*want || got < 0.95*want {
 				t.Fatalf("seed %d: got %v searches, want %v", seed, got, want)
 			}
 		}
@@ -122,7 +122,7 @@ func TestPagesAndListAgreeOnPublishedPhrases(t *testing.T) {
 		replayed := make(map[string]string)
 		cursor := uint64(0)
 		for range 80 {
-			fx.Pass(fsm.Time(rng.IntN(4) * Day))
+			fx.Advance(fsm.Time(rng.IntN(4) * Day))
 			switch text, user, choice := fmt.Sprint(rng.IntN(4)), rng.Uint64N(5), rng.IntN(10); {
 			case choice == 0:
 				want[text], votes[text] = fx.put(9, text), nil
@@ -196,11 +196,11 @@ func TestFullPartitionAcceptsOnlyExistingPhrases(t *testing.T) {
 func TestPagesExpireAfterTTL(t *testing.T) {
 	fx := newFixture(t)
 	fx.put(9, "a")
-	fx.Pass(pageTTL - 1)
+	fx.Advance(pageTTL - 1)
 	fx.put(9, "b")
 
 	for i, want := range []int{1, 1, 0} {
-		fx.Pass([]fsm.Time{1, pageTTL - 1, 1}[i])
+		fx.Advance([]fsm.Time{1, pageTTL - 1, 1}[i])
 		if got := len(fx.pages(0).Pages); got != want {
 			t.Errorf("step %d: got %d pages, want %d", i, got, want)
 		}
@@ -208,7 +208,7 @@ func TestPagesExpireAfterTTL(t *testing.T) {
 }
 
 func TestPartitionSurvivesSplitsAndRestores(t *testing.T) {
-	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
+	messagetest.TestRowMigration(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
 		fx := newFixture(t)
 		rounds := uint64(0)
 		return func(c messagetest.Cluster) {
@@ -242,12 +242,12 @@ func TestLargePartitionIsDroppedInStepsAndRejectsLateCommands(t *testing.T) {
 	fx.search("new", 1, 1, hashOf("report"))
 	do[state.Empty](fx, OpDrop, &state.Ref{Partition: fx.id})
 
-	fx.Pass(1)
+	fx.Advance(1)
 	if _, err := messagetest.Do[state.Empty](fx.shard(), OpCount, &state.Count{Partition: fx.id}); err == nil {
 		t.Error("OpCount succeeded on a dropped partition, want an error")
 	}
 
-	if rows := fx.Pass(Day); rows != 0 {
+	if rows := fx.Advance(Day); rows != 0 {
 		t.Errorf("%d rows are left:\n%s", rows, fx.shard().Dump())
 	}
 }

@@ -8,19 +8,19 @@ import (
 // Search counts use forward decay: a search at time t weighs 2^(t/H), where H is the half-life. All phrases therefore age at the
 // same rate, and stored counts never need to be recomputed.
 
-// Slow and Fast are the half-lives, in milliseconds, of the decayed counts that measure popularity and trends.
-const Slow, Fast = 30 * Day, 6 * hour
+// PopularityHalfLife and TrendHalfLife are the half-lives, in milliseconds, of the decayed counts that measure popularity and trends.
+const PopularityHalfLife, TrendHalfLife = 30 * Day, 6 * hour
 
-// One is the fixed-point weight of one search at the start of an era. Eras are consecutive periods of one half-life. A state.Sum
+// UnitWeight is the fixed-point weight of one search at the start of an era. Eras are consecutive periods of one half-life. A state.Sum
 // stores an era number and a count in that era's units, which keeps the exponentially growing weights from overflowing.
-const One = 4096
+const UnitWeight = 4096
 
 // MaxWeight is the largest weight of an import, in searches.
 const MaxWeight = 1e12
 
-// Weigh returns the weight of units at the time now. Within an era, it approximates the exponential with a parabola, because
+// WeightAt returns the weight of units at the time now. Within an era, it approximates the exponential with a parabola, because
 // integer arithmetic is deterministic across processors.
-func Weigh(units uint64, now fsm.Time, halfLife int64) *state.Sum {
+func WeightAt(units uint64, now fsm.Time, halfLife int64) *state.Sum {
 	const scale, linear, square = 1024, 672, 352
 	x := uint64(int64(now) % halfLife * scale / halfLife)
 	factor := scale + x*(linear+square*x/scale)/scale
@@ -46,7 +46,7 @@ func hasGrown(s, earlier *state.Sum) bool {
 
 // trendOf returns the fast-decaying count, or nil if it is too small for the phrase to be trending.
 func trendOf(fast *state.Sum) *state.Sum {
-	const minUnits = 16 * One
+	const minUnits = 16 * UnitWeight
 	if fast.GetUnits() < minUnits {
 		return nil
 	}

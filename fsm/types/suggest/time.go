@@ -25,18 +25,18 @@ func scheduleTrim(tx *fsm.Tx, id string, p *state.Partition) error {
 		tx.ExpireAt(partitionKey(id), fsm.Time(p.TrimAt))
 	}
 
-	partitions.Keep(tx, id, p)
+	partitions.PutNoCopy(tx, id, p)
 	return err
 }
 
 // drop marks a partition as deleted, so that it rejects updates. Sweeps then delete its rows in batches.
 func drop(tx *fsm.Tx, req *state.Ref) (*state.Empty, error) {
-	p, err := partitions.Borrow(tx, string(req.Partition))
+	p, err := partitions.GetNoCopy(tx, string(req.Partition))
 	if err != nil || p.GetDroppedUntil() != 0 {
 		return &state.Empty{}, err
 	}
 
-	partitions.Keep(tx, string(req.Partition), &state.Partition{DroppedUntil: int64(tx.Now()) + droppedTTL})
+	partitions.PutNoCopy(tx, string(req.Partition), &state.Partition{DroppedUntil: int64(tx.Now()) + droppedTTL})
 	stats.Delete(tx, string(req.Partition))
 	tx.ExpireAt(partitionKey(string(req.Partition)), tx.Now())
 	return &state.Empty{}, nil
@@ -49,7 +49,7 @@ func sweeps(key []byte) bool {
 func sweep(tx *fsm.Tx, key []byte) error {
 	switch {
 	case !sweeps(key):
-		return message.ErrKey
+		return message.ErrUnknownKey
 	case key[0] == partitions.Prefix:
 		return sweepPartition(tx, string(key[1:]))
 	case key[0] == users.Prefix:
@@ -61,7 +61,7 @@ func sweep(tx *fsm.Tx, key []byte) error {
 }
 
 func sweepUser(tx *fsm.Tx, key []byte) error {
-	u, err := users.Borrow(tx, string(key[1:]))
+	u, err := users.GetNoCopy(tx, string(key[1:]))
 	if err != nil {
 		return err
 	}
@@ -81,8 +81,8 @@ func sweepPhrase(tx *fsm.Tx, key []byte) error {
 		table = learning
 	}
 
-	e, entryErr := table.Borrow(tx, string(key[1:]))
-	p, err := partitions.Borrow(tx, string(partition))
+	e, entryErr := table.GetNoCopy(tx, string(key[1:]))
+	p, err := partitions.GetNoCopy(tx, string(partition))
 	if err := cmp.Or(entryErr, err); err != nil || e.GetUntil() == 0 || p.GetDroppedUntil() != 0 {
 		return err
 	}
@@ -106,7 +106,7 @@ func sweepPhrase(tx *fsm.Tx, key []byte) error {
 }
 
 func sweepPartition(tx *fsm.Tx, id string) error {
-	p, err := partitions.Borrow(tx, id)
+	p, err := partitions.GetNoCopy(tx, id)
 	switch {
 	case err != nil || p == nil:
 		return err
@@ -131,9 +131,9 @@ func sweepPartition(tx *fsm.Tx, id string) error {
 const deleteBatchSize = 512
 
 // deleteBatch deletes a batch of a partition's rows from a table, and reports whether none remain.
-func deleteBatch[T any, P message.Of[T]](tx *fsm.Tx, t message.Table[T, P], id string) (done bool, _ error) {
+func deleteBatch[T any, P message.Pointer[T]](tx *fsm.Tx, t message.Table[T, P], id string) (done bool, _ error) {
 	var keys []string
-	t.Until = nil // also delete expired rows
+	t.ExpiresAt = nil // also delete expired rows
 
 	err := t.Each(tx, id, func(key string, _ P) bool {
 		if !strings.HasPrefix(key, id) {
@@ -172,21 +172,21 @@ func sweepDropped(tx *fsm.Tx, id string, p *state.Partition) error {
 // rewind handles a correction of shard time: searches that were recorded at the wrong time count as searches at the new time.
 func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	moveEntry := func(e *state.Entry) {
-		fsm.Move(r.Deadline, &e.Until)
+		fsm.RewindTimes(r.Deadline, &e.Until)
 		for _, v := range e.Voters {
-			fsm.Move(r.Deadline, &v.Until)
+			fsm.RewindTimes(r.Deadline, &v.Until)
 		}
-		clampEras(int64(r.To)/Slow, e.Imported, e.Slow, e.Published.GetSlow())
-		clampEras(int64(r.To)/Fast, e.Fast, e.Published.GetFast())
+		clampEras(int64(r.To)/PopularityHalfLife, e.Imported, e.Slow, e.Published.GetSlow())
+		clampEras(int64(r.To)/TrendHalfLife, e.Fast, e.Published.GetFast())
 	}
 
 	return cmp.Or(
 		published.Rewind(tx, key, moveEntry),
 		learning.Rewind(tx, key, moveEntry),
-		users.Rewind(tx, key, func(u *state.User) { fsm.Move(r.Deadline, &u.Until) }),
-		idempotencyRecords.Rewind(tx, key, func(record *state.Receipt) { fsm.Move(r.Deadline, &record.Until) }),
+		users.Rewind(tx, key, func(u *state.User) { fsm.RewindTimes(r.Deadline, &u.Until) }),
+		idempotencyRecords.Rewind(tx, key, func(record *state.Receipt) { fsm.RewindTimes(r.Deadline, &record.Until) }),
 		partitions.Rewind(tx, key, func(p *state.Partition) {
-			fsm.Move(r.Deadline, &p.TrimAt, &p.DroppedUntil)
+			fsm.RewindTimes(r.Deadline, &p.TrimAt, &p.DroppedUntil)
 			p.Epoch++
 		}),
 		stats.Rewind(tx, key, func(s *state.Stats) {

@@ -169,15 +169,15 @@ func (f *Cluster) Seeds(addrs ...string) []string {
 	return addrs
 }
 
-// On sets the reaction of a node to frames.
-func (f *Cluster) On(name string, serve func(*corepb.FrameRequest) Reaction) {
+// SetReaction sets the reaction of a node to frames.
+func (f *Cluster) SetReaction(name string, serve func(*corepb.FrameRequest) Reaction) {
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
 	f.Nodes[name].Serve = serve
 }
 
-// Lead sets the leader of a shard in the cluster map.
-func (f *Cluster) Lead(shard uint32, name string) {
+// SetLeader sets the leader of a shard in the cluster map.
+func (f *Cluster) SetLeader(shard uint32, name string) {
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
 	f.Leaders[shard] = name
@@ -329,15 +329,15 @@ func (f *Cluster) Execute(req *corepb.FrameRequest) Reaction {
 		if !req.Query {
 			f.executed++
 		}
-		resp.Results = append(resp.Results, Checked(f.T, uint32(f.executed)))
+		resp.Results = append(resp.Results, AllowedResult(f.T, uint32(f.executed)))
 	}
 
 	f.Window[key] = proto.Clone(resp).(*corepb.FrameResponse)
 	return Reaction{Responses: []*corepb.FrameResponse{resp}}
 }
 
-// Checked returns the result of an allowed check. Its remaining quota is number, so that tests can distinguish results.
-func Checked(t testing.TB, number uint32) *corepb.OpResult {
+// AllowedResult returns the result of an allowed check. Its remaining quota is number, so that tests can distinguish results.
+func AllowedResult(t testing.TB, number uint32) *corepb.OpResult {
 	b, err := proto.Marshal(&limitspb.CheckResponse{Allowed: true, RemainingQuota: number})
 	if err != nil {
 		t.Error(err)
@@ -361,8 +361,8 @@ func CallError(t testing.TB, code codes.Code, reason string) error {
 	return s.Err()
 }
 
-// First returns a function that applies the given reactions to the first frames, one each, and executes all later frames.
-func (f *Cluster) First(reactions ...func(*corepb.FrameRequest) Reaction) func(*corepb.FrameRequest) Reaction {
+// ReactFirst returns a function that applies the given reactions to the first frames, one each, and executes all later frames.
+func (f *Cluster) ReactFirst(reactions ...func(*corepb.FrameRequest) Reaction) func(*corepb.FrameRequest) Reaction {
 	var mu sync.Mutex
 	return func(req *corepb.FrameRequest) Reaction {
 		mu.Lock()
@@ -387,8 +387,8 @@ func Reject(reason corepb.FrameError_Reason, hint string) func(*corepb.FrameRequ
 	return func(*corepb.FrameRequest) Reaction { return Rejection(reason, hint) }
 }
 
-// Log returns all frames that the nodes have received.
-func (f *Cluster) Log() []Frame {
+// ReceivedFrames returns all frames that the nodes have received.
+func (f *Cluster) ReceivedFrames() []Frame {
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
 	return slices.Clone(f.frames)
@@ -401,8 +401,8 @@ func (f *Cluster) MapRequests() int {
 	return f.mapCalls
 }
 
-// Effects returns the number of executed commands. Retries that were served from the window do not count.
-func (f *Cluster) Effects() int {
+// ExecutedCount returns the number of executed commands. Retries that were served from the window do not count.
+func (f *Cluster) ExecutedCount() int {
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
 	return f.executed
@@ -432,7 +432,7 @@ func (f *Cluster) Await(what string, ok func() bool) {
 // Describe lists all received frames, for error messages.
 func (f *Cluster) Describe() string {
 	var b strings.Builder
-	for _, req := range f.Log() {
+	for _, req := range f.ReceivedFrames() {
 		fmt.Fprintf(&b, "%s: shard %d seq %d of %d operations, query %v\n", req.Node, req.Shard, req.Seq, len(req.Ops), req.Query)
 	}
 	return b.String()

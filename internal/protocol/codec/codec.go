@@ -149,19 +149,19 @@ type Target struct {
 	// Admit, if not nil, is called before a large message is decoded, with the encoded size and the estimated decoded size in
 	// bytes. If it returns an error, the message is not decoded.
 	Admit func(encoded, decoded int64) error
-	// Unseen is the largest encoded size that bypasses Admit. Messages of up to 1 KiB always bypass it.
-	Unseen int
-	Err    error
+	// AdmitThreshold is the largest encoded size that bypasses Admit. Messages of up to 1 KiB always bypass it.
+	AdmitThreshold int
+	Err            error
 }
 
 // admit returns an error if the message must not be decoded.
 func (t *Target) admit(data mem.BufferSlice) error {
 	m, ok := t.Message.(proto.Message)
-	if !ok || data.Len() <= max(maxUncheckedBytes, t.Unseen) {
+	if !ok || data.Len() <= max(maxUncheckedBytes, t.AdmitThreshold) {
 		return nil
 	}
 
-	decoded, err := MemoryOf(data.Materialize(), m)
+	decoded, err := EstimateMemory(data.Materialize(), m)
 	if err != nil || t.Admit == nil {
 		return err
 	}

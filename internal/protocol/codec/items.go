@@ -13,8 +13,8 @@ import (
 // but can take hundreds in memory, so limiting the request size is not enough.
 const MaxItems = 1 << 17
 
-// ErrItems is the error for a request with more than MaxItems.
-var ErrItems = fmt.Errorf("its lists have more than %d items", MaxItems)
+// ErrTooManyItems is the error for a request with more than MaxItems.
+var ErrTooManyItems = fmt.Errorf("its lists have more than %d items", MaxItems)
 
 // Estimates of the memory for a decoded request, in bytes.
 const (
@@ -34,9 +34,9 @@ type sizeEstimate struct {
 	values   int
 }
 
-// MemoryOf estimates how many bytes of memory are needed to decode b as a message of m's type. It returns an error if b has
+// EstimateMemory estimates how many bytes of memory are needed to decode b as a message of m's type. It returns an error if b has
 // too many items to be decoded safely.
-func MemoryOf(b []byte, m proto.Message) (bytes int64, _ error) {
+func EstimateMemory(b []byte, m proto.Message) (bytes int64, _ error) {
 	var c sizeEstimate
 	err := c.count(b, m.ProtoReflect().Descriptor(), 0)
 	return int64(requestCopies*len(b) + c.messages*MessageMemory + c.values*ValueMemory), err
@@ -67,7 +67,7 @@ func (c *sizeEstimate) count(b []byte, d protoreflect.MessageDescriptor, depth i
 			c.items++
 		}
 		if c.items > MaxItems {
-			return ErrItems
+			return ErrTooManyItems
 		}
 
 		_, _, tag := protowire.ConsumeTag(field)

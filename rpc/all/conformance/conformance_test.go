@@ -18,7 +18,7 @@ func TestConformance(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for _, typ := range all.Types.Data() {
+	for _, typ := range all.Types.DataTypes() {
 		t.Run(string(typ.Area), func(t *testing.T) {
 			t.Parallel()
 			sub := subject{typ, readSamples(t, typ.Area)}
@@ -120,7 +120,7 @@ func checkSplit(r *run, step int) {
 		got := r.send(call{sample: s, principal: r.root})
 		r.BeforeStep(0, nil)
 		r.expect(s, got, advice)
-		r.Publish()
+		r.PublishTopology()
 	})
 }
 
@@ -211,10 +211,10 @@ func checkFullDisk(r *run) {
 	r.each(r.samples, func(s *sample) {
 		before := r.shardBytes()
 		var got reply
-		r.Full.Store(true)
+		r.DiskFull.Store(true)
 
 		changed := r.changes(func() { got = r.send(call{sample: s, principal: r.root}) })
-		r.Full.Store(false)
+		r.DiskFull.Store(false)
 		mustWork := s.has(essential) || slices.ContainsFunc(freesSpace, func(verb string) bool { return strings.HasPrefix(s.op, verb) })
 
 		// A batch reports the rejection for each of its items.

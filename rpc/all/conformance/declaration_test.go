@@ -96,7 +96,7 @@ const releasedFile = "testdata/released.txt"
 func TestOperationsAddedSinceLastReleaseRequireNewLevel(t *testing.T) {
 	levels := make(map[string]int)
 	var lines []string
-	inShards, inCatalog := serve.States(all.Types)
+	inShards, inCatalog := serve.StateMachines(all.Types)
 	for _, typ := range slices.Concat(inShards, inCatalog) {
 		for _, op := range typ.Ops {
 			line := fmt.Sprintf("%s %d %d %s\n", typ.Name, typ.ID, op.Number, op.Name)

@@ -59,7 +59,7 @@ func checkRestore(r *run) {
 func (r *run) backUp() (dir string) {
 	header := &pb.BackupHeader{ClusterId: r.Topology().Cluster.ID, Level: fsm.Level, Created: timestamppb.Now()}
 	var parts []*pb.BackupPart
-	add := func(id uint32, view kv.View, slots fsm.Slots) {
+	add := func(id uint32, view kv.View, slots fsm.SlotRange) {
 		at, err := fsm.ReadApplied(view)
 		if err != nil {
 			r.t.Fatal(err)
@@ -71,7 +71,7 @@ func (r *run) backUp() (dir string) {
 		parts = append(parts, part)
 	}
 
-	add(serve.CatalogGroup, r.CatalogView(), fsm.Slots{})
+	add(serve.CatalogGroup, r.CatalogView(), fsm.SlotRange{})
 	for _, shard := range r.shards() {
 		view, slots := shard.View()
 		add(shard.ID, view, slots)
@@ -87,7 +87,7 @@ func (r *run) backUp() (dir string) {
 	}
 
 	dir = r.t.TempDir()
-	if _, err := save.To(r.t.Context(), dir, source, save.Options{}); err != nil {
+	if _, err := save.ToDir(r.t.Context(), dir, source, save.Options{}); err != nil {
 		r.t.Fatal(err)
 	}
 	return dir

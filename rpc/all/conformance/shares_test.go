@@ -15,7 +15,7 @@ import (
 func checkShares(r *run) {
 	r.each(r.samples, func(s *sample) {
 		r.send(call{sample: s, principal: r.root, key: s.location})
-		if n := r.Unowned.Load(); n > 0 {
+		if n := r.UnownedRecords.Load(); n > 0 {
 			r.t.Fatalf("%s: %s leaves %d idempotency records that count against no fair share: execute its commands with serve.CallerOf", s.location, s.op, n)
 		}
 	})

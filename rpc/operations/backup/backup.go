@@ -37,8 +37,8 @@ type Node interface {
 	serve.Node
 	ID() string
 	EncryptionKey() (id uint32, ok bool)
-	// Ask is like Gather, but calls a single member.
-	Ask(ctx context.Context, nodeID, topic string, request []byte) ([]byte, error)
+	// CallNode is like Gather, but calls a single member.
+	CallNode(ctx context.Context, nodeID, topic string, request []byte) ([]byte, error)
 	// Pause briefly blocks new commands. This node must be the group's leader.
 	Pause(group uint32) (Pause, error)
 }
@@ -59,7 +59,7 @@ type Options struct {
 
 // Type declares the service for a node with the given data types.
 func Type(o Options, types []serve.Type) serve.Type {
-	shards, inCatalog := serve.States(types)
+	shards, inCatalog := serve.StateMachines(types)
 	names := []string{0: "expiry", catalog.TypeID: "catalog"}
 	for _, t := range append(shards, inCatalog...) {
 		for len(names) <= int(t.ID) {

@@ -81,7 +81,7 @@ func (c *cut) take(ctx context.Context, encryptionDecided bool) error {
 
 	// Leaders are found first, so that a shard without one does not pause the others.
 	if err := c.each(ctx, func(ctx context.Context, i int) error {
-		resp, err := c.node.AskLeader(ctx, shards[i].Id, topic, nil, false)
+		resp, err := c.node.CallLeader(ctx, shards[i].Id, topic, nil, false)
 		if err != nil {
 			return err
 		}
@@ -152,7 +152,7 @@ func (c *cut) callLeader(ctx context.Context, i int, req request) ([]byte, error
 	defer cancel()
 	req.Cut = c.id
 	req.Group = c.header.Shards[i].Id
-	return c.node.Ask(ctx, c.leaders[i].Node, topic, req.encode())
+	return c.node.CallNode(ctx, c.leaders[i].Node, topic, req.encode())
 }
 
 // broadcast sends a step that applies to all groups. Delivery is best effort: if a node misses the message, its pins expire.

@@ -27,11 +27,11 @@ func (*staleNode) EncryptionKey() (uint32, bool) { return 0, false }
 
 func (*staleNode) Broadcast(context.Context, string, []byte) bool { return true }
 
-func (*staleNode) AskLeader(context.Context, uint32, string, []byte, bool) ([]byte, error) {
+func (*staleNode) CallLeader(context.Context, uint32, string, []byte, bool) ([]byte, error) {
 	return json.Marshal(leader{})
 }
 
-func (n *staleNode) Ask(_ context.Context, _, _ string, body []byte) ([]byte, error) {
+func (n *staleNode) CallNode(_ context.Context, _, _ string, body []byte) ([]byte, error) {
 	var req request
 	if err := json.Unmarshal(body, &req); err != nil {
 		return nil, err

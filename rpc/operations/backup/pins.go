@@ -41,8 +41,8 @@ type (
 		Index, Term uint64
 		Time        int64
 		Restoring   bool
-		Slots       fsm.Slots // see fsm.Half.Slots
-		Level       int       // only for the catalog
+		Slots       fsm.SlotRange // see fsm.SplitState.Slots
+		Level       int           // only for the catalog
 	}
 )
 
@@ -219,7 +219,7 @@ func (p *pin) take(group uint32) (_ []byte, err error) {
 		return nil, err
 	}
 
-	resp := pinned{Index: applied.Index, Term: applied.Term, Time: int64(applied.Time), Restoring: restore.Phase != fsm.Idle, Slots: applied.Half.Slots()}
+	resp := pinned{Index: applied.Index, Term: applied.Term, Time: int64(applied.Time), Restoring: restore.Phase != fsm.Idle, Slots: applied.LastSplit.Slots()}
 	if group == serve.CatalogGroup {
 		t, _, err := catalog.ReadTopology(catalog.View(p.view), nil)
 		if err != nil {

@@ -25,14 +25,14 @@ import (
 // and nodes that share the directory provide failover for each other.
 type Schedule struct {
 	// Dir is empty if the node makes no backups.
-	Dir   string
-	Every time.Duration
-	Keep  format.Retention
+	Dir      string
+	Interval time.Duration
+	Keep     format.Retention
 	// Ring loads the key ring before each backup. It returns nil for unencrypted backups.
 	Ring func(context.Context) (format.Ring, error)
-	// Plain requests unencrypted backups, and Rate limits the bytes read per second; see save.Options.
-	Plain bool
-	Rate  int64
+	// Unencrypted requests unencrypted backups, and Rate limits the bytes read per second; see save.Options.
+	Unencrypted bool
+	Rate        int64
 }
 
 const (
@@ -74,7 +74,7 @@ func (j *job) metrics() []prometheus.Collector {
 // maxAge returns the maximum age that a backup reaches before it is pruned, assuming that no scheduled backup is missed.
 func (s *Schedule) maxAge() time.Duration {
 	const day = 24 * time.Hour
-	return max(time.Duration(s.Keep.Last)*s.Every, time.Duration(s.Keep.Daily)*max(day, s.Every))
+	return max(time.Duration(s.Keep.Last)*s.Interval, time.Duration(s.Keep.Daily)*max(day, s.Interval))
 }
 
 // checkRetention warns if backups are kept for longer than the objects that they refer to. Call it before run.
@@ -89,13 +89,13 @@ func (j *job) checkRetention(bucket *blobs.Flags) {
 
 func (j *job) healthIssues() (list []serve.HealthIssue) {
 	if j.failing.Load() {
-		list = append(list, serve.HealthIssue{Kind: "backup_failing", Advice: "scheduled backups fail on " + serve.ThisNode +
+		list = append(list, serve.HealthIssue{Kind: "backup_failing", Advice: "scheduled backups fail on " + serve.NodePlaceholder +
 			": the log has the reason, such as a lack of space or permissions in --backup-dir"})
 	}
 
 	if j.neededKeep > 0 {
 		list = append(list, serve.HealthIssue{Kind: "backup_outlives_objects", Advice: fmt.Sprintf("the older backups of %s lack objects that were deleted since: "+
-			"start all nodes with --bucket-keep %.0fh, or keep fewer backups", serve.ThisNode, math.Ceil(j.neededKeep.Hours()))})
+			"start all nodes with --bucket-keep %.0fh, or keep fewer backups", serve.NodePlaceholder, math.Ceil(j.neededKeep.Hours()))})
 	}
 	return list
 }
@@ -116,7 +116,7 @@ func (j *job) run(ctx context.Context) {
 		}
 
 		if wait = j.untilDue(); wait <= 0 {
-			wait = j.Every
+			wait = j.Interval
 		}
 	}
 }
@@ -136,7 +136,7 @@ func (j *job) untilDue() time.Duration {
 	}
 
 	j.success.Set(float64(m.Created.Unix()))
-	return time.Until(m.Created.Add(j.Every))
+	return time.Until(m.Created.Add(j.Interval))
 }
 
 func (j *job) backUpIfDue(ctx context.Context) error {
@@ -159,10 +159,10 @@ func (j *job) backUpIfDue(ctx context.Context) error {
 	}
 
 	begin := time.Now()
-	result, err := save.To(ctx, j.Dir, j.source, save.Options{Ring: ring, Plain: j.Plain, Rate: j.Rate})
+	result, err := save.ToDir(ctx, j.Dir, j.source, save.Options{Ring: ring, AllowUnencrypted: j.Unencrypted, Rate: j.Rate})
 	if err == nil {
 		j.duration.Set(time.Since(begin).Seconds())
-		j.log.Info("scheduled backup complete", "id", result.ID, "written", result.Written, "took", time.Since(begin))
+		j.log.Info("scheduled backup complete", "id", result.ID, "written", result.BytesWritten, "took", time.Since(begin))
 	}
 
 	// Prune after a failed backup too, because its leftover chunks would otherwise fill the disk.

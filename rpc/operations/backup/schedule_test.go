@@ -31,7 +31,7 @@ type hourlyCluster struct {
 
 func (c *hourlyCluster) source(_ context.Context, _ *pb.BackupRequest, send func(*pb.BackupPart) error) error {
 	c.started.Add(1)
-	shards := []*pb.BackupShard{{}, {Id: 1, LastSlot: catalog.Slots - 1}}
+	shards := []*pb.BackupShard{{}, {Id: 1, LastSlot: catalog.NumSlots - 1}}
 	err := send(&pb.BackupPart{Header: &pb.BackupHeader{ClusterId: c.id, Created: timestamppb.Now(), Shards: shards}})
 
 	time.Sleep(time.Minute)
@@ -46,7 +46,7 @@ func (c *hourlyCluster) run(t *testing.T, nodes int, d time.Duration) (j *job) {
 	ctx, cancel := context.WithTimeout(t.Context(), d)
 	defer cancel()
 
-	s := Schedule{Dir: c.dir, Every: time.Hour, Keep: format.Retention{Last: c.keep}, Ring: func(context.Context) (format.Ring, error) { return nil, nil }}
+	s := Schedule{Dir: c.dir, Interval: time.Hour, Keep: format.Retention{Last: c.keep}, Ring: func(context.Context) (format.Ring, error) { return nil, nil }}
 	var all sync.WaitGroup
 	for range nodes {
 		nodeJob := newJob(s, slog.New(slog.DiscardHandler), func() *catalog.Topology { return &catalog.Topology{Cluster: catalog.Cluster{ID: c.id}} }, c.source)
@@ -96,7 +96,7 @@ func (leaderlessNode) Topology() *catalog.Topology {
 	return &catalog.Topology{Nodes: []catalog.Node{{State: catalog.Active}}}
 }
 
-func (leaderlessNode) AskLeader(context.Context, uint32, string, []byte, bool) ([]byte, error) {
+func (leaderlessNode) CallLeader(context.Context, uint32, string, []byte, bool) ([]byte, error) {
 	return nil, errors.New("no leader")
 }
 
@@ -151,7 +151,7 @@ func TestBackupsThatOutliveTheirObjectsAreReported(t *testing.T) {
 		"many daily backups": {time.Hour, format.Retention{Daily: 30}, blobs.Flags{Bucket: "s3://b", Keep: 7 * day}, "--bucket-keep 720h"},
 		"rare backups":       {day, format.Retention{Last: 24}, blobs.Flags{Bucket: "s3://b", Keep: 7 * day}, "--bucket-keep 576h"},
 	} {
-		j := newJob(Schedule{Every: test.every, Keep: test.keep}, slog.New(slog.DiscardHandler), nil, nil)
+		j := newJob(Schedule{Interval: test.every, Keep: test.keep}, slog.New(slog.DiscardHandler), nil, nil)
 		j.checkRetention(&test.bucket)
 
 		got := j.healthIssues()

@@ -56,9 +56,9 @@ func Type(n Node, f *frames.Server) *serve.Type {
 			serve.Handled("SkipEntry", 0, serve.Admin, serve.ConfigChange, s.SkipEntry),
 			serve.Handled("ResetTime", 0, serve.Admin, serve.ConfigChange, s.ResetTime),
 			serve.Handled("FinalizeUpgrade", 0, serve.Admin, serve.ConfigChange, s.FinalizeUpgrade),
-			serve.Handled("ClusterMap", 0, serve.Read, serve.Traffic, s.ClusterMap).ForAnyCaller(),
-			serve.Stream("WatchNodes", serve.Read, serve.Traffic, addrAnnouncer.WatchNodes).ForAnyCaller(),
-			serve.Stream("Frames", serve.Read, serve.Traffic, f.Frames).ForAnyCaller(),
+			serve.Handled("ClusterMap", 0, serve.Read, serve.Traffic, s.ClusterMap).ForAnyPrincipal(),
+			serve.Stream("WatchNodes", serve.Read, serve.Traffic, addrAnnouncer.WatchNodes).ForAnyPrincipal(),
+			serve.Stream("Frames", serve.Read, serve.Traffic, f.Frames).ForAnyPrincipal(),
 		}}, nil
 	}}
 }
@@ -75,7 +75,7 @@ func (s *service) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 		ClusterId: t.Cluster.ID, Epoch: uint32(t.Cluster.Epoch), Health: health,
 		Settings: &pb.ClusterSettings{
 			Replicas: uint32(t.Cluster.Replicas), RepairAfter: state.outlook.RepairAfter.Seconds(),
-			SplitBytes: float64(t.Cluster.AutoSplit.Size()), SplitAfter: float64(t.Cluster.AutoSplit.Busy()) / 1000,
+			SplitBytes: float64(t.Cluster.AutoSplit.SizeThreshold()), SplitAfter: float64(t.Cluster.AutoSplit.BusyThreshold()) / 1000,
 			LeaderZone: t.Cluster.LeaderZone,
 		},
 	}

@@ -23,7 +23,7 @@ func (s *survey) isCutOff(id string) bool {
 
 	// The node does not respond, but gossip considers it alive. It may have just stopped, so wait until gossip would have noticed.
 	for _, other := range s.statuses {
-		if other.Silent[id] > gossipDetectionTime {
+		if other.UnresponsivePeers[id] > gossipDetectionTime {
 			return true
 		}
 	}
@@ -43,7 +43,7 @@ func (s *survey) cutOffNodes() (list []string) {
 
 func (s *survey) hangingDisks() (list []string) {
 	for i := range s.topology.Nodes {
-		if n := &s.topology.Nodes[i]; s.statuses[n.ID].DiskHangs {
+		if n := &s.topology.Nodes[i]; s.statuses[n.ID].DiskStalled {
 			list = append(list, fmt.Sprintf("the disk of %s has not finished a write for seconds: check its volume; the node stops if that goes on", n.Name))
 		}
 	}
@@ -139,7 +139,7 @@ func (s *survey) zoneAtRisk() (list []string) {
 	}
 
 	advice := "to survive that, a cluster needs three zones, at least three replicas, and enough nodes in each zone"
-	if s.outlook.ZonesSuffice {
+	if s.outlook.ZoneFaultTolerant {
 		advice = "wait until replicas and votes have moved"
 	}
 

@@ -84,7 +84,7 @@ func (s *survey) skipBlocker(g *groupSurvey, fault *fsm.Fault, gone []string) (w
 			return node.Name + " has applied it, and halted replicas are being rebuilt from a replica that has"
 		case r.Halted == nil:
 			why = cmp.Or(why, "wait until "+node.Name+" has reached it")
-		case r.Halted.Place != fault.Place:
+		case r.Halted.LogPosition != fault.LogPosition:
 			why = cmp.Or(why, "the replicas have halted at different commands: see holdfast cluster recover --help")
 		}
 	}

@@ -72,7 +72,7 @@ func (s *survey) health(warnings []serve.HealthIssue) *pb.ClusterHealth {
 	add("settings_differ", false, s.differentSettings())
 
 	if groupsHealthy { // otherwise the issues above already explain the risk
-		add("zone_at_risk", !s.outlook.ZonesSuffice, s.zoneAtRisk())
+		add("zone_at_risk", !s.outlook.ZoneFaultTolerant, s.zoneAtRisk())
 	}
 
 	add("disk_slow", true, s.slowDisks())
@@ -153,7 +153,7 @@ func (s *survey) downNodes() []string {
 			continue
 		}
 
-		downtime := s.outlook.Away[n.ID]
+		downtime := s.outlook.DownFor[n.ID]
 		since := "does not respond"
 		if downtime >= time.Second {
 			since = "has been down for " + formatSeconds(downtime)

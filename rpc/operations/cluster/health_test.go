@@ -24,7 +24,7 @@ import (
 type fakeCluster struct {
 	Node
 	topology catalog.Topology
-	outlook  Outlook
+	outlook  RepairStatus
 	restore  fsm.Restore
 	statuses map[string]NodeStatus
 	warnings map[string][]byte
@@ -35,8 +35,8 @@ type fakeCluster struct {
 }
 
 func newFakeCluster(nodes, replicas int) *fakeCluster {
-	c := &fakeCluster{statuses: make(map[string]NodeStatus), outlook: Outlook{
-		Away: make(map[string]time.Duration), RepairAfter: 5 * time.Minute, CatalogVoters: placement.CatalogVoters(nodes, replicas),
+	c := &fakeCluster{statuses: make(map[string]NodeStatus), outlook: RepairStatus{
+		DownFor: make(map[string]time.Duration), RepairAfter: 5 * time.Minute, CatalogVoters: placement.CatalogVoters(nodes, replicas),
 	}}
 	c.topology.Cluster = catalog.Cluster{ID: "c", Shards: 2, Replicas: replicas}
 
@@ -91,7 +91,7 @@ func (c *fakeCluster) setCertificateExpiry(after time.Duration, names ...string)
 func (c *fakeCluster) takeDown(name string, away time.Duration) {
 	delete(c.statuses, "id-"+name)
 	if away > 0 {
-		c.outlook.Away["id-"+name] = away
+		c.outlook.DownFor["id-"+name] = away
 	}
 }
 
@@ -121,15 +121,17 @@ func (v constantView) Get([]byte) ([]byte, error) { return v.value, nil }
 
 func (constantView) Close() error { return nil }
 
-func (c *fakeCluster) Outlook() Outlook { return c.outlook }
+func (c *fakeCluster) RepairStatus() RepairStatus { return c.outlook }
 
 func (c *fakeCluster) Statuses(context.Context) map[string]NodeStatus { return c.statuses }
 
-func (c *fakeCluster) Alive(id string) bool { return c.outlook.Away[id] == 0 }
+func (c *fakeCluster) Alive(id string) bool { return c.outlook.DownFor[id] == 0 }
 
 func (c *fakeCluster) Gather(context.Context, string, []byte) map[string][]byte { return c.warnings }
 
-func (c *fakeCluster) Silent() map[string]time.Duration { return c.statuses["id-n1"].Silent }
+func (c *fakeCluster) UnresponsivePeers() map[string]time.Duration {
+	return c.statuses["id-n1"].UnresponsivePeers
+}
 
 // Query serves the topology query.
 func (c *fakeCluster) Query(context.Context, uint32, []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
@@ -199,7 +201,7 @@ func TestHealth(t *testing.T) {
 			c.changeMembers(1, func(m []Member) []Member { return append(m, Member{"id-n4/2", true}) })
 			c.takeDown("n4", 0)
 		}, stateUnderReplicated, 0, "n4 does not respond"},
-		"node that gossip considers dead": {3, 3, func(c *fakeCluster) { c.outlook.Away["id-n2"] = time.Second }, stateUnderReplicated, 0, "n2 responds, but gossip has not found it yet"},
+		"node that gossip considers dead": {3, 3, func(c *fakeCluster) { c.outlook.DownFor["id-n2"] = time.Second }, stateUnderReplicated, 0, "n2 responds, but gossip has not found it yet"},
 		"full disk": {3, 3, func(c *fakeCluster) {
 			c.statuses["id-n2"] = NodeStatus{DiskFull: true, Replicas: c.statuses["id-n2"].Replicas}
 		}, stateUnderReplicated, 0, "the disk of n2 is nearly full"},
@@ -211,18 +213,18 @@ func TestHealth(t *testing.T) {
 		"slow disk":                  {3, 3, func(c *fakeCluster) { c.update("n2", func(s *NodeStatus) { s.SlowSync = 200 * time.Millisecond }) }, stateHealthy, 1, "the disk of n2 takes 200ms"},
 		"closed peer port": {3, 3, func(c *fakeCluster) {
 			c.takeDown("n3", 0)
-			c.update("n1", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n3": time.Minute} })
+			c.update("n1", func(s *NodeStatus) { s.UnresponsivePeers = map[string]time.Duration{"id-n3": time.Minute} })
 		}, stateUnderReplicated, 0, "n3 is alive, but its --peer n3:7401 cannot be reached from n1"},
 		"cut between two followers": {3, 3, func(c *fakeCluster) {
-			c.update("n2", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n3": 3 * time.Second} })
+			c.update("n2", func(s *NodeStatus) { s.UnresponsivePeers = map[string]time.Duration{"id-n3": 3 * time.Second} })
 		}, stateUnderReplicated, 0, "cannot be reached from n2"},
 		"cut between two followers, in both directions": {3, 3, func(c *fakeCluster) {
-			c.update("n2", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n3": time.Minute} })
-			c.update("n3", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n2": time.Minute} })
+			c.update("n2", func(s *NodeStatus) { s.UnresponsivePeers = map[string]time.Duration{"id-n3": time.Minute} })
+			c.update("n3", func(s *NodeStatus) { s.UnresponsivePeers = map[string]time.Duration{"id-n2": time.Minute} })
 		}, stateUnderReplicated, 0, "cannot be reached from n3"},
-		"hanging disk": {3, 3, func(c *fakeCluster) { c.update("n2", func(s *NodeStatus) { s.DiskHangs = true }) }, stateUnderReplicated, 0, "the disk of n2 has not finished"},
+		"hanging disk": {3, 3, func(c *fakeCluster) { c.update("n2", func(s *NodeStatus) { s.DiskStalled = true }) }, stateUnderReplicated, 0, "the disk of n2 has not finished"},
 		"one slow response": {3, 3, func(c *fakeCluster) {
-			c.update("n2", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n3": time.Second} })
+			c.update("n2", func(s *NodeStatus) { s.UnresponsivePeers = map[string]time.Duration{"id-n3": time.Second} })
 		}, stateHealthy, 1, ""},
 		"wrong clock":      {3, 3, func(c *fakeCluster) { c.update("n2", func(s *NodeStatus) { s.ClockAhead = -time.Hour }) }, stateDegraded, 1, "the clock of n2 is 1h0m0s behind"},
 		"disputed clock":   {3, 3, func(c *fakeCluster) { c.update("n2", func(s *NodeStatus) { s.ClockDisputed = true }) }, stateDegraded, 1, "no majority says which is right"},
@@ -240,9 +242,9 @@ func TestHealth(t *testing.T) {
 			warning := []byte(`[{"Kind": "backup_failing", "Advice": "backups fail on {node}"}]`)
 			c.warnings = map[string][]byte{"id-n2": warning, "id-n1": warning}
 		}, stateHealthy, 1, "backups fail on n1 and n2"},
-		"three zones":               {3, 3, func(c *fakeCluster) { c.setZones("abc"); c.outlook.ZonesSuffice = true }, stateHealthy, 1, ""},
+		"three zones":               {3, 3, func(c *fakeCluster) { c.setZones("abc"); c.outlook.ZoneFaultTolerant = true }, stateHealthy, 1, ""},
 		"two zones":                 {3, 3, func(c *fakeCluster) { c.setZones("aab") }, stateHealthy, 1, `the loss of zone "a" would stop the catalog and shards 1 and 2: to survive`},
-		"zone that has just joined": {4, 3, func(c *fakeCluster) { c.setZones("aabc"); c.outlook.ZonesSuffice = true }, stateDegraded, 1, "wait until replicas and votes have moved"},
+		"zone that has just joined": {4, 3, func(c *fakeCluster) { c.setZones("aabc"); c.outlook.ZoneFaultTolerant = true }, stateDegraded, 1, "wait until replicas and votes have moved"},
 		"dead node and only a full replacement": {4, 3, func(c *fakeCluster) {
 			c.takeDown("n3", 40*time.Second)
 			c.statuses["id-n4"] = NodeStatus{DiskFull: true}

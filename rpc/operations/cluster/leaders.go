@@ -66,7 +66,7 @@ func (s *service) placeLeaders(ctx context.Context, call fsm.Call, isApplied fun
 
 	out, err := s.node.Do(ctx, serve.CatalogGroup, []fsm.Call{call})
 	if err == nil {
-		_, err = serve.Only(out)
+		_, err = serve.SingleResult(out)
 	}
 	if err == nil {
 		s.waitForChange(ctx, isApplied)

@@ -96,7 +96,7 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	gauge(c.members, float64(members))
 	gauge(c.alive, float64(alive))
 
-	catalogVoters, silent := c.node.Outlook().CatalogVoters, c.node.Silent()
+	catalogVoters, silent := c.node.RepairStatus().CatalogVoters, c.node.UnresponsivePeers()
 	for _, r := range c.node.LocalReplicas() {
 		if r.State != "leader" {
 			continue

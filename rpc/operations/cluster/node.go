@@ -14,8 +14,8 @@ type Node interface {
 	serve.Node
 	// Serving returns an error if clients should prefer another node.
 	Serving() error
-	// Silent returns, by node id, how long each unresponsive peer has failed to respond to this node.
-	Silent() map[string]time.Duration
+	// UnresponsivePeers returns, by node id, how long each unresponsive peer has failed to respond to this node.
+	UnresponsivePeers() map[string]time.Duration
 	Alive(nodeID string) bool
 	// Statuses asks all nodes for their status. Nodes that do not respond are missing in the result.
 	Statuses(ctx context.Context) map[string]NodeStatus
@@ -35,17 +35,17 @@ type Node interface {
 type Placement interface {
 	// SetNode changes the state of a node. Removing a node that still has replicas needs force.
 	SetNode(ctx context.Context, nodeID string, state catalog.NodeState, force bool, reason string) error
-	// MayRemove returns nil if SetNode would remove the node.
-	MayRemove(nodeID string, force bool) error
+	// CheckRemove returns nil if SetNode would remove the node.
+	CheckRemove(nodeID string, force bool) error
 	// Configure changes settings of the cluster.
 	Configure(ctx context.Context, settings catalog.SetCluster) error
 	// SplitSlots splits a shard's slot range in half, provided that the shard still owns the given slots. If it returns both a child
 	// and an error, the split has begun and will finish in the background.
-	SplitSlots(ctx context.Context, shard uint32, slots fsm.Slots, reason string) (child uint32, err error)
-	// Forecast returns the steps that would follow from a change of the topology. It calls change with a copy of the
+	SplitSlots(ctx context.Context, shard uint32, slots fsm.SlotRange, reason string) (child uint32, err error)
+	// DryRun returns the steps that would follow from a change of the topology. It calls change with a copy of the
 	// topology. If change is nil, it returns the remaining steps.
-	Forecast(change func(*catalog.Topology)) []Step
-	Outlook() Outlook
+	DryRun(change func(*catalog.Topology)) []Step
+	RepairStatus() RepairStatus
 }
 
 // Machine reports the state of the machine on which the node runs.
@@ -64,15 +64,15 @@ type Step struct {
 	Shard  uint32
 	Node   string // id
 	Remove bool
-	// Instead is the id of the dead node whose replica is being replaced, if any.
-	Instead string
-	Reason  string
+	// Replaces is the id of the dead node whose replica is being replaced, if any.
+	Replaces string
+	Reason   string
 }
 
-// Outlook describes which nodes are down, and whether they will be replaced.
-type Outlook struct {
-	// Away maps the id of each dead node to the time since it was last seen.
-	Away map[string]time.Duration
+// RepairStatus describes which nodes are down, and whether they will be replaced.
+type RepairStatus struct {
+	// DownFor maps the id of each dead node to the time since it was last seen.
+	DownFor map[string]time.Duration
 	// RepairAfter is how long a node may be down before its replicas are replaced. 0 means that they are never
 	// replaced.
 	RepairAfter time.Duration
@@ -80,8 +80,8 @@ type Outlook struct {
 	Partitioned bool
 	// CatalogVoters is the number of voters that the catalog should have.
 	CatalogVoters int
-	// ZonesSuffice is true if replicas can be placed so that any one zone may fail.
-	ZonesSuffice bool
+	// ZoneFaultTolerant is true if replicas can be placed so that any one zone may fail.
+	ZoneFaultTolerant bool
 }
 
 // NodeStatus is the status that a node reports about itself.
@@ -90,8 +90,8 @@ type NodeStatus struct {
 	DiskLow   bool // too little space to accept bulk data
 	DiskTight bool // too little space to accept writes from public clients
 	Replicas  []ReplicaStatus
-	// DiskSpare is how many bytes can be added until the disk is nearly full, or nil if that is unknown.
-	DiskSpare *uint64
+	// DiskHeadroom is how many bytes can be added until the disk is nearly full, or nil if that is unknown.
+	DiskHeadroom *uint64
 	// CertificateExpiry is zero without TLS.
 	CertificateExpiry time.Time
 	// CertificateExpired is true if its own certificate has expired, so that clients cannot connect.
@@ -99,17 +99,17 @@ type NodeStatus struct {
 	Version            string
 	// Level is the feature level of its build, or 0 if the node does not report it.
 	Level int
-	// DiskHangs is true while a disk write has been stalled for several seconds.
-	DiskHangs bool
+	// DiskStalled is true while a disk write has been stalled for several seconds.
+	DiskStalled bool
 	// SlowSync is the typical latency of a disk write if the disk is slow, and 0 otherwise.
 	SlowSync time.Duration
 	// ClockAhead is how far the node's clock is ahead of the majority's clocks, or 0 if it agrees with them. ClockDisputed is true
 	// if the clock differs from others and no majority agrees on the time.
 	ClockAhead    time.Duration
 	ClockDisputed bool
-	// Silent maps the id of each unresponsive peer to how long it has failed to respond to this node.
-	Silent   map[string]time.Duration
-	Settings []Setting
+	// UnresponsivePeers maps the id of each unresponsive peer to how long it has failed to respond to this node.
+	UnresponsivePeers map[string]time.Duration
+	Settings          []Setting
 }
 
 // Setting is a setting on which all nodes must agree.
@@ -143,6 +143,6 @@ type ReplicaStatus struct {
 	Ahead     time.Duration
 	Rewinding bool
 	// Caches and Busy are only known for the replicas of this node.
-	Caches []fsm.CacheUse
+	Caches []fsm.CacheUsage
 	Busy   time.Duration
 }

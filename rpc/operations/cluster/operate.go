@@ -64,7 +64,7 @@ func (s *service) Drain(ctx context.Context, req *pb.DrainRequest) (*pb.Placemen
 		unmovable := 0
 		for i := range t.Shards {
 			if hasReplicaOn(&t.Shards[i], n.ID) && !slices.ContainsFunc(steps, func(step Step) bool {
-				return step.Shard == t.Shards[i].ID && ((step.Remove && step.Node == n.ID) || step.Instead == n.ID)
+				return step.Shard == t.Shards[i].ID && ((step.Remove && step.Node == n.ID) || step.Replaces == n.ID)
 			}) {
 				unmovable++
 			}
@@ -106,7 +106,7 @@ func (s *service) RemoveNode(ctx context.Context, req *pb.RemoveNodeRequest) (*p
 	return s.change(ctx, req.DryRun, func(t *catalog.Topology) (operation, error) {
 		n, err := findMember(t, req.Node)
 		if err == nil {
-			err = s.node.MayRemove(n.ID, req.Force)
+			err = s.node.CheckRemove(n.ID, req.Force)
 		}
 		return s.nodeChange(n.ID, catalog.Removed, req.Force), err
 	}, nil)
@@ -169,7 +169,7 @@ func (s *service) change(ctx context.Context, dryRun bool, prepare func(*catalog
 		return nil, err
 	}
 
-	steps := s.node.Forecast(op.simulate)
+	steps := s.node.DryRun(op.simulate)
 	if check != nil {
 		if err := check(t, steps); err != nil {
 			return nil, err
@@ -183,7 +183,7 @@ func (s *service) change(ctx context.Context, dryRun bool, prepare func(*catalog
 
 		s.waitForChange(ctx, op.isApplied)
 		if check != nil {
-			if checkErr := check(s.node.Topology(), s.node.Forecast(nil)); checkErr != nil {
+			if checkErr := check(s.node.Topology(), s.node.DryRun(nil)); checkErr != nil {
 				return nil, cmp.Or(op.undo(ctx), checkErr)
 			}
 		}
@@ -243,7 +243,7 @@ func (s *service) Plan(context.Context, *pb.PlanRequest) (*pb.PlacementPlan, err
 	if t == nil {
 		return nil, serve.ErrNoTopology
 	}
-	return placementPlan(t, s.node.Forecast(nil)), nil
+	return placementPlan(t, s.node.DryRun(nil)), nil
 }
 
 // maxRepairAfter is the maximum of repair_after: a leap year, in seconds.
@@ -267,7 +267,7 @@ func (s *service) Configure(ctx context.Context, req *pb.ConfigureRequest) (*pb.
 				t.Cluster.RepairAfter = settings.RepairAfter
 			}
 
-			t.Cluster.AutoSplit = t.Cluster.AutoSplit.With(settings.AutoSplit)
+			t.Cluster.AutoSplit = t.Cluster.AutoSplit.Merge(settings.AutoSplit)
 		}
 
 		return operation{

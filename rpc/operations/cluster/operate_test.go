@@ -19,18 +19,18 @@ import (
 )
 
 func (c *fakeCluster) view() placement.View {
-	return placement.View{Away: c.outlook.Away, Catalog: map[string]bool{"id-n1": true, "id-n2": true, "id-n3": true}}
+	return placement.View{DownFor: c.outlook.DownFor, Catalog: map[string]bool{"id-n1": true, "id-n2": true, "id-n3": true}}
 }
 
-func (c *fakeCluster) Forecast(change func(*catalog.Topology)) (steps []Step) {
-	for _, s := range placement.Forecast(&c.topology, c.view(), change) {
-		steps = append(steps, Step{Shard: s.Shard, Node: s.Node, Remove: s.Leaves, Instead: s.Instead, Reason: s.Reason})
+func (c *fakeCluster) DryRun(change func(*catalog.Topology)) (steps []Step) {
+	for _, s := range placement.DryRun(&c.topology, c.view(), change) {
+		steps = append(steps, Step{Shard: s.Shard, Node: s.Node, Remove: s.Remove, Replaces: s.Replaces, Reason: s.Reason})
 	}
 	return steps
 }
 
-func (c *fakeCluster) MayRemove(id string, force bool) error {
-	if err := placement.MayRemove(&c.topology, c.view(), id, force); err != nil {
+func (c *fakeCluster) CheckRemove(id string, force bool) error {
+	if err := placement.CheckRemove(&c.topology, c.view(), id, force); err != nil {
 		return fsm.Errorf(fsm.Conflict, "%v", err)
 	}
 	return nil

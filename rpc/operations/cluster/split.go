@@ -33,7 +33,7 @@ func (s *service) SplitShard(ctx context.Context, req *pb.SplitShardRequest) (*p
 		return nil, err
 	}
 
-	resp := &pb.SplitShardResponse{Shard: shard.ID, FirstSlot: uint32(shard.First), SplitSlot: uint32(shard.Middle()), LastSlot: uint32(shard.Last)}
+	resp := &pb.SplitShardResponse{Shard: shard.ID, FirstSlot: uint32(shard.First), SplitSlot: uint32(shard.MiddleSlot()), LastSlot: uint32(shard.Last)}
 	if req.DryRun {
 		return resp, nil
 	}
@@ -54,7 +54,7 @@ func (s *service) catchUp(ctx context.Context, knownEpoch uint64) bool {
 	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()
 
-	latest, err := serve.QueryCatalog[catalog.Topology](ctx, s.node, catalog.Call(catalog.OpTopology, catalog.Nothing{}))
+	latest, err := serve.QueryCatalog[catalog.Topology](ctx, s.node, catalog.Call(catalog.OpTopology, catalog.Empty{}))
 	if err != nil {
 		return false
 	}
@@ -93,11 +93,11 @@ func (s *survey) splittable(req *pb.SplitShardRequest) (*catalog.Shard, error) {
 
 	for _, r := range s.groups[i+1].replicas {
 		// All rows may be in the upper half, and their old copies remain until compactions remove them.
-		if spare := s.statuses[r.node].DiskSpare; spare != nil && *spare < r.SizeBytes {
+		if spare := s.statuses[r.node].DiskHeadroom; spare != nil && *spare < r.SizeBytes {
 			return nil, fsm.Errorf(fsm.Conflict, "the disk of %s has too little free space for a copy of shard %d: add at least %d MiB first", s.name(r.node), req.Shard, (r.SizeBytes-*spare)>>20+1)
 		}
 	}
-	return shard, shard.MaySplit()
+	return shard, shard.CheckSplit()
 }
 
 // unfinishedSplits returns advice about each split that has begun.

@@ -16,7 +16,7 @@ import (
 )
 
 // SplitSlots begins a split that does not finish.
-func (c *fakeCluster) SplitSlots(_ context.Context, shard uint32, _ fsm.Slots, _ string) (uint32, error) {
+func (c *fakeCluster) SplitSlots(_ context.Context, shard uint32, _ fsm.SlotRange, _ string) (uint32, error) {
 	c.changes = append(c.changes, "split")
 	c.topology.Shards[shard-1].Split = &catalog.Split{Child: 3}
 	return 3, context.DeadlineExceeded
@@ -32,8 +32,8 @@ func TestRejectedSplitReportsReason(t *testing.T) {
 		"disk of n2 is nearly full":   func(c *fakeCluster) { c.statuses["id-n2"] = NodeStatus{DiskFull: true} },
 		"has no majority":             func(c *fakeCluster) { c.takeDown("n2", 0); c.takeDown("n3", 0) },
 		"disk of n3 has too little free space": func(c *fakeCluster) {
-			c.statuses["id-n2"] = NodeStatus{DiskSpare: new(uint64(77)), Replicas: c.statuses["id-n2"].Replicas} // just enough
-			c.statuses["id-n3"] = NodeStatus{DiskSpare: new(uint64(76)), Replicas: c.statuses["id-n3"].Replicas}
+			c.statuses["id-n2"] = NodeStatus{DiskHeadroom: new(uint64(77)), Replicas: c.statuses["id-n2"].Replicas} // just enough
+			c.statuses["id-n3"] = NodeStatus{DiskHeadroom: new(uint64(76)), Replicas: c.statuses["id-n3"].Replicas}
 		},
 	} {
 		c := newFakeCluster(3, 3)

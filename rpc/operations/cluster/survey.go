@@ -19,7 +19,7 @@ const maxLag = 1000
 // survey is a point-in-time view of the cluster, assembled from the status that each node reports.
 type survey struct {
 	topology     *catalog.Topology
-	outlook      Outlook
+	outlook      RepairStatus
 	restore      fsm.Restore           // according to this node's catalog
 	statuses     map[string]NodeStatus // by node id
 	deadInGossip map[string]bool       // nodes that gossip considers dead, by node id
@@ -55,7 +55,7 @@ type replicaSurvey struct {
 
 // takeSurvey collects the status of all nodes. The node must know the topology.
 func takeSurvey(ctx context.Context, n Node) *survey {
-	s := &survey{topology: n.Topology(), outlook: n.Outlook(), statuses: n.Statuses(ctx), deadInGossip: make(map[string]bool)}
+	s := &survey{topology: n.Topology(), outlook: n.RepairStatus(), statuses: n.Statuses(ctx), deadInGossip: make(map[string]bool)}
 	view := n.CatalogView()
 	s.restore, _ = fsm.ReadRestore(view) // the rest of the survey is useful without it
 	_ = view.Close()
@@ -85,7 +85,7 @@ const cutOffAfter = 2 * time.Second
 func (s *survey) findCutOff() {
 	s.cutOff = make(map[string][]string)
 	for i := range s.topology.Nodes {
-		for id, silent := range s.statuses[s.topology.Nodes[i].ID].Silent {
+		for id, silent := range s.statuses[s.topology.Nodes[i].ID].UnresponsivePeers {
 			if n, _ := s.topology.Node(id); silent >= cutOffAfter && n.State == catalog.Active && !s.deadInGossip[id] {
 				s.cutOff[id] = append(s.cutOff[id], s.topology.Nodes[i].Name)
 			}
@@ -135,7 +135,7 @@ func (s *survey) group(id uint32, wantVoters int, placed []catalog.Replica, repo
 		inCurrentTerm := g.leader != "" && r.Term == g.term && (r.State == "follower" || r.State == "leader")
 		status := s.statuses[r.node]
 		unreachableFrom := s.cutOff[r.node]
-		canWrite := !status.DiskFull && !status.DiskLow && !status.DiskHangs && r.Halted == nil
+		canWrite := !status.DiskFull && !status.DiskLow && !status.DiskStalled && r.Halted == nil
 
 		// A voter that gossip considers dead does not count, because a leader that shuts down will not transfer leadership to it.
 		serves := r.responded && inCurrentTerm && canWrite && r.lag <= maxLag && !s.deadInGossip[r.node] && !slices.Contains(unreachableFrom, s.name(g.leader))

@@ -15,7 +15,7 @@ import (
 // they can be rolled back. FinalizeUpgrade raises the recorded level of every member to that of this binary.
 func (s *service) FinalizeUpgrade(ctx context.Context, _ *pb.FinalizeUpgradeRequest) (*pb.FinalizeUpgradeResponse, error) {
 	statuses := s.node.Statuses(ctx)
-	t, err := serve.QueryCatalog[catalog.Topology](ctx, s.node, catalog.Call(catalog.OpTopology, catalog.Nothing{}))
+	t, err := serve.QueryCatalog[catalog.Topology](ctx, s.node, catalog.Call(catalog.OpTopology, catalog.Empty{}))
 	if err != nil {
 		return nil, err
 	}

@@ -66,7 +66,7 @@ func (s *service) checkHealth(ctx context.Context) (*survey, *pb.ClusterHealth) 
 		// Several services of one node can report the same issue.
 		slices.Sort(nodes[w])
 		nodes[w] = slices.Compact(nodes[w])
-		warnings = append(warnings, serve.HealthIssue{Kind: w.Kind, Advice: strings.ReplaceAll(w.Advice, serve.ThisNode, joinNames(nodes[w]))})
+		warnings = append(warnings, serve.HealthIssue{Kind: w.Kind, Advice: strings.ReplaceAll(w.Advice, serve.NodePlaceholder, joinNames(nodes[w]))})
 	}
 	return state, state.health(warnings)
 }

@@ -91,8 +91,8 @@ func open(env serve.Env, o Options, from Sources) *serve.Service {
 			serve.Handled("Inspect", 0, serve.Admin, serve.DataRead, s.Inspect),
 			serve.Handled("Profile", 0, serve.Admin, serve.DataRead, s.Profile),
 		},
-		Leave: func(context.Context) { stop() }, // stop sampling before the sampled services are closed
-		Close: stop,
+		BeforeShutdown: func(context.Context) { stop() }, // stop sampling before the sampled services are closed
+		Close:          stop,
 	}
 }
 

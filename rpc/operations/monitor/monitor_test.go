@@ -47,7 +47,7 @@ func (n *node) Topology() *catalog.Topology {
 	return &catalog.Topology{Nodes: []catalog.Node{{ID: "n1", Name: "n1"}, {ID: "n2", Name: "n2"}, {ID: "n3", Name: "n3", State: catalog.Removed}}}
 }
 
-func (n *node) Ask(ctx context.Context, id, topic string, request []byte) ([]byte, error) {
+func (n *node) CallNode(ctx context.Context, id, topic string, request []byte) ([]byte, error) {
 	other := n.cluster.nodes[id[1]-'1']
 	if other.frozen {
 		<-ctx.Done()
@@ -59,7 +59,7 @@ func (n *node) Ask(ctx context.Context, id, topic string, request []byte) ([]byt
 func (n *node) Gather(ctx context.Context, topic string, request []byte) map[string][]byte {
 	responses := make(map[string][]byte)
 	for _, other := range n.cluster.nodes {
-		if resp, err := n.Ask(ctx, other.name, topic, request); err == nil {
+		if resp, err := n.CallNode(ctx, other.name, topic, request); err == nil {
 			responses[other.name] = resp
 		}
 	}
@@ -82,7 +82,7 @@ func start(t *testing.T, o Options) *cluster {
 	c := &cluster{t: t, caller: access.Unrestricted("key:ann")}
 	for _, name := range []string{"n1", "n2"} {
 		n := &node{cluster: c, name: name, topics: make(map[string]func([]byte) ([]byte, error)), registry: prometheus.NewRegistry()}
-		types := all.Types.Data()
+		types := all.Types.DataTypes()
 		for i := range types {
 			types[i].Open = nil // only their metric families matter
 		}

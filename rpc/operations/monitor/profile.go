@@ -26,7 +26,7 @@ const (
 
 // peerCaller is a node that can call a single member.
 type peerCaller interface {
-	Ask(ctx context.Context, nodeID, topic string, request []byte) ([]byte, error)
+	CallNode(ctx context.Context, nodeID, topic string, request []byte) ([]byte, error)
 }
 
 // profile is a node's gob-encoded response to a profile request.
@@ -73,7 +73,7 @@ func (s *service) Profile(ctx context.Context, req *pb.ProfileRequest) (*pb.Prof
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 
-	resp, err := peers.Ask(ctx, t.Nodes[i].ID, topicProfile, request)
+	resp, err := peers.CallNode(ctx, t.Nodes[i].ID, topicProfile, request)
 	if err != nil {
 		return nil, serve.Errorf(serve.Unavailable, "%s does not respond: %v", req.Node, err)
 	}

@@ -17,16 +17,16 @@ const maxListed = 100
 
 // delivers reports whether a data type makes outbound deliveries, which a restore pauses until ResumeDeliveries.
 func (s *service) delivers(t *serve.Type) bool {
-	return s.Table.ServiceOf(t.Area).HeldWork != nil && !t.PausedByLoad
+	return s.Table.ServiceOf(t.Area).PausedWork != nil && !t.PausesOnRestore
 }
 
 // heldWork lists the pending work of the data types that a restore has paused.
 func (s *service) heldWork(ctx context.Context, state *fsm.Restore) (held []*pb.HeldType) {
-	for _, t := range s.Types.Data() {
-		listWork := s.Table.ServiceOf(t.Area).HeldWork
-		entry, restored := state.Of(t.ID())
-		mayBePaused := entry.Held || (restored && t.PausedByLoad)
-		if listWork == nil || !mayBePaused || state.Fences(t.ID()) {
+	for _, t := range s.Types.DataTypes() {
+		listWork := s.Table.ServiceOf(t.Area).PausedWork
+		entry, restored := state.ForType(t.ID())
+		mayBePaused := entry.Held || (restored && t.PausesOnRestore)
+		if listWork == nil || !mayBePaused || state.IsFenced(t.ID()) {
 			continue
 		}
 
@@ -40,13 +40,13 @@ func (s *service) heldWork(ctx context.Context, state *fsm.Restore) (held []*pb.
 }
 
 // summarize returns the totals and the first entries of a type's held work. listErr is the error from listing it, if any.
-func summarize(name string, work []serve.HeldWork, listErr error) *pb.HeldType {
+func summarize(name string, work []serve.PausedWork, listErr error) *pb.HeldType {
 	held := &pb.HeldType{Type: name, Total: uint32(len(work))}
 	if listErr != nil {
 		held.Error = listErr.Error()
 	}
 
-	slices.SortStableFunc(work, func(a, b serve.HeldWork) int { return cmp.Compare(a.Due, b.Due) })
+	slices.SortStableFunc(work, func(a, b serve.PausedWork) int { return cmp.Compare(a.Due, b.Due) })
 	for i, w := range work {
 		if w.Waiting != nil {
 			held.Waiting += *w.Waiting
@@ -60,7 +60,7 @@ func summarize(name string, work []serve.HeldWork, listErr error) *pb.HeldType {
 
 // resume implements ResumeDeliveries.
 func (s *service) resume(ctx context.Context, req *pb.ResumeDeliveriesRequest) (*pb.RestoreStatus, error) {
-	chosen, err := s.Types.Parts().IDs(req.Types)
+	chosen, err := s.Types.BackupParts().IDs(req.Types)
 	if err != nil {
 		return nil, serve.Invalidf("%v", err)
 	}
@@ -79,8 +79,8 @@ func (s *service) resume(ctx context.Context, req *pb.ResumeDeliveriesRequest) (
 	}
 
 	// A type that was already resumed keeps its entry, so that a repeated call does not drop work that has arrived since.
-	for _, part := range s.Types.Parts() {
-		entry, _ := state.Of(part.ID)
+	for _, part := range s.Types.BackupParts() {
+		entry, _ := state.ForType(part.ID)
 		isChosen := len(chosen) == 0 || slices.Contains(chosen, part.ID)
 		if command.PerType && entry.Held && isChosen {
 			entry.Held = false

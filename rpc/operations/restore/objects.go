@@ -14,7 +14,7 @@ import (
 
 // typesWithBlobs returns the state machines that can have objects in a bucket.
 func (s *service) typesWithBlobs() []fsm.Type {
-	states, _ := serve.States(s.Types)
+	states, _ := serve.StateMachines(s.Types)
 	return slices.DeleteFunc(states, func(t fsm.Type) bool { return !machine.UsedBy(&t) })
 }
 
@@ -33,8 +33,8 @@ func (s *service) checkObjects(ctx context.Context, req *pb.CheckObjectsRequest)
 		return nil, serve.Invalidf("the data type %.64q has no objects", req.Type)
 	}
 	isMalformed := func(o *pb.StoredObject) bool { return len(o.Id) != machine.IDSize || o.Size == 0 }
-	if len(req.Objects) > blobs.MaxChecked || slices.ContainsFunc(req.Objects, isMalformed) {
-		return nil, serve.Invalidf("send at most %d objects, each with an id of %d bytes and a size", blobs.MaxChecked, machine.IDSize)
+	if len(req.Objects) > blobs.MaxCheckBatch || slices.ContainsFunc(req.Objects, isMalformed) {
+		return nil, serve.Invalidf("send at most %d objects, each with an id of %d bytes and a size", blobs.MaxCheckBatch, machine.IDSize)
 	}
 	if err := checkSource(req.Source); err != nil {
 		return nil, err

@@ -76,7 +76,7 @@ func (s *service) step(ctx context.Context, group uint32, op uint8, args fsm.Res
 		return state, err
 	}
 
-	body, err := serve.Only(out)
+	body, err := serve.SingleResult(out)
 	if err == nil {
 		err = state.Decode(body)
 	}
@@ -138,13 +138,15 @@ func (s *service) checkBackup(ctx context.Context, req *pb.BeginRestoreRequest) 
 	return sleep.For(ctx, ahead)
 }
 
-func (s *service) names(types []uint8) []string { return s.Types.Parts().With(types).Names() }
+func (s *service) names(types []uint8) []string {
+	return s.Types.BackupParts().FilterByID(types).Names()
+}
 
 func (s *service) joinNames(types []uint8) string { return strings.Join(s.names(types), ", ") }
 
 // begin implements BeginRestore. A request without types starts an attempt that aborts an unfinished restore.
 func (s *service) begin(ctx context.Context, req *pb.BeginRestoreRequest) (*pb.RestoreAttempt, error) {
-	types, err := s.Types.Parts().IDs(req.Types)
+	types, err := s.Types.BackupParts().IDs(req.Types)
 	if err != nil {
 		return nil, serve.Invalidf("%v", err)
 	}
@@ -251,10 +253,10 @@ func (s *service) load(ctx context.Context, req *pb.LoadRowsRequest) (*pb.LoadRo
 		return nil, err
 	}
 
-	l := fsm.Load{Attempt: req.Attempt, Number: req.Number, More: req.More, Rows: req.Rows, From: fsm.Origin{First: uint16(req.SourceSlot), Heir: heirShard == req.Group}}
+	l := fsm.Load{Attempt: req.Attempt, Number: req.Number, More: req.More, Rows: req.Rows, From: fsm.Origin{First: uint16(req.SourceSlot), OwnsFirstSlot: heirShard == req.Group}}
 	out, err := s.Node.Do(ctx, req.Group, []fsm.Call{l.Call()})
 	if err == nil {
-		_, err = serve.Only(out)
+		_, err = serve.SingleResult(out)
 	}
 	return &pb.LoadRowsResponse{}, err
 }
@@ -268,7 +270,7 @@ func (s *service) finish(ctx context.Context, req *pb.FinishRestoreRequest) (*pb
 
 	// The catalog's commit is irreversible, so first verify that every shard is ready.
 	for i := range states {
-		if err := states[i].Expect(req.Attempt, fsm.Loading, fsm.Idle); err != nil {
+		if err := states[i].CheckAttempt(req.Attempt, fsm.Loading, fsm.Idle); err != nil {
 			return nil, err
 		}
 	}
@@ -303,7 +305,7 @@ func (s *service) commitOf(req *pb.FinishRestoreRequest) (fsm.Restore, error) {
 
 	commit.PerType = true
 	for _, t := range req.Types {
-		ids, err := s.Types.Parts().IDs([]string{t.Type})
+		ids, err := s.Types.BackupParts().IDs([]string{t.Type})
 		if err != nil {
 			return commit, serve.Invalidf("%v", err)
 		}
@@ -328,8 +330,8 @@ func (s *service) perType(command fsm.Restore, state *fsm.Restore) fsm.Restore {
 		return command
 	}
 
-	for _, part := range s.Types.Parts() {
-		if entry, restored := state.Of(part.ID); restored {
+	for _, part := range s.Types.BackupParts() {
+		if entry, restored := state.ForType(part.ID); restored {
 			command.Restored = append(command.Restored, entry)
 		}
 	}
@@ -343,7 +345,7 @@ func (s *service) awaitTopology(ctx context.Context, behind func(own, latest *ca
 	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
 	defer cancel()
 
-	latest, err := serve.QueryCatalog[catalog.Topology](ctx, s.Node, catalog.Call(catalog.OpTopology, catalog.Nothing{}))
+	latest, err := serve.QueryCatalog[catalog.Topology](ctx, s.Node, catalog.Call(catalog.OpTopology, catalog.Empty{}))
 	for err == nil && behind(s.Node.Topology(), &latest) {
 		err = sleep.For(ctx, catchUpTimeout/100)
 	}
@@ -371,8 +373,8 @@ func (s *service) statusOf(state fsm.Restore, err error) (*pb.RestoreStatus, err
 	status := &pb.RestoreStatus{
 		BackupId: state.Backup, Unfinished: state.Phase != fsm.Idle, FencedTypes: s.names(state.Types), Level: uint32(s.Node.Topology().Level()),
 	}
-	for _, t := range s.Types.Data() {
-		if entry, _ := state.Of(t.ID()); entry.Held && s.delivers(&t) {
+	for _, t := range s.Types.DataTypes() {
+		if entry, _ := state.ForType(t.ID()); entry.Held && s.delivers(&t) {
 			status.HeldTypes = append(status.HeldTypes, string(t.Area))
 		}
 	}

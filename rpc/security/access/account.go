@@ -18,7 +18,7 @@ type Account struct {
 
 // Account returns the account that p is charged to. The account of a nil principal is public.
 func (p *Principal) Account() Account {
-	return Account{Name: p.Share(), Public: p == nil || p.Public}
+	return Account{Name: p.AccountName(), Public: p == nil || p.Public}
 }
 
 type accountKey struct{}
@@ -31,7 +31,7 @@ func WithAccount(ctx context.Context, account Account) context.Context {
 // AccountOf returns the account that a request is charged to. An unauthenticated client is identified by its network address.
 func AccountOf(ctx context.Context) Account {
 	p := From(ctx)
-	if p != nil && p.Share() != AnonymousName {
+	if p != nil && p.AccountName() != AnonymousName {
 		return p.Account()
 	}
 

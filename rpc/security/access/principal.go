@@ -49,9 +49,9 @@ const WriteKeyPrefix = "hfw_"
 // HasCredential reports whether p has presented a credential.
 func (p *Principal) HasCredential() bool { return p != nil && strings.Contains(p.Name, ":") }
 
-// Share returns the name under which p is charged for shared resources such as memory. All keys of a tenant use one fair share,
+// AccountName returns the name under which p is charged for shared resources such as memory. All keys of a tenant use one fair share,
 // so that the tenant cannot get more by creating keys.
-func (p *Principal) Share() string {
+func (p *Principal) AccountName() string {
 	if p == nil {
 		return ""
 	}

@@ -67,7 +67,7 @@ func (s service) caps() []serve.Cap {
 	}
 
 	return []serve.Cap{
-		{Name: "approval_requests", Max: state.MaxRequests, Used: count(func(v *fsm.View) (int64, error) { return state.Waiting(v) })},
+		{Name: "approval_requests", Max: state.MaxRequests, Used: count(func(v *fsm.View) (int64, error) { return state.PendingCount(v) })},
 		{Name: "protections", Max: state.MaxProtections, Used: count(func(v *fsm.View) (int64, error) {
 			row, err := state.Protections(v)
 			return int64(len(row.GetProtections())), err
@@ -95,7 +95,7 @@ func (s service) list(ctx context.Context, req *pb.ListApprovalsRequest) (*pb.Ap
 		return nil, serve.Invalidf("state %.40q: use one of %s", req.State, strings.Join(states, ", "))
 	}
 
-	resp, err := serve.InCatalog[pb.ApprovalList](ctx, s.Node, state.TypeID, state.OpList, req)
+	resp, err := serve.ExecuteInCatalog[pb.ApprovalList](ctx, s.Node, state.TypeID, state.OpList, req)
 	return &pb.ApprovalList{Approvals: slices.DeleteFunc(resp.GetApprovals(), func(a *pb.Approval) bool {
 		return (req.State != "" && a.State != req.State) || checkGrants(ctx, a, access.Read) != nil
 	})}, err
@@ -103,7 +103,7 @@ func (s service) list(ctx context.Context, req *pb.ListApprovalsRequest) (*pb.Ap
 
 // find returns an approval request, or NotFound if the client may not read it.
 func (s service) find(ctx context.Context, id uint64) (*pb.StoredApproval, error) {
-	stored, err := serve.InCatalog[pb.StoredApproval](ctx, s.Node, state.TypeID, state.OpGet, &pb.ApprovalRef{Id: id})
+	stored, err := serve.ExecuteInCatalog[pb.StoredApproval](ctx, s.Node, state.TypeID, state.OpGet, &pb.ApprovalRef{Id: id})
 	if err == nil && checkGrants(ctx, stored.Approval, access.Read) != nil { // a denial would leak another tenant's names
 		return nil, fsm.Errorf(fsm.NotFound, "no request for approval %d", id)
 	}
@@ -142,7 +142,7 @@ func (s service) decide(ctx context.Context, req *pb.Decision, to string) (*pb.S
 	}
 
 	step := &pb.ApprovalStep{Id: req.Id, State: to, Person: caller.Person, Reason: req.Reason}
-	stored.Approval, err = serve.InCatalog[pb.Approval](ctx, s.Node, state.TypeID, state.OpDecide, step)
+	stored.Approval, err = serve.ExecuteInCatalog[pb.Approval](ctx, s.Node, state.TypeID, state.OpDecide, step)
 	return stored, err
 }
 
@@ -180,7 +180,7 @@ func (s service) approve(ctx context.Context, req *pb.Decision) (*pb.Approval, e
 	ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), serve.RequestTimeout)
 	defer cancel()
 
-	if _, err := serve.InCatalog[pb.Approval](ctx, s.Node, state.TypeID, state.OpFinish, step); err != nil {
+	if _, err := serve.ExecuteInCatalog[pb.Approval](ctx, s.Node, state.TypeID, state.OpFinish, step); err != nil {
 		s.Log.Warn("cannot store the outcome of an approved request", "request", req.Id, "error", err)
 	}
 

@@ -73,7 +73,7 @@ func (s service) protect(ctx context.Context, req *pb.Protection) (*pb.Protectio
 	if err := s.checkTenantLimit(ctx, req); err != nil {
 		return nil, err
 	}
-	return serve.InCatalog[pb.Protection](ctx, s.Node, state.TypeID, state.OpProtect, req)
+	return serve.ExecuteInCatalog[pb.Protection](ctx, s.Node, state.TypeID, state.OpProtect, req)
 }
 
 // checkTenantLimit returns an error if the client is a tenant that has reached maxTenantProtections, not counting req.
@@ -84,7 +84,7 @@ func (s service) checkTenantLimit(ctx context.Context, req *pb.Protection) error
 	}
 
 	tenant := cmp.Or(caller.FounderGrants, caller)
-	resp, err := serve.InCatalog[pb.Protections](ctx, s.Node, state.TypeID, state.OpProtections, &pb.ListProtectionsRequest{})
+	resp, err := serve.ExecuteInCatalog[pb.Protections](ctx, s.Node, state.TypeID, state.OpProtections, &pb.ListProtectionsRequest{})
 	own := slices.DeleteFunc(resp.GetProtections(), func(p *pb.Protection) bool {
 		return !tenant.Covers(grantFor(access.Admin, p.Kind, p.Pattern)) || (p.Kind == req.Kind && p.Pattern == req.Pattern)
 	})
@@ -115,11 +115,11 @@ func (s service) unprotect(ctx context.Context, req *pb.Protection) (*pb.Protect
 	}); err != nil {
 		return nil, err
 	}
-	return serve.InCatalog[pb.Protection](ctx, s.Node, state.TypeID, state.OpUnprotect, req)
+	return serve.ExecuteInCatalog[pb.Protection](ctx, s.Node, state.TypeID, state.OpUnprotect, req)
 }
 
 func (s service) listProtections(ctx context.Context, req *pb.ListProtectionsRequest) (*pb.Protections, error) {
-	resp, err := serve.InCatalog[pb.Protections](ctx, s.Node, state.TypeID, state.OpProtections, req)
+	resp, err := serve.ExecuteInCatalog[pb.Protections](ctx, s.Node, state.TypeID, state.OpProtections, req)
 	return &pb.Protections{Protections: slices.DeleteFunc(resp.GetProtections(), func(p *pb.Protection) bool {
 		return !access.From(ctx).Covers(grantFor(access.Read, p.Kind, p.Pattern))
 	})}, err

@@ -86,7 +86,7 @@ func Review(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan) (i
 }
 
 func protectionsOf(ctx context.Context, n serve.Node, kind string) ([]*pb.Protection, error) {
-	resp, err := serve.InCatalog[pb.Protections](ctx, n, state.TypeID, state.OpProtections, &pb.ListProtectionsRequest{})
+	resp, err := serve.ExecuteInCatalog[pb.Protections](ctx, n, state.TypeID, state.OpProtections, &pb.ListProtectionsRequest{})
 	return slices.DeleteFunc(resp.GetProtections(), func(p *pb.Protection) bool { return p.Kind != kind }), err
 }
 
@@ -135,7 +135,7 @@ func storePending(ctx context.Context, n serve.Node, c *serve.Call, p *change.Pl
 	}
 
 	held.Differences, a.Incomplete = differences(p, displaced)
-	ref, err := serve.InCatalog[pb.ApprovalRef](ctx, n, state.TypeID, state.OpRequest, &pb.StoredApproval{Approval: a, Change: held})
+	ref, err := serve.ExecuteInCatalog[pb.ApprovalRef](ctx, n, state.TypeID, state.OpRequest, &pb.StoredApproval{Approval: a, Change: held})
 	if err != nil {
 		return 0, err
 	}
@@ -202,7 +202,7 @@ func pack(req proto.Message) ([]byte, error) {
 }
 
 func (s service) unpack(stored *pb.StoredApproval) (proto.Message, error) {
-	req, _, err := s.Table.Request(stored.Approval.Method)
+	req, _, err := s.Table.NewRequest(stored.Approval.Method)
 	if err != nil {
 		return nil, err
 	}

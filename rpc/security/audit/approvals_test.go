@@ -111,7 +111,7 @@ func TestApproverMustBeAnotherPersonWithGrants(t *testing.T) {
 		w.expect(local, "PERMISSION_DENIED", "DELETE flags/shop/cart")
 		w.expect(w.ann, approvalRequired, "DELETE flags/shop/cart")
 
-		for _, c := range []servetest.Caller{w.ann, w.As(secondKey), local, w.as("eve", "read")} {
+		for _, c := range []servetest.Client{w.ann, w.As(secondKey), local, w.as("eve", "read")} {
 			w.expect(c, "PERMISSION_DENIED", approveFirst)
 		}
 

@@ -42,11 +42,11 @@ func open(env serve.Env) (*serve.Service, error) {
 		Ops: []serve.Op{
 			serve.Handled("ListRecords", 0, serve.Read, serve.DataRead, s.list),
 			serve.Handled("GetRetention", 0, serve.Read, serve.Traffic, s.retention),
-			serve.Handled("SetRetention", 0, serve.Admin, serve.ConfigChange, s.setRetention).ComparedBy(pb.Audit_GetRetention_FullMethodName),
+			serve.Handled("SetRetention", 0, serve.Admin, serve.ConfigChange, s.setRetention).WithAuditDiff(pb.Audit_GetRetention_FullMethodName),
 		},
-		Hook:  s,
-		Leave: func(ctx context.Context) { s.buffer.flush(ctx, true) },
-		Close: s.buffer.stop,
+		Hook:           s,
+		BeforeShutdown: func(ctx context.Context) { s.buffer.flush(ctx, true) },
+		Close:          s.buffer.stop,
 	}, nil
 }
 
@@ -65,22 +65,22 @@ func (s *service) list(ctx context.Context, req *pb.ListRecordsRequest) (*pb.Lis
 	req = proto.CloneOf(req)
 	req.PageSize, req.Subject = uint32(size), s.redactor().pseudonym(req.Subject)
 	s.buffer.flush(ctx, false)
-	return serve.InCatalog[pb.ListRecordsResponse](ctx, s.Node, state.TypeID, state.OpList, req)
+	return serve.ExecuteInCatalog[pb.ListRecordsResponse](ctx, s.Node, state.TypeID, state.OpList, req)
 }
 
 func (s *service) retention(ctx context.Context, req *pb.GetRetentionRequest) (*pb.Retention, error) {
-	return serve.InCatalog[pb.Retention](ctx, s.Node, state.TypeID, state.OpRetention, req)
+	return serve.ExecuteInCatalog[pb.Retention](ctx, s.Node, state.TypeID, state.OpRetention, req)
 }
 
 func (s *service) setRetention(ctx context.Context, req *pb.SetRetentionRequest) (*pb.Retention, error) {
 	if req.Days < minDays || req.Days > maxDays {
 		return nil, serve.Invalidf("days must be %d to %d", minDays, maxDays)
 	}
-	return serve.InCatalog[pb.Retention](ctx, s.Node, state.TypeID, state.OpSetRetention, req)
+	return serve.ExecuteInCatalog[pb.Retention](ctx, s.Node, state.TypeID, state.OpSetRetention, req)
 }
 
 // write stores records and returns the id of the last new one.
 func write(ctx context.Context, n serve.Node, records ...*pb.AuditRecord) (uint64, error) {
-	resp, err := serve.InCatalog[pb.LogWritten](ctx, n, state.TypeID, state.OpWrite, &pb.LogWrite{Records: records})
+	resp, err := serve.ExecuteInCatalog[pb.LogWritten](ctx, n, state.TypeID, state.OpWrite, &pb.LogWrite{Records: records})
 	return resp.GetLastId(), err
 }

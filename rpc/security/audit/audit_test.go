@@ -20,7 +20,7 @@ import (
 func TestEveryGetterExists(t *testing.T) {
 	run(t, func(t *testing.T, w *testCluster) {
 		for _, op := range w.Conn.Operations() {
-			if _, _, err := w.Conn.Request(op.Getter.Method); op.Getter.Method != "" && err != nil {
+			if _, _, err := w.Conn.NewRequest(op.AuditGetter.Method); op.AuditGetter.Method != "" && err != nil {
 				t.Errorf("the getter of %s: %v", op.Name, err)
 			}
 		}
@@ -71,7 +71,7 @@ func TestSubjectSearchWorksAfterRecovery(t *testing.T) {
 	run(t, func(t *testing.T, w *testCluster) {
 		w.do("GET users/zoe/sessions")
 		synctest.Wait()
-		w.Map.Cluster.ID = clusterid.Recovered(w.Map.Cluster.ID, "plan")
+		w.InitialTopology.Cluster.ID = clusterid.Recovered(w.InitialTopology.Cluster.ID, "plan")
 		if got := w.records(&pb.ListRecordsRequest{Subject: "zoe"}); len(got) != 1 {
 			t.Errorf("got %v, want the record from before the recovery", got)
 		}
@@ -152,7 +152,7 @@ func TestSessionRevocationWorksWithoutCatalogAndIsRecordedLater(t *testing.T) {
 		"frame": func(w *testCluster) bool {
 			request, _ := proto.Marshal(&sessionspb.RevokeUserRequest{UserId: "zoe"})
 			ops := servetest.Packed(&corepb.Op{Type: sessions.TypeID, Method: revokeUser, Request: request})
-			return w.ann.Frames(&corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: w.Of("zoe").ID, Seq: 1, Ops: ops})[0].Results[0].Code == 0
+			return w.ann.Frames(&corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: w.ShardForKey("zoe").ID, Seq: 1, Ops: ops})[0].Results[0].Code == 0
 		},
 	} {
 		run(t, func(t *testing.T, w *testCluster) {
@@ -175,7 +175,7 @@ func TestFlagKillAndKeyRevocationWorkWithoutDataShards(t *testing.T) {
 	run(t, func(t *testing.T, w *testCluster) {
 		w.do("PUT flags/shop/cart "+flag("on"), `POST keys {"name":"ci","grants":["read"]}`)
 		for _, s := range w.Shards {
-			s.Silent.Store(true)
+			s.Leaderless.Store(true)
 		}
 
 		begin := time.Now()
@@ -191,7 +191,7 @@ func TestFlagKillIsIdempotentWhileShardsAreDown(t *testing.T) {
 		w.do("PUT flags/shop/cart " + flag("on"))
 		for _, shardsDown := range []bool{true, false} {
 			for _, s := range w.Shards {
-				s.Silent.Store(shardsDown)
+				s.Leaderless.Store(shardsDown)
 			}
 			if status, got := w.ann.REST("POST", "/api/v1/flags/shop/cart/kill", "{}", "Idempotency-Key", "k"); status != 200 || got["revision"] != 2.0 {
 				t.Errorf("shards lost: %t: got %d %v, want the kill at revision 2", shardsDown, status, got)

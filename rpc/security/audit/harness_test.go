@@ -21,7 +21,7 @@ import (
 type testCluster struct {
 	*servetest.Cluster
 	t        *testing.T
-	ann, bob servetest.Caller
+	ann, bob servetest.Client
 	// writesLeft is how many more catalog writes by the audit service succeed.
 	writesLeft atomic.Int64
 	// afterNextQuery is called once, after the audit service's next query.
@@ -69,12 +69,12 @@ func run(t *testing.T, test func(*testing.T, *testCluster)) {
 	})
 }
 
-func (w *testCluster) as(name string, grants ...string) servetest.Caller {
+func (w *testCluster) as(name string, grants ...string) servetest.Client {
 	return w.As(servetest.Principal(w.t, name, grants...))
 }
 
 // expect sends "METHOD PATH [BODY]" and checks the reason of its error, which is empty for success.
-func (w *testCluster) expect(c servetest.Caller, reason, line string) map[string]any {
+func (w *testCluster) expect(c servetest.Client, reason, line string) map[string]any {
 	w.t.Helper()
 	parts := append(strings.SplitN(line, " ", 3), "")
 

@@ -50,13 +50,13 @@ type pendingChange struct {
 	plan   *change.Plan  // the last plan that passed review or was stored for approval
 }
 
-// Watches implements serve.Hook.
-func (s *service) Watches(op serve.Info) bool { return op.Audit != serve.Traffic }
+// Intercepts implements serve.Hook.
+func (s *service) Intercepts(op serve.Info) bool { return op.Audit != serve.Traffic }
 
 // shouldRecord reports whether a call is audited. The node's own calls are usually steps of other calls, so they are skipped unless
 // c.Own is set.
 func (s *service) shouldRecord(ctx context.Context, c *serve.Call) bool {
-	return s.Node.Topology() != nil && (c.Own || access.From(ctx).Name != access.NodeName)
+	return s.Node.Topology() != nil && (c.Internal || access.From(ctx).Name != access.NodeName)
 }
 
 // Denied implements serve.Hook.
@@ -91,7 +91,7 @@ func outcomeOf(err error) string {
 func (s *service) describe(ctx context.Context, kind string, c *serve.Call, outcome string) *pb.AuditRecord {
 	r := sourceOf(ctx, kind, c).record()
 	redact := s.redactor()
-	r.Address, r.Outcome, r.Target = sanitize(serve.Address(ctx)), outcome, redact.target(c)
+	r.Address, r.Outcome, r.Target = sanitize(serve.ClientAddress(ctx)), outcome, redact.target(c)
 
 	if c.Request != nil && kind != state.Denial {
 		if r.Request = redact.json(protoSchemaOf(c.Request), "", change.JSON(c.Request)); r.Request == "" || len(r.Request) > maxRequestBytes {

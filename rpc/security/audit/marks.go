@@ -77,8 +77,8 @@ func (m protoSchema) Mark(path []string, _ any) options.AuditMark {
 	return options.AuditMark_HIDDEN
 }
 
-// Free implements change.Schema.
-func (m protoSchema) Free(path []string) bool {
+// HasDynamicKeys implements change.Schema.
+func (m protoSchema) HasDynamicKeys(path []string) bool {
 	f := m.field(path)
 	return f != nil && isOpaque(f) && auditMarkOf(f) != options.AuditMark_SHOWN
 }

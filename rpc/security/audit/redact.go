@@ -32,7 +32,7 @@ func (s *service) redactor() redactor {
 
 // sanitize truncates text, makes it valid UTF-8 and redacts known secret formats.
 func sanitize(text string) string {
-	return strings.ToValidUTF8(secretPattern.ReplaceAllString(text[:min(len(text), serve.MaxField)], hidden), "?")
+	return strings.ToValidUTF8(secretPattern.ReplaceAllString(text[:min(len(text), serve.MaxFieldBytes)], hidden), "?")
 }
 
 // pseudonym replaces an id with a salted hash, so that records can be searched by id without containing it.
@@ -87,7 +87,7 @@ func pathOf(schema change.Schema, pointer string) string {
 	parts := partsOf(pointer)
 	shown := ""
 	for i, part := range parts {
-		if schema.Free(parts[:i]) {
+		if schema.HasDynamicKeys(parts[:i]) {
 			break
 		}
 		shown += "/" + part
@@ -105,14 +105,14 @@ func (r redactor) value(schema change.Schema, path []string, value any) any {
 	case string:
 		return r.text(schema.Mark(path, v), v)
 	case map[string]any:
-		if schema.Free(path) {
+		if schema.HasDynamicKeys(path) {
 			return hidden
 		}
 		for name := range v {
 			v[name] = r.value(schema, append(path, name), v[name])
 		}
 	case []any:
-		if schema.Free(path) {
+		if schema.HasDynamicKeys(path) {
 			return hidden
 		}
 		for i := range v {

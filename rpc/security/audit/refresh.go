@@ -48,7 +48,7 @@ func (b *buffer) admitCall(ctx context.Context, s source, req proto.Message, out
 		return b.admit(s)
 	}
 
-	host, _, _ := net.SplitHostPort(serve.Address(ctx)) // a browser uses several ports
+	host, _, _ := net.SplitHostPort(serve.ClientAddress(ctx)) // a browser uses several ports
 	key := sha256.Sum256(fmt.Appendf(nil, "%#v %q %q %s", s, host, outcome, request))
 
 	r := &b.refreshes

@@ -22,12 +22,12 @@ func (s *service) snapshot(ctx context.Context, c *serve.Call) (proto.Message, e
 		return &corepb.ClusterSettings{Replicas: uint32(t.Cluster.Replicas), RepairAfter: serve.Seconds(t.Cluster.RepairAfter)}, nil
 	}
 
-	g := c.Getter
+	g := c.AuditGetter
 	if g.Method == "" {
 		return nil, nil
 	}
 
-	request, _, err := s.Table.Request(g.Method)
+	request, _, err := s.Table.NewRequest(g.Method)
 	if err != nil {
 		return nil, err
 	}

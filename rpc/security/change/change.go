@@ -54,8 +54,8 @@ type Edit struct {
 type Schema interface {
 	// Mark returns the audit mark of the string or json.Number at path.
 	Mark(path []string, value any) options.AuditMark
-	// Free reports whether clients choose the keys of the object at path, in which case the keys are redacted too.
-	Free(path []string) bool
+	// HasDynamicKeys reports whether clients choose the keys of the object at path, in which case the keys are redacted too.
+	HasDynamicKeys(path []string) bool
 }
 
 // Review decides whether a plan may be executed.

@@ -47,7 +47,7 @@ func (s *service) StopEffects(ctx context.Context, req *pb.StopEffectsRequest) (
 }
 
 func (s *service) checkStop(ctx context.Context, req *pb.StopEffectsRequest) error {
-	if (req.Pause || req.FreeRecords) && !serve.AllHaveLevel(s.store.node, fsm.SharesLevel) {
+	if (req.Pause || req.FreeRecords) && !serve.AllHaveLevel(s.store.node, fsm.FairShareLevel) {
 		return fmt.Errorf("%w: pause and free_records", fsm.ErrTooNew)
 	}
 	if req.FreeRecords { // admin only, or a tenant could reset its own fair share
@@ -78,7 +78,7 @@ func (s *service) effects(ctx context.Context, req *pb.StopEffectsRequest) *pb.E
 
 	resp.Total = uint32(len(found))
 	for _, e := range found[:min(len(found), maxEffects)] {
-		resp.List = append(resp.List, &pb.Effect{Kind: e.Kind, Name: e.Name, Author: e.By, Paused: e.Paused, Cancelled: e.Paused && e.Cancels})
+		resp.List = append(resp.List, &pb.Effect{Kind: e.Kind, Name: e.Name, Author: e.CreatedBy, Paused: e.Paused, Cancelled: e.Paused && e.Irreversible})
 	}
 
 	if err := errors.Join(errs...); err != nil {
@@ -95,7 +95,7 @@ func (s *service) findEffects(ctx context.Context, id string) (found []serve.Eff
 		authors[r.id] = true
 		if r.Key.RevokedAt == nil && !slices.ContainsFunc(r.grants, unreadableBy(caller)) {
 			// Keys have no Pause function: revocation is irreversible, and all services may depend on the keys that an admin created.
-			found = append(found, serve.Effect{Area: access.Keys, Kind: "key", Name: r.Key.Name, By: r.Key.CreatedBy})
+			found = append(found, serve.Effect{Area: access.Keys, Kind: "key", Name: r.Key.Name, CreatedBy: r.Key.CreatedBy})
 		}
 	}
 
@@ -104,7 +104,7 @@ func (s *service) findEffects(ctx context.Context, id string) (found []serve.Eff
 	defer cancel()
 
 	isAuthor := func(author string) bool {
-		return slices.ContainsFunc(serve.NamesIn(author), func(name string) bool { return authors[name] })
+		return slices.ContainsFunc(serve.AuthorNames(author), func(name string) bool { return authors[name] })
 	}
 
 	for _, other := range s.store.table.Services() {
@@ -193,7 +193,7 @@ func (s *service) freeRecords(ctx context.Context, id string) (uint32, error) {
 			return err
 		}
 
-		body, err := serve.Only(out)
+		body, err := serve.SingleResult(out)
 		var count fsm.Number
 		if err == nil {
 			err = count.Decode(body)

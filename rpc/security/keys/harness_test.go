@@ -58,7 +58,7 @@ func (m *testNode) Topology() *catalog.Topology {
 	if m.noTopology.Load() {
 		return nil
 	}
-	return m.Map
+	return m.InitialTopology
 }
 
 func (m *testNode) SyncCatalog() error {
@@ -74,7 +74,7 @@ func (m *testNode) WatchCatalog(f func()) (stop func()) {
 	})
 }
 
-func (m *testNode) AskLeader(ctx context.Context, _ uint32, _ string, _ []byte, _ bool) ([]byte, error) {
+func (m *testNode) CallLeader(ctx context.Context, _ uint32, _ string, _ []byte, _ bool) ([]byte, error) {
 	m.leaderCalls.Add(1)
 	if m.cutOff.Load() {
 		<-ctx.Done()

@@ -37,7 +37,7 @@ func Type(o Options) serve.Type {
 		Area:     access.Keys,
 		Services: []protoreflect.FullName{"holdfast.keys.v1.Keys"},
 		REST:     []serve.Gateway{serve.REST(pb.RegisterKeysHandlerClient, pb.NewKeysClient)},
-		Settings: []serve.AnySettingKind{serve.SettingKind[pb.StoredKey, *pb.StoredKey]{Name: kind, Valid: isValid}},
+		Settings: []serve.AnySettingKind{serve.SettingKind[pb.StoredKey, *pb.StoredKey]{Name: kind, Validate: isValid}},
 		Open:     func(env serve.Env) (*serve.Service, error) { return open(env, o) },
 	}
 }
@@ -109,19 +109,19 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 
 	return &serve.Service{
 		Ops: []serve.Op{
-			serve.Handled("CreateKey", 0, serve.Admin, serve.ConfigChange, s.CreateKey).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys"),
+			serve.Handled("CreateKey", 0, serve.Admin, serve.ConfigChange, s.CreateKey).WithAuditDiffInList(pb.Keys_ListKeys_FullMethodName, "keys"),
 			serve.Handled("ListKeys", 0, serve.Read, serve.Traffic, s.ListKeys),
-			serve.Handled("RotateKey", 0, serve.Admin, serve.ConfigChange, s.RotateKey).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys"),
+			serve.Handled("RotateKey", 0, serve.Admin, serve.ConfigChange, s.RotateKey).WithAuditDiffInList(pb.Keys_ListKeys_FullMethodName, "keys"),
 			serve.Handled("CreateAccessKey", 0, serve.Admin, serve.ConfigChange, s.CreateAccessKey).
-				ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys").Since(accessKeyLevel),
+				WithAuditDiffInList(pb.Keys_ListKeys_FullMethodName, "keys").Since(accessKeyLevel),
 			serve.Handled("RotateSigningKeys", 0, serve.Admin, serve.ConfigChange, s.RotateSigningKeys).Since(fsm.IsolationLevel),
-			serve.Handled("SetKeyQuota", 0, serve.Admin, serve.ConfigChange, s.SetKeyQuota).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys").Since(quotaLevel),
-			serve.Handled("RevokeKey", 0, serve.Admin, serve.ConfigChange, s.RevokeKey).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys"),
+			serve.Handled("SetKeyQuota", 0, serve.Admin, serve.ConfigChange, s.SetKeyQuota).WithAuditDiffInList(pb.Keys_ListKeys_FullMethodName, "keys").Since(quotaLevel),
+			serve.Handled("RevokeKey", 0, serve.Admin, serve.ConfigChange, s.RevokeKey).WithAuditDiffInList(pb.Keys_ListKeys_FullMethodName, "keys"),
 			serve.Handled("ListEffects", 0, serve.Read, serve.Traffic, s.ListEffects),
 			serve.Handled("StopEffects", 0, serve.Admin, serve.ConfigChange, s.StopEffects),
-			serve.Handled("WhoAmI", 0, serve.Read, serve.Traffic, whoAmI).ForAnyCaller(),
-			serve.Handled("ListLogins", 0, serve.Read, serve.Traffic, s.logins.list).ForAnyCaller(),
-			serve.Handled("EndLogin", 0, serve.Read, serve.DataChange, s.logins.end).ForAnyCaller(),
+			serve.Handled("WhoAmI", 0, serve.Read, serve.Traffic, whoAmI).ForAnyPrincipal(),
+			serve.Handled("ListLogins", 0, serve.Read, serve.Traffic, s.logins.list).ForAnyPrincipal(),
+			serve.Handled("EndLogin", 0, serve.Read, serve.DataChange, s.logins.end).ForAnyPrincipal(),
 		},
 		Authenticate: s.authenticate,
 		Engine:       s,

@@ -281,7 +281,7 @@ func (l *Logins) toEvict(p *access.Principal) (evicted []*login) {
 		}
 
 		free--
-		if holder.Share() == p.Share() {
+		if holder.AccountName() == p.AccountName() {
 			tenantLogins = append(tenantLogins, other)
 		}
 	}

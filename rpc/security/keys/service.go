@@ -65,7 +65,7 @@ func (s *service) CreateKey(ctx context.Context, req *pb.CreateKeyRequest) (*pb.
 
 	stored := &pb.StoredKey{Key: key}
 	if isTenant(caller) {
-		key.Founder, stored.FounderGrants = caller.Share(), grantStrings(cmp.Or(caller.FounderGrants, caller).Grants)
+		key.Founder, stored.FounderGrants = caller.AccountName(), grantStrings(cmp.Or(caller.FounderGrants, caller).Grants)
 	}
 
 	var text string

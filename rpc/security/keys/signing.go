@@ -23,7 +23,7 @@ func (s *service) RotateSigningKeys(ctx context.Context, req *pb.RotateSigningKe
 	})
 	for _, name := range req.Types {
 		if !slices.Contains(signing, access.Area(name)) {
-			return nil, serve.Invalidf("the data type %.64q has no signing key: use %s", name, serve.Enumerate(signing, "or"))
+			return nil, serve.Invalidf("the data type %.64q has no signing key: use %s", name, serve.JoinWords(signing, "or"))
 		}
 	}
 

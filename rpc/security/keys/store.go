@@ -203,11 +203,11 @@ func decode(setting *catalog.Setting, old *record) (r *record, err error) {
 
 	// If shard time was rewound after the setting was written, shift its deadlines accordingly.
 	created := fsm.Time(r.Key.CreatedAt.AsTime().UnixMilli())
-	r.Key.ExpiresAt = message.Moved(func(t fsm.Time) fsm.Time { return setting.Rewound.Due(t, created) }, r.Key.ExpiresAt)
-	r.Key.OverlapEndsAt = message.Moved(setting.Rewound.Deadline, r.Key.OverlapEndsAt)
+	r.Key.ExpiresAt = message.RewindTimestamp(func(t fsm.Time) fsm.Time { return setting.Rewound.Due(t, created) }, r.Key.ExpiresAt)
+	r.Key.OverlapEndsAt = message.RewindTimestamp(setting.Rewound.Deadline, r.Key.OverlapEndsAt)
 
 	for _, s := range r.Secrets {
-		s.EndsAt = message.Moved(setting.Rewound.Deadline, s.EndsAt)
+		s.EndsAt = message.RewindTimestamp(setting.Rewound.Deadline, s.EndsAt)
 	}
 
 	if old != nil && proto.Equal(old.Key.CreatedAt, r.Key.CreatedAt) {
@@ -258,7 +258,7 @@ func (s *store) askLeader(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, revisionCheckTimeout)
 	defer cancel()
 
-	resp, err := s.node.AskLeader(ctx, serve.CatalogGroup, topicRevision, nil, false)
+	resp, err := s.node.CallLeader(ctx, serve.CatalogGroup, topicRevision, nil, false)
 	if err != nil {
 		return err
 	}
@@ -356,7 +356,7 @@ func (s *store) commitAudited(ctx context.Context, e edit, v *keySnapshot) error
 		return s.commit(ctx, e, v.revision)
 	}
 	req := &pb.CreateKeyRequest{Name: e.value.Key.Name, Grants: e.value.Key.Grants, Owner: e.value.Key.Owner}
-	return s.table.ObserveOwn(ctx, access.Keys, "InstallKey", req, func() error { return s.commit(ctx, e, v.revision) })
+	return s.table.ObserveInternal(ctx, access.Keys, "InstallKey", req, func() error { return s.commit(ctx, e, v.revision) })
 }
 
 // commit writes an edit to the catalog. It fails with fsm.Conflict unless the keys are still at revision base.

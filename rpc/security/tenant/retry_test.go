@@ -25,7 +25,7 @@ func opOf(typeID, method uint32, req proto.Message) *corepb.Op {
 // frame returns a frame for the shard of a name. It uses the op's type id as the sequence number, so sending an op of
 // the same type again is a retry.
 func (c caller) frame(name string, op *corepb.Op) *corepb.PackedFrame {
-	return &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: c.cluster.Of(name).ID, Seq: uint64(op.Type), Ops: servetest.Packed(op)}
+	return &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: c.cluster.ShardForKey(name).ID, Seq: uint64(op.Type), Ops: servetest.Packed(op)}
 }
 
 func (c caller) send(name string, op *corepb.Op) *corepb.OpResult {
@@ -54,7 +54,7 @@ func TestIdempotencyRecordDoesNotLeakAcrossTenants(t *testing.T) {
 		t := shop.t
 
 		own := "shop/a"
-		for c.Of(own) != c.Of("bank/a") {
+		for c.ShardForKey(own) != c.ShardForKey("bank/a") {
 			own += "a"
 		}
 
@@ -69,7 +69,7 @@ func TestIdempotencyRecordDoesNotLeakAcrossTenants(t *testing.T) {
 		} {
 			op := opFor("bank/a")
 			req := bank.frame(own, op)
-			call, err := c.Conn.Type(op.Type).Begin(1).Prepare(0, op.Method, op.Request, serve.Who{Frame: req, Principal: bank.principal})
+			call, err := c.Conn.Type(op.Type).NewBatch(1).Prepare(0, op.Method, op.Request, serve.RequestIdentity{Frame: req, Principal: bank.principal})
 			if err == nil {
 				_, err = c.Propose(t.Context(), req.Shard, &fsm.Frame{Client: [16]byte(req.Client), Seq: req.Seq, Deadline: servetest.Now(), Calls: []fsm.Call{call}})
 			}

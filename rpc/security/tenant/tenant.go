@@ -65,7 +65,7 @@ func (n Names) Patterns() (patterns []string) {
 	return patterns
 }
 
-// Given returns the non-empty names, so that serve.OnAll authorizes only the optional fields that a request sets.
-func Given(names ...string) []string {
+// NonEmpty returns the non-empty names, so that serve.OnAll authorizes only the optional fields that a request sets.
+func NonEmpty(names ...string) []string {
 	return slices.DeleteFunc(names, func(name string) bool { return name == "" })
 }

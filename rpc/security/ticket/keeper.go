@@ -28,7 +28,7 @@ type Kind = serve.SettingKind[pb.StoredSigningKeys, *pb.StoredSigningKeys]
 //
 // A restore adds a new signing key, so the restored cluster accepts the original cluster's tickets, but not the other way around.
 func Settings(name string) Kind {
-	return Kind{Name: name, Renew: func(stored *pb.StoredSigningKeys) {
+	return Kind{Name: name, RegenerateSecrets: func(stored *pb.StoredSigningKeys) {
 		stored.Keys = slices.Insert(keysOf(stored), 0, newKey())
 	}}
 }
@@ -53,8 +53,8 @@ type Keeper struct {
 	settings *serve.Settings[pb.StoredSigningKeys, *pb.StoredSigningKeys]
 }
 
-// Keep returns a Keeper that watches the signing keys until Close is called.
-func Keep(env serve.Env, kind Kind) (*Keeper, error) {
+// NewKeeper returns a Keeper that watches the signing keys until Close is called.
+func NewKeeper(env serve.Env, kind Kind) (*Keeper, error) {
 	settings, err := kind.Open(env)
 	if err != nil {
 		return nil, err

@@ -79,7 +79,7 @@ func Verify(key []byte, area access.Area, action, text string) (Ticket, error) {
 		texts[i] = string(d.Bytes(d.Count(1)))
 	}
 
-	if d.End("ticket") != nil || len(texts) == 0 {
+	if d.Finish("ticket") != nil || len(texts) == 0 {
 		return Ticket{}, ErrInvalid
 	}
 	if !time.Now().Before(expires) {

@@ -24,8 +24,8 @@ func New(typeID, op uint8, req proto.Message) fsm.Call {
 }
 
 // Step returns a step of a planned operation. finish converts the state machine's result to the response.
-func Step[R any, P message.Of[R]](slot uint16, call fsm.Call, finish func(P) proto.Message) serve.Step {
-	return serve.Step{Slot: slot, Call: call, Finish: func(d serve.Done) (proto.Message, error) {
+func Step[R any, P message.Pointer[R]](slot uint16, call fsm.Call, finish func(P) proto.Message) serve.Step {
+	return serve.Step{Slot: slot, Call: call, FastPath: func(d serve.StepResult) (proto.Message, error) {
 		result, err := Decode[R, P](d.Body, d.Err())
 		if err != nil {
 			return nil, err
@@ -34,18 +34,18 @@ func Step[R any, P message.Of[R]](slot uint16, call fsm.Call, finish func(P) pro
 	}}
 }
 
-// At executes a call on the shard that owns slot, and decodes the result. The call is not deduplicated across a client's
+// DoAtSlot executes a call on the shard that owns slot, and decodes the result. The call is not deduplicated across a client's
 // retries, so it must be a query or an idempotent command.
-func At[R any, P message.Of[R]](ctx context.Context, n serve.Node, slot uint16, call fsm.Call) (P, error) {
+func DoAtSlot[R any, P message.Pointer[R]](ctx context.Context, n serve.Node, slot uint16, call fsm.Call) (P, error) {
 	shard, err := serve.ShardAt(n, slot)
 	if err != nil {
 		return nil, err
 	}
-	return In[R, P](ctx, n, shard, call)
+	return DoInShard[R, P](ctx, n, shard, call)
 }
 
-// In executes a query or an idempotent command on the given shard, and decodes the result.
-func In[R any, P message.Of[R]](ctx context.Context, n serve.Node, shard uint32, call fsm.Call) (_ P, err error) {
+// DoInShard executes a query or an idempotent command on the given shard, and decodes the result.
+func DoInShard[R any, P message.Pointer[R]](ctx context.Context, n serve.Node, shard uint32, call fsm.Call) (_ P, err error) {
 	var out fsm.FrameOutcome
 	if call.Op >= serve.FirstQuery {
 		out.Results, _, err = n.Query(ctx, shard, []fsm.Call{call})
@@ -56,11 +56,11 @@ func In[R any, P message.Of[R]](ctx context.Context, n serve.Node, shard uint32,
 	if err != nil {
 		return nil, err
 	}
-	return Decode[R, P](serve.Only(out))
+	return Decode[R, P](serve.SingleResult(out))
 }
 
-// Ask runs a linearizable query on a local replica, and decodes the result. It fails unless the replica is the leader.
-func Ask[R any, P message.Of[R]](ctx context.Context, r serve.Replica, call fsm.Call) (P, error) {
+// QueryReplica runs a linearizable query on a local replica, and decodes the result. It fails unless the replica is the leader.
+func QueryReplica[R any, P message.Pointer[R]](ctx context.Context, r serve.Replica, call fsm.Call) (P, error) {
 	results, _, err := r.Query(ctx, []fsm.Call{call})
 	if err != nil {
 		return nil, err
@@ -69,7 +69,7 @@ func Ask[R any, P message.Of[R]](ctx context.Context, r serve.Replica, call fsm.
 }
 
 // Decode decodes the body of a result, unless err is set.
-func Decode[R any, P message.Of[R]](body []byte, err error) (P, error) {
+func Decode[R any, P message.Pointer[R]](body []byte, err error) (P, error) {
 	if err != nil {
 		return nil, err
 	}

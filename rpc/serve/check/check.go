@@ -14,8 +14,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Century is the longest duration that a request should contain, in seconds. Adding it to the current time cannot overflow.
-const Century = 36_500 * 24 * 3600
+// MaxDurationSeconds is the longest duration that a request should contain, in seconds. Adding it to the current time cannot overflow.
+const MaxDurationSeconds = 36_500 * 24 * 3600
 
 // Name returns an error unless name is non-empty, no longer than maxBytes, and usable in a URL path and in a grant.
 func Name(field, name string, maxBytes int) error {
@@ -42,7 +42,7 @@ func (c *Fields) Add(err error) { c.Err = cmp.Or(c.Err, err) }
 // Failf records an error.
 func (c *Fields) Failf(format string, args ...any) { c.Add(serve.Invalidf(format, args...)) }
 
-// Text checks that value is valid UTF-8 of at most serve.MaxField bytes without NUL, and returns it.
+// Text checks that value is valid UTF-8 of at most serve.MaxFieldBytes bytes without NUL, and returns it.
 func (c *Fields) Text(field, value string) string {
 	c.Add(serve.CheckText(field, value))
 	return value
@@ -83,8 +83,8 @@ func (c *Fields) Time(field string, t *timestamppb.Timestamp) int64 {
 	return max(1, t.AsTime().UnixMilli())
 }
 
-// TimeUp is like Time, but rounds up.
-func (c *Fields) TimeUp(field string, t *timestamppb.Timestamp) int64 {
+// TimeCeil is like Time, but rounds up.
+func (c *Fields) TimeCeil(field string, t *timestamppb.Timestamp) int64 {
 	if t.GetNanos()%1e6 == 0 {
 		return c.Time(field, t)
 	}

@@ -28,7 +28,7 @@ type Flags struct {
 func (o *Flags) AddFlags(f *pflag.FlagSet) {
 	f.StringVar(&o.Addr, "public", "", "public address that serves only what browsers and providers need: routes with a ticket, links in notifications, uploads and shares, such as :8081")
 	f.StringVar(&o.URL, "public-url", "", "URL at which the internet reaches --public, such as https://notify.example.com; the same on all nodes")
-	serve.MustAgree(f, "public-url")
+	serve.MarkClusterWide(f, "public-url")
 	o.certificates.Add(f, "public")
 }
 

@@ -31,11 +31,11 @@ var (
 
 // Config configures a Limiter.
 type Config struct {
-	// Work is the plural noun for the queries in health issues, such as "PromQL queries".
-	Work string
-	// Slots is the maximum number of queries that run concurrently. MaxPending is the maximum number that run or wait.
-	Slots      int
-	MaxPending int64
+	// Noun is the plural noun for the queries in health issues, such as "PromQL queries".
+	Noun string
+	// MaxConcurrent is the maximum number of queries that run concurrently. MaxPending is the maximum number that run or wait.
+	MaxConcurrent int
+	MaxPending    int64
 	// Draining cancels all queries when it is closed.
 	Draining <-chan struct{}
 }
@@ -75,7 +75,7 @@ func (l *Limiter) HealthIssues() []serve.HealthIssue {
 		return nil
 	}
 
-	advice := l.cfg.Work + " on " + serve.ThisNode + " keep running long after they were cancelled: " +
+	advice := l.cfg.Noun + " on " + serve.NodePlaceholder + " keep running long after they were cancelled: " +
 		"save a goroutine profile for a bug report, and restart the node if this lasts"
 	return []serve.HealthIssue{{Kind: "work_stuck", Advice: advice}}
 }
@@ -89,7 +89,7 @@ func (l *Limiter) HealthIssues() []serve.HealthIssue {
 func (l *Limiter) Run(ctx context.Context, timeout time.Duration, errTimeout error, f func(context.Context) error) error {
 	ctx, endPoll := serve.LongPoll(ctx, slotWaitTimeout+timeout)
 	defer endPoll()
-	ctx, stop := serve.UntilClosed(ctx, l.cfg.Draining)
+	ctx, stop := serve.CancelOnClose(ctx, l.cfg.Draining)
 	defer stop()
 
 	releasePending, ok := l.pending.Take(access.From(ctx))
@@ -164,7 +164,7 @@ func (l *Limiter) acquire(ctx context.Context) (*query, error) {
 	case p != nil && p.Public: // all public clients count as one principal
 		q.share = access.AnonymousName
 	case p.HasCredential():
-		q.share = p.Share()
+		q.share = p.AccountName()
 	}
 	l.updateAndDispatch(func() { l.waiting = append(l.waiting, q) })
 
@@ -216,16 +216,16 @@ func (l *Limiter) updateAndDispatch(f func()) {
 
 // mayStart reports whether a waiting query with the given fair-share key may take a slot. The caller holds the mutex.
 func (l *Limiter) mayStart(share string) bool {
-	if len(l.running) == l.cfg.Slots {
+	if len(l.running) == l.cfg.MaxConcurrent {
 		return false
 	}
 
 	// Stuck queries hold no slot, so limit them separately. Otherwise a client that can make a query hang could start any
 	// number of them.
-	if countWithShare(l.stuck, share) >= l.cfg.Slots {
+	if countWithShare(l.stuck, share) >= l.cfg.MaxConcurrent {
 		return false
 	}
-	return share == "" || 2*countWithShare(l.running, share) < l.cfg.Slots
+	return share == "" || 2*countWithShare(l.running, share) < l.cfg.MaxConcurrent
 }
 
 func countWithShare(queries []*query, share string) (count int) {

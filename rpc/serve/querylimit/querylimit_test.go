@@ -37,7 +37,7 @@ func blockUntil(end <-chan struct{}) func(context.Context) error {
 
 func TestOneKeyCannotTakeBothSlots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		limiter := New(Config{Slots: 2, MaxPending: 128})
+		limiter := New(Config{MaxConcurrent: 2, MaxPending: 128})
 		endA := make(chan struct{})
 		endB := make(chan struct{})
 		defer close(endB)
@@ -64,7 +64,7 @@ func TestOneKeyCannotTakeBothSlots(t *testing.T) {
 
 func TestAQueryThatIgnoresItsDeadlineLosesItsSlotAndIsReported(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		limiter := New(Config{Work: "test queries", Slots: 2, MaxPending: 128})
+		limiter := New(Config{Noun: "test queries", MaxConcurrent: 2, MaxPending: 128})
 		end := make(chan struct{})
 
 		if took, err := runTimed(ctxWithKey(t, "a"), limiter, time.Second, blockUntil(end)); !errors.Is(err, errTimeout) || took != time.Second+abandonAfter {
@@ -99,7 +99,7 @@ func TestAStuckQueryDoesNotBlockShutdown(t *testing.T) {
 		draining := make(chan struct{})
 		end := make(chan struct{})
 		defer close(end)
-		limiter := New(Config{Slots: 2, MaxPending: 128, Draining: draining})
+		limiter := New(Config{MaxConcurrent: 2, MaxPending: 128, Draining: draining})
 
 		time.AfterFunc(time.Second, func() { close(draining) })
 		if took, err := runTimed(ctxWithKey(t, "a"), limiter, time.Minute, blockUntil(end)); !errors.Is(err, errInterrupted) || took != time.Second+abandonAfter {
@@ -109,7 +109,7 @@ func TestAStuckQueryDoesNotBlockShutdown(t *testing.T) {
 }
 
 func TestAPanicReachesTheGoroutineOfTheRequest(t *testing.T) {
-	limiter := New(Config{Slots: 1, MaxPending: 128})
+	limiter := New(Config{MaxConcurrent: 1, MaxPending: 128})
 	defer func() {
 		if got := fmt.Sprint(recover()); !strings.HasPrefix(got, "broken") {
 			t.Errorf("got the panic %.50q, want that of the query", got)

@@ -28,26 +28,26 @@ func Context(t testing.TB) context.Context {
 	return access.With(t.Context(), access.Unrestricted(access.LocalName))
 }
 
-// Caller sends requests to a Cluster as a given principal.
-type Caller struct {
+// Client sends requests to a Cluster as a given principal.
+type Client struct {
 	Conn    serve.Local
 	cluster *Cluster
 	ctx     context.Context
 }
 
 // As returns a Caller that acts as p. Requests sent through the Cluster itself have full permissions.
-func (c *Cluster) As(p *access.Principal) Caller {
-	return Caller{serve.Local{Table: c.Conn.Table, Default: p}, c, access.With(c.t.Context(), p)}
+func (c *Cluster) As(p *access.Principal) Client {
+	return Client{serve.Local{Table: c.Conn.Table, Default: p}, c, access.With(c.t.Context(), p)}
 }
 
 // REST is like Cluster.REST.
-func (c Caller) REST(method, path, body string, headers ...string) (int, map[string]any) {
+func (c Client) REST(method, path, body string, headers ...string) (int, map[string]any) {
 	c.cluster.t.Helper()
 	return c.cluster.rest(c.ctx, method, path, body, headers)
 }
 
 // Frames is like Cluster.Frames.
-func (c Caller) Frames(frames ...*pb.PackedFrame) []*pb.FrameResponse {
+func (c Client) Frames(frames ...*pb.PackedFrame) []*pb.FrameResponse {
 	c.cluster.t.Helper()
 	return c.cluster.frames(c.ctx, frames)
 }

@@ -29,20 +29,20 @@ import (
 // test.
 type Cluster struct {
 	cluster.Node
-	Server  *rpc.Server
-	Metrics *rpc.Metrics
-	Conn    serve.Local  // connection to the services
-	Logs    bytes.Buffer // log output of the services
-	Shards  map[uint32]*Shard
-	Map     *catalog.Topology // topology at the start
+	Server          *rpc.Server
+	Metrics         *rpc.Metrics
+	Conn            serve.Local  // connection to the services
+	Logs            bytes.Buffer // log output of the services
+	Shards          map[uint32]*Shard
+	InitialTopology *catalog.Topology // topology at the start
 
-	Asked atomic.Int64 // number of queries to all shards
-	// Full makes all shards reject non-essential commands, as they do when disks are nearly full.
-	Full atomic.Bool
-	// Low makes all replicas report that they are low on disk space.
-	Low atomic.Bool
-	// Unowned counts the idempotency records that shards were asked to store without an owner; see fsm.Frame.
-	Unowned atomic.Int64
+	QueryCount atomic.Int64 // number of queries to all shards
+	// DiskFull makes all shards reject non-essential commands, as they do when disks are nearly full.
+	DiskFull atomic.Bool
+	// DiskLow makes all replicas report that they are low on disk space.
+	DiskLow atomic.Bool
+	// UnownedRecords counts the idempotency records that shards were asked to store without an owner; see fsm.Frame.
+	UnownedRecords atomic.Int64
 
 	t      testing.TB
 	types  []serve.Type
@@ -63,17 +63,17 @@ type Shard struct {
 	*Cluster
 	ID       uint32
 	parent   uint32
-	slots    fsm.Slots
+	slots    fsm.SlotRange
 	registry *fsm.Registry
-	Store    *catalogtest.Memory
+	Store    *catalogtest.MemoryStore
 	Machine  *fsm.Machine
 	watchers map[*func(uint64, fsm.Time, []fsm.Event)]bool
 	// Fault is the failure to inject into the next proposed frame. It is then reset to None.
 	Fault Fault
 	// Follower means that the node is not the leader of the shard.
 	Follower bool
-	// Silent simulates a shard without a leader: commands block until their contexts are done.
-	Silent atomic.Bool
+	// Leaderless simulates a shard without a leader: commands block until their contexts are done.
+	Leaderless atomic.Bool
 	// Unreadable means that queries fail at once.
 	Unreadable atomic.Bool
 	// Entries is the number of log entries.
@@ -113,7 +113,7 @@ func New(t testing.TB, keys fieldcrypt.AEAD, types ...serve.Type) *Cluster {
 // WithShards is like New, with another number of shards.
 func WithShards(t testing.TB, shards uint32, keys fieldcrypt.AEAD, types ...serve.Type) *Cluster {
 	t.Helper()
-	states, inCatalog := serve.States(types)
+	states, inCatalog := serve.StateMachines(types)
 	c := &Cluster{t: t, types: types, catalog: catalogtest.New(t, append(inCatalog, catalog.Type(serve.Types(types).SettingOwners()...))...), catalogWatchers: make(map[*func()]bool), Shards: make(map[uint32]*Shard)}
 	c.catalog.OpenOnce, c.catalog.Now = true, Now()
 
@@ -127,14 +127,14 @@ func WithShards(t testing.TB, shards uint32, keys fieldcrypt.AEAD, types ...serv
 		t.Fatal(found, err)
 	}
 
-	c.Map = &topology
+	c.InitialTopology = &topology
 	registry, err := fsm.New(states...)
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	for _, s := range topology.Shards {
-		c.addShard(s.ID, fsm.Slots{First: s.First, Last: s.Last}, registry, new(catalogtest.Memory))
+		c.addShard(s.ID, fsm.SlotRange{First: s.First, Last: s.Last}, registry, new(catalogtest.MemoryStore))
 	}
 
 	log := slog.New(slog.NewTextHandler(&c.Logs, &slog.HandlerOptions{Level: slog.LevelDebug}))
@@ -153,7 +153,7 @@ func WithShards(t testing.TB, shards uint32, keys fieldcrypt.AEAD, types ...serv
 	return c
 }
 
-func (c *Cluster) addShard(id uint32, slots fsm.Slots, registry *fsm.Registry, store *catalogtest.Memory) {
+func (c *Cluster) addShard(id uint32, slots fsm.SlotRange, registry *fsm.Registry, store *catalogtest.MemoryStore) {
 	machine, err := fsm.Open(registry, store)
 	if err != nil {
 		c.t.Fatal(err)
@@ -172,7 +172,7 @@ func (c *Cluster) Close() { c.Server.Close(context.Background()) }
 
 func (c *Cluster) Serving() error { return nil }
 
-func (c *Cluster) Silent() map[string]time.Duration { return nil }
+func (c *Cluster) UnresponsivePeers() map[string]time.Duration { return nil }
 
 func (c *Cluster) Leader(uint32) (string, uint64, bool) { return "n1", 1, true }
 
@@ -180,7 +180,7 @@ func (c *Cluster) Alive(string) bool { return true }
 
 func (c *Cluster) LocalReplicas() []cluster.ReplicaStatus { return nil }
 
-func (c *Cluster) Outlook() cluster.Outlook { return cluster.Outlook{} }
+func (c *Cluster) RepairStatus() cluster.RepairStatus { return cluster.RepairStatus{} }
 
 func (c *Cluster) DiskFree() (uint64, bool) { return 0, false }
 
@@ -203,7 +203,7 @@ func (c *Cluster) Broadcast(ctx context.Context, topic string, request []byte) b
 	return len(c.Gather(ctx, topic, request)) == 1
 }
 
-func (c *Cluster) AskAny(context.Context, string, []byte) ([]byte, bool) { return nil, false }
+func (c *Cluster) CallAny(context.Context, string, []byte) ([]byte, bool) { return nil, false }
 
 func (c *Cluster) PublicWritesPaused() bool { return false }
 
@@ -211,10 +211,10 @@ func (c *Cluster) HandleLeader(topic string, handler func(context.Context, uint3
 	c.topics.Store(topic, handler)
 }
 
-func (c *Cluster) AskLeader(ctx context.Context, group uint32, topic string, request []byte, _ bool) ([]byte, error) {
+func (c *Cluster) CallLeader(ctx context.Context, group uint32, topic string, request []byte, _ bool) ([]byte, error) {
 	f, _ := c.topics.Load(topic)
 	for {
-		if group == serve.CatalogGroup || !c.Shard(group).Silent.Load() {
+		if group == serve.CatalogGroup || !c.Shard(group).Leaderless.Load() {
 			resp, err := f.(func(context.Context, uint32, []byte) ([]byte, error))(ctx, group, request)
 			if !errors.Is(err, fsm.ErrNotLeader) {
 				return resp, err
@@ -244,9 +244,9 @@ func (c *Cluster) CatalogView() kv.View {
 	return c.catalog.View()
 }
 
-// Forget clears the services' cached copies of the catalog until they next read it, as on a node that is lagging after a
+// ClearCatalogCaches clears the services' cached copies of the catalog until they next read it, as on a node that is lagging after a
 // crash.
-func (c *Cluster) Forget() {
+func (c *Cluster) ClearCatalogCaches() {
 	c.hideCatalog.Store(true)
 	defer c.hideCatalog.Store(false)
 	c.notify()
@@ -272,11 +272,11 @@ func (c *Cluster) WatchCatalog(f func()) (stop func()) {
 }
 
 func (c *Cluster) Catalog(_ context.Context, call fsm.Call) ([]byte, error) {
-	return serve.Only(c.changeCatalog(&fsm.Frame{Calls: []fsm.Call{call}}))
+	return serve.SingleResult(c.changeCatalog(&fsm.Frame{Calls: []fsm.Call{call}}))
 }
 
-// SpreadCatalog implements serve.Node. There is no other node.
-func (c *Cluster) SpreadCatalog(context.Context, uint64) {}
+// AwaitCatalogPropagation implements serve.Node. There is no other node.
+func (c *Cluster) AwaitCatalogPropagation(context.Context, uint64) {}
 
 func (c *Cluster) changeCatalog(f *fsm.Frame) fsm.FrameOutcome {
 	c.mu.Lock()
@@ -313,7 +313,7 @@ func (c groups) Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.Fr
 	}
 
 	s := c.Shard(group)
-	if s.Silent.Load() {
+	if s.Leaderless.Load() {
 		<-ctx.Done()
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", group, fsm.ErrNotLeader)
 	}
@@ -327,7 +327,7 @@ func (c groups) Query(_ context.Context, group uint32, calls []fsm.Call) ([]fsm.
 		return []fsm.Result{c.catalog.Query(calls[0])}, fsm.Applied{}, nil
 	}
 
-	c.Asked.Add(1)
+	c.QueryCount.Add(1)
 	if c.Shard(group).Unreadable.Load() {
 		return nil, fsm.Applied{}, serve.Errorf(serve.Unavailable, "the shard has no leader")
 	}
@@ -354,7 +354,7 @@ func (r replica) Now() fsm.Time { return Now() }
 
 func (r replica) Overloaded() bool { return false }
 
-func (r replica) LowOnSpace() bool { return r.s.Low.Load() }
+func (r replica) LowOnSpace() bool { return r.s.DiskLow.Load() }
 
 func (r replica) ProposeAsync(_ context.Context, f *fsm.Frame, done func(fsm.FrameOutcome, error)) error {
 	done(r.s.propose(f))
@@ -377,7 +377,7 @@ func (r replica) Query(ctx context.Context, calls []fsm.Call) ([]fsm.Result, fsm
 	if !r.IsLeader() {
 		return nil, fsm.Applied{}, fsm.ErrNotLeader
 	}
-	if r.s.Silent.Load() {
+	if r.s.Leaderless.Load() {
 		<-ctx.Done()
 	}
 	if ctx.Err() != nil {
@@ -409,7 +409,7 @@ func (s *Shard) propose(f *fsm.Frame) (fsm.FrameOutcome, error) {
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", s.ID, fsm.ErrOutcomeUnknown)
 	}
 
-	if s.Full.Load() {
+	if s.DiskFull.Load() {
 		var err error
 		if f, err = s.registry.OnlyEssential(f); err != nil {
 			return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", s.ID, err)
@@ -422,7 +422,7 @@ func (s *Shard) propose(f *fsm.Frame) (fsm.FrameOutcome, error) {
 
 	s.Entries++
 	if f.Client != [16]byte{} && f.Owner == 0 {
-		s.Unowned.Add(1)
+		s.UnownedRecords.Add(1)
 	}
 
 	out := s.apply(&fsm.Entry{Time: Now(), Level: fsm.Level, Frames: []fsm.Frame{*f}})
@@ -467,7 +467,7 @@ func (s *Shard) query(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 
 // read executes queries. The caller must hold the cluster's mutex.
 func (s *Shard) read(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
-	if s.registry.Point(calls) {
+	if s.registry.AllPointQueries(calls) {
 		return s.Machine.Query(calls)
 	}
 	if err := s.Machine.Flush(); err != nil {
@@ -476,8 +476,8 @@ func (s *Shard) read(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	return s.registry.Query(s.Store.View(), calls)
 }
 
-// Of returns the shard that owns a routing key.
-func (c *Cluster) Of(routingKey string) *Shard {
+// ShardForKey returns the shard that owns a routing key.
+func (c *Cluster) ShardForKey(routingKey string) *Shard {
 	group, _ := c.ShardOf(routingKey)
 	return c.Shard(group)
 }
@@ -489,8 +489,8 @@ func (s *Shard) Watchers() int {
 	return len(s.watchers)
 }
 
-// Gap reports to all watchers that they have missed events.
-func (s *Shard) Gap() {
+// ReportWatchGap reports to all watchers that they have missed events.
+func (s *Shard) ReportWatchGap() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for f := range s.watchers {
@@ -498,8 +498,8 @@ func (s *Shard) Gap() {
 	}
 }
 
-// Depose makes the node a follower of the shard.
-func (s *Shard) Depose() {
+// StepDown makes the node a follower of the shard.
+func (s *Shard) StepDown() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.Follower = true
@@ -512,8 +512,8 @@ func (s *Shard) Elect() {
 	s.Follower = false
 }
 
-// Done returns how many commands with the given operation number have been appended to the shard's log.
-func (s *Shard) Done(op uint8) int {
+// CommandCount returns how many commands with the given operation number have been appended to the shard's log.
+func (s *Shard) CommandCount(op uint8) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.commandCounts[op]

@@ -57,7 +57,7 @@ func counters() fsm.Type {
 	return fsm.Type{
 		ID: counterType, Name: "counters",
 		Slot: func(key, _ []byte) (uint16, bool) { return slotOf(key[0]), true },
-		Touches: func(op uint8, request any) (fsm.Slots, bool) {
+		CallSlots: func(op uint8, request any) (fsm.SlotRange, bool) {
 			keys := *request.(*raw)
 			return fsm.OneSlot(slotOf(keys[0])).With(slotOf(keys[len(keys)-1])), op != opList
 		},
@@ -99,7 +99,7 @@ func withFixture(t *testing.T, test func(*testing.T, *fixture)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		w := &fixture{t: t}
-		plan := func(req *pb.Op, _ serve.Who) (serve.Step, error) {
+		plan := func(req *pb.Op, _ serve.RequestIdentity) (serve.Step, error) {
 			if keys := w.replan.Load(); keys != nil {
 				req.Request = *keys
 			}
@@ -120,7 +120,7 @@ func withFixture(t *testing.T, test func(*testing.T, *fixture)) {
 func (w *fixture) add(ctx context.Context, shard uint32, keys []byte) error {
 	out, err := w.Do(ctx, shard, []fsm.Call{call(opAdd, keys...)})
 	if err == nil {
-		_, err = serve.Only(out)
+		_, err = serve.SingleResult(out)
 	}
 	return err
 }

@@ -140,10 +140,10 @@ func TestRetryReturnsForwardedResultOrPreventsLaterExecution(t *testing.T) {
 func TestPlaceholderInAFormerShardDoesNotHideTheResult(t *testing.T) {
 	withFixture(t, func(_ *testing.T, w *fixture) {
 		child := w.Split(1)
-		w.Publish()
+		w.PublishTopology()
 		stale := w.Topology()
 		w.Split(child)
-		w.Publish()
+		w.PublishTopology()
 
 		req := frame(opAdd, raw{top})
 		w.send(req, "[1]")

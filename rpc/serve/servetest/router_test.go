@@ -23,12 +23,12 @@ func TestCallsAreForwardedAfterSplit(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		w.SetTopology(w.Map)
+		w.SetTopology(w.InitialTopology)
 		got, at, err := w.Query(t.Context(), 1, []fsm.Call{call(opGet, top), call(opGet, low), call(opGet, high, top)})
 		if err != nil || got[0].Body[0] != 2 || got[1].Body[0] != 1 || got[2].Code != fsm.Moved {
 			t.Errorf("got %v, %v; want 2, 1 and Moved", got, err)
 		}
-		if !at.Half.Slots().Has(slotOf(top)) {
+		if !at.LastSplit.Slots().Has(slotOf(top)) {
 			t.Errorf("the position %+v is not from the shard of the first call", at)
 		}
 	})
@@ -37,7 +37,7 @@ func TestCallsAreForwardedAfterSplit(t *testing.T) {
 func TestPartlyExecutedCallsHaveAnUnknownOutcome(t *testing.T) {
 	withFixture(t, func(t *testing.T, w *fixture) {
 		w.Shard(w.Split(1)).FailNext(servetest.Rejected)
-		if _, err := w.Do(t.Context(), 1, []fsm.Call{call(opAdd, low), call(opAdd, top)}); !errors.Is(err, fsm.ErrOutcomeUnknown) || fsm.Safe(err) {
+		if _, err := w.Do(t.Context(), 1, []fsm.Call{call(opAdd, low), call(opAdd, top)}); !errors.Is(err, fsm.ErrOutcomeUnknown) || fsm.IsSafeToRetry(err) {
 			t.Errorf("got %v, want an unknown outcome", err)
 		}
 	})
@@ -46,13 +46,13 @@ func TestPartlyExecutedCallsHaveAnUnknownOutcome(t *testing.T) {
 func TestLateRetryAtTheParentFindsTheResultOfSeparatedSlots(t *testing.T) {
 	withFixture(t, func(t *testing.T, w *fixture) {
 		child := w.Split(1)
-		f := &fsm.Frame{Client: fsm.OneShot([16]byte{}), Seq: 1, Deadline: servetest.Now(), Calls: []fsm.Call{call(opAdd, high, top)}}
+		f := &fsm.Frame{Client: fsm.OneShotClientID([16]byte{}), Seq: 1, Deadline: servetest.Now(), Calls: []fsm.Call{call(opAdd, high, top)}}
 		if _, err := w.Propose(t.Context(), 1, f); err != nil {
 			t.Fatal(err)
 		}
 
 		w.Split(child)
-		w.SetTopology(w.Map)
+		w.SetTopology(w.InitialTopology)
 		time.Sleep(time.Second)
 		if out, err := w.Propose(t.Context(), 1, f); err != nil || !out.Replayed {
 			t.Errorf("got %+v, %v; want the first result", out, err)
@@ -117,13 +117,13 @@ func TestAllShardsVisitsShardsThatSplitOffMeanwhile(t *testing.T) {
 func TestIdempotencyKeyIsRecordedInItsCurrentShard(t *testing.T) {
 	withFixture(t, func(t *testing.T, w *fixture) {
 		ctx := metadata.NewIncomingContext(servetest.Context(t), metadata.Pairs(serve.HeaderIdempotency, "key"))
-		w.SplitAt(w.Of("key").ID, routing.Slot("key"))
+		w.SplitAt(w.ShardForKey("key").ID, routing.Slot("key"))
 
 		for _, want := range []bool{false, true} {
-			if c, err := serve.CallerOf(ctx, w, &pb.Op{}); err != nil || c.Repeated != want {
-				t.Errorf("got Repeated %v, %v; want %v", c.Repeated, err, want)
+			if c, err := serve.CallerOf(ctx, w, &pb.Op{}); err != nil || c.IsRetry != want {
+				t.Errorf("got Repeated %v, %v; want %v", c.IsRetry, err, want)
 			}
-			w.Publish()
+			w.PublishTopology()
 		}
 	})
 }

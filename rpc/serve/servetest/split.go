@@ -46,12 +46,12 @@ func (s *Shard) halve() uint32 { return s.split(s.slots.First + (s.slots.Last-s.
 // split applies a split. The caller holds the cluster's mutex.
 func (s *Shard) split(at uint16) (child uint32) {
 	child = uint32(len(s.Shards) + 1)
-	out := s.apply(&fsm.Entry{Kind: fsm.Split, Time: Now(), Division: fsm.Division{Child: child, Whole: s.slots, At: at}})
+	out := s.apply(&fsm.Entry{Kind: fsm.Split, Time: Now(), Split: fsm.SplitSpec{Child: child, Whole: s.slots, At: at}})
 	if err := s.Machine.Reload(); err != nil || !out.Split { // the machine's batch has the store's previous content
 		s.t.Fatalf("shard %d did not split at slot %d: %v", s.ID, at, err)
 	}
 
-	s.addShard(child, fsm.Slots{First: at, Last: s.slots.Last}, s.registry, s.Store.Child)
+	s.addShard(child, fsm.SlotRange{First: at, Last: s.slots.Last}, s.registry, s.Store.Child)
 	s.Shards[child].parent = s.ID
 	s.slots.Last = at - 1
 
@@ -66,15 +66,15 @@ func (c *Cluster) Topology() *catalog.Topology {
 	if t := c.topology.Load(); t != nil {
 		return t
 	}
-	return c.Map
+	return c.InitialTopology
 }
 
 // SetTopology replaces the node's topology. Setting an older topology simulates a node that has not yet learned of the latest
 // splits.
 func (c *Cluster) SetTopology(t *catalog.Topology) { c.topology.Store(t) }
 
-// Publish makes the node's topology show all splits.
-func (c *Cluster) Publish() {
+// PublishTopology makes the node's topology show all splits.
+func (c *Cluster) PublishTopology() {
 	c.mu.Lock()
 	t := *c.Topology()
 	t.Shards = slices.Clone(t.Shards)
@@ -99,8 +99,8 @@ func (c *Cluster) Publish() {
 
 // CatchUp calls Publish if the group has split.
 func (c *Cluster) CatchUp(_ context.Context, group uint32) error {
-	if known, ok := serve.SlotsOf(c, group); !ok || !c.Shard(group).Machine.Applied().Half.Slots().Covers(known) {
-		c.Publish()
+	if known, ok := serve.SlotsOf(c, group); !ok || !c.Shard(group).Machine.Applied().LastSplit.Slots().Covers(known) {
+		c.PublishTopology()
 	}
 	return nil
 }

@@ -6,7 +6,7 @@ import (
 )
 
 // View returns the stored state of the shard, with its slots.
-func (s *Shard) View() (kv.View, fsm.Slots) {
+func (s *Shard) View() (kv.View, fsm.SlotRange) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err := s.Machine.Flush(); err != nil {
@@ -27,7 +27,7 @@ func (s *Shard) InstallSnapshot() {
 		s.t.Errorf("shard %d failed: %v", s.ID, err)
 	}
 
-	s.Gap()
+	s.ReportWatchGap()
 }
 
 // SweepUntil advances shard time to at, ahead of the test's clock, and deletes all rows that have expired by then.

@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// Heartbeat is the maximum interval between two writes to a stream. Proxies close connections that are idle for longer.
-const Heartbeat = 20 * time.Second
+// HeartbeatInterval is the maximum interval between two writes to a stream. Proxies close connections that are idle for longer.
+const HeartbeatInterval = 20 * time.Second
 
 // writeTimeout is how long a write may block before the stream of a client that has stopped reading is closed.
 const writeTimeout = 10 * time.Second
@@ -35,14 +35,14 @@ func (s *Stream) Send(id uint64, data string) {
 	s.write(fmt.Sprintf("id: %d\nevent: message\ndata: %s\n\n", id, data))
 }
 
-// Position updates the client's last event ID, from which it resumes after reconnecting, without sending an event.
-func (s *Stream) Position(id uint64) { s.write(fmt.Sprintf("id: %d\n\n", id)) }
+// SetLastEventID updates the client's last event ID, from which it resumes after reconnecting, without sending an event.
+func (s *Stream) SetLastEventID(id uint64) { s.write(fmt.Sprintf("id: %d\n\n", id)) }
 
-// Beat writes a comment, which keeps the connection open.
-func (s *Stream) Beat() { s.write(": heartbeat\n\n") }
+// SendHeartbeat writes a comment, which keeps the connection open.
+func (s *Stream) SendHeartbeat() { s.write(": heartbeat\n\n") }
 
 func (s *Stream) write(text string) {
-	_ = s.control.SetWriteDeadline(time.Now().Add(Heartbeat + writeTimeout))
+	_ = s.control.SetWriteDeadline(time.Now().Add(HeartbeatInterval + writeTimeout))
 	_, _ = io.WriteString(s.w, text)
 }
 

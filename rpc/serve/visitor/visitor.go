@@ -32,8 +32,8 @@ type Agent struct {
 	Bot     bool
 }
 
-// Is reports whether the agent meets the device condition of a rule: ios, android, mobile or desktop.
-func (a Agent) Is(device string) bool {
+// Matches reports whether the agent meets the device condition of a rule: ios, android, mobile or desktop.
+func (a Agent) Matches(device string) bool {
 	switch device {
 	case "ios", "android":
 		return strings.EqualFold(a.System, device)
@@ -43,8 +43,8 @@ func (a Agent) Is(device string) bool {
 	return a.Device == device
 }
 
-// Reader classifies visitors. It is safe for concurrent use. The zero value has no GeoIP database.
-type Reader struct {
+// Classifier classifies visitors. It is safe for concurrent use. The zero value has no GeoIP database.
+type Classifier struct {
 	countries *maxminddb.Reader                         // nil without a database
 	agents    [cachedAgents]atomic.Pointer[cachedAgent] // by hash of the header
 }
@@ -55,8 +55,8 @@ type cachedAgent struct {
 }
 
 // Open returns a Reader that finds countries in a MaxMind database. If the path is empty, all countries are unknown.
-func Open(geoipPath string) (*Reader, error) {
-	r := new(Reader)
+func Open(geoipPath string) (*Classifier, error) {
+	r := new(Classifier)
 	if geoipPath == "" {
 		return r, nil
 	}
@@ -76,7 +76,7 @@ func Open(geoipPath string) (*Reader, error) {
 }
 
 // Country returns the ISO 3166-1 code of an address, or "".
-func (r *Reader) Country(addr netip.Addr) string {
+func (r *Classifier) Country(addr netip.Addr) string {
 	db := r.countries
 	if db == nil || !addr.IsValid() {
 		return ""
@@ -90,7 +90,7 @@ func (r *Reader) Country(addr netip.Addr) string {
 }
 
 // Agent parses a User-Agent header.
-func (r *Reader) Agent(header string) Agent {
+func (r *Classifier) Agent(header string) Agent {
 	header = header[:min(len(header), maxAgentBytes)]
 	slot := &r.agents[xxh3.HashString(header)%cachedAgents]
 

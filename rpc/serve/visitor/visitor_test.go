@@ -6,7 +6,7 @@ import (
 )
 
 func TestAgentsAreRecognized(t *testing.T) {
-	r := new(Reader)
+	r := new(Classifier)
 	for _, tt := range []struct {
 		header string
 		want   Agent
@@ -30,7 +30,7 @@ func TestAgentsAreRecognized(t *testing.T) {
 		got := r.Agent(tt.header)
 		rules := ""
 		for _, device := range []string{"ios", "android", "mobile", "desktop"} {
-			if r.Agent(tt.header).Is(device) {
+			if r.Agent(tt.header).Matches(device) {
 				rules += device + " "
 			}
 		}
@@ -65,7 +65,7 @@ func FuzzHeadersGiveShortPlainValues(f *testing.F) {
 		f.Add(seed)
 	}
 
-	r := new(Reader)
+	r := new(Classifier)
 	plain := regexp.MustCompile(`^[\w .-]{0,100}$`)
 	f.Fuzz(func(t *testing.T, header string) {
 		a := r.Agent(header)

@@ -28,14 +28,14 @@ var (
 	ErrFull   = errors.New("too many workers are waiting")
 )
 
-// Look is the callback with which a Room polls for work. It returns how many tasks a worker with the given filter could lease
+// PollFunc is the callback with which a Room polls for work. It returns how many tasks a worker with the given filter could lease
 // from queue now. If again is nonzero, the Room polls again after that delay even without a call to Changed, for example
 // because a delayed task becomes due.
-type Look func(ctx context.Context, queue, filter string) (tasks int, again time.Duration)
+type PollFunc func(ctx context.Context, queue, filter string) (tasks int, again time.Duration)
 
-// Room holds the long polls that are waiting for tasks in one shard. It is safe for concurrent use.
-type Room struct {
-	look    Look
+// Set holds the long polls that are waiting for tasks in one shard. It is safe for concurrent use.
+type Set struct {
+	look    PollFunc
 	ctx     context.Context
 	cancel  context.CancelFunc
 	serving sync.WaitGroup
@@ -60,22 +60,22 @@ type waiter struct {
 }
 
 // New returns an empty room. The caller must call Close.
-func New(look Look) *Room {
-	r := &Room{look: look, queues: make(map[string]map[string]*waitList)}
+func New(look PollFunc) *Set {
+	r := &Set{look: look, queues: make(map[string]map[string]*waitList)}
 	r.ctx, r.cancel = context.WithCancel(context.Background())
 	return r
 }
 
 // Close unblocks all calls to Wait.
-func (r *Room) Close() {
+func (r *Set) Close() {
 	r.mu.Lock()
 	r.cancel()
 	r.mu.Unlock()
 	r.serving.Wait()
 }
 
-// Changed signals that the result of Look may have changed for queue. It does not block.
-func (r *Room) Changed(queue string) {
+// Notify signals that the result of Look may have changed for queue. It does not block.
+func (r *Set) Notify(queue string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
@@ -89,7 +89,7 @@ func (r *Room) Changed(queue string) {
 
 // Wait blocks until one of the queues has a task that matches filter, and returns that queue's name, or "" if ctx is done.
 // want is the maximum number of tasks that the worker will lease.
-func (r *Room) Wait(ctx context.Context, queues []string, filter string, want int) (string, error) {
+func (r *Set) Wait(ctx context.Context, queues []string, filter string, want int) (string, error) {
 	w := &waiter{want: want, woken: make(chan struct{})}
 	for _, queue := range queues {
 		leave, err := r.join(queue, filter, w)
@@ -111,7 +111,7 @@ func (r *Room) Wait(ctx context.Context, queues []string, filter string, want in
 
 // join appends w to the wait list for a queue and filter, and starts the list's goroutine if the list is new. leave removes
 // w, and stops the goroutine if the list becomes empty.
-func (r *Room) join(queue, filter string, w *waiter) (leave func(), err error) {
+func (r *Set) join(queue, filter string, w *waiter) (leave func(), err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
@@ -153,7 +153,7 @@ func (r *Room) join(queue, filter string, w *waiter) (leave func(), err error) {
 }
 
 // serve polls for tasks on behalf of one wait list and wakes its waiters, until ctx is done.
-func (r *Room) serve(ctx context.Context, queue, filter string, l *waitList) {
+func (r *Set) serve(ctx context.Context, queue, filter string, l *waitList) {
 	for ctx.Err() == nil {
 		tasks, again := r.look(ctx, queue, filter)
 		if tasks > 0 {
@@ -180,7 +180,7 @@ func (r *Room) serve(ctx context.Context, queue, filter string, l *waitList) {
 }
 
 // wake wakes waiters in FIFO order until their combined demand covers the given number of tasks.
-func (r *Room) wake(queue string, l *waitList, tasks int) {
+func (r *Set) wake(queue string, l *waitList, tasks int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 

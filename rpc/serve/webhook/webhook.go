@@ -109,11 +109,11 @@ func (c *Client) Close() { c.transport.CloseIdleConnections() }
 
 // Send signs a JSON body with a key from ParseSecret and posts it. All attempts of a message must have the same id.
 func (c *Client) Send(ctx context.Context, target string, key []byte, id string, body []byte) error {
-	return c.Post(ctx, target, Signed(key, id, body), body)
+	return c.Post(ctx, target, SignatureHeaders(key, id, body), body)
 }
 
-// Signed returns the Standard Webhooks headers for a JSON body: its id, the current time and the HMAC signature.
-func Signed(key []byte, id string, body []byte) http.Header {
+// SignatureHeaders returns the Standard Webhooks headers for a JSON body: its id, the current time and the HMAC signature.
+func SignatureHeaders(key []byte, id string, body []byte) http.Header {
 	now := strconv.FormatInt(time.Now().Unix(), 10)
 	return http.Header{
 		"Content-Type":      {"application/json"},

@@ -66,7 +66,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 		return nil, err
 	}
 
-	if s.tickets, err = ticket.Keep(env, keySettings); err != nil {
+	if s.tickets, err = ticket.NewKeeper(env, keySettings); err != nil {
 		s.projects.Close()
 		s.store.Close()
 		return nil, err
@@ -94,10 +94,10 @@ func (s *service) ops() []serve.Op {
 	const getProject = pb.Activity_GetProject_FullMethodName
 	named := (*pb.ActivityRequest).GetProject
 	return []serve.Op{
-		serve.On(serve.Handled("PutProject", 0, serve.Admin, serve.ConfigChange, s.projects.Put), (*pb.ActivityProject).GetProject).ComparedBy(getProject),
+		serve.On(serve.Handled("PutProject", 0, serve.Admin, serve.ConfigChange, s.projects.Put), (*pb.ActivityProject).GetProject).WithAuditDiff(getProject),
 		serve.On(serve.Handled("GetProject", 0, serve.Read, serve.Traffic, s.projects.Get), named),
 		serve.On(serve.Handled("GetUsage", 0, serve.Read, serve.Traffic, withProject(s, s.usage)), named).Since(fsm.IsolationLevel),
-		serve.On(serve.Handled("DeleteProject", 0, serve.Admin, serve.ConfigChange, s.deleteProject), named).ComparedBy(getProject),
+		serve.On(serve.Handled("DeleteProject", 0, serve.Admin, serve.ConfigChange, s.deleteProject), named).WithAuditDiff(getProject),
 		serve.Handled("ListProjects", 0, serve.Read, serve.Traffic, s.projects.List).Filtered(),
 		serve.On(serve.Handled("Import", 0, serve.Write, serve.Traffic, s.collector.Import), (*pb.ActivityImportRequest).GetProject),
 		serve.On(serve.Handled("Query", 0, serve.Read, serve.DataRead, withProject(s, s.queries.Query)), (*pb.ActivityQuestion).GetProject),

@@ -171,12 +171,12 @@ func TestShardWithoutQuorumReturns503AndLosesNothing(t *testing.T) {
 			events = append(events, n.event("A", fmt.Sprint("u", i), ago(0)))
 		}
 
-		n.Shards[2].Silent.Store(true)
+		n.Shards[2].Leaderless.Store(true)
 		for began := time.Now(); time.Since(began) < 10*time.Second; {
 			n.post("batch", batchOf(events...)).wantStatus(http.StatusServiceUnavailable, "Retry-After", "1")
 		}
 
-		n.Shards[2].Silent.Store(false)
+		n.Shards[2].Leaderless.Store(false)
 		n.advance(5 * time.Second)
 		n.send(events...)
 		n.beforeAndAfterFlush(func() { n.expectTotals(40, 40) })
@@ -202,11 +202,11 @@ func TestOnlyPermanentErrorsReturnNonRetryableStatus(t *testing.T) {
 			n.post("batch", body).wantStatus(http.StatusBadRequest)
 		}
 		n.post("jump", "{}").wantStatus(http.StatusNotFound)
-		n.Shards[1].Full.Store(true)
+		n.Shards[1].DiskFull.Store(true)
 		n.post("track", n.event("A", "ann", ago(0))).wantStatus(http.StatusServiceUnavailable)
-		n.Shards[1].Full.Store(false)
+		n.Shards[1].DiskFull.Store(false)
 
-		n.Forget() // a node with a stale catalog must not reject the key as unknown
+		n.ClearCatalogCaches() // a node with a stale catalog must not reject the key as unknown
 		n.do(n.Server.Routes, "POST", "/v1/t", fmt.Sprintf(`{"event":"A","userId":"bob","writeKey":%q}`, n.writeKey)).wantStatus(http.StatusOK, "Access-Control-Allow-Origin", "*")
 		n.call("POST", "/query", `{"kind":"trend"}`, "Authorization", "Bearer "+n.writeKey).wantStatus(http.StatusUnauthorized)
 		n.call("PUT", "", `{"new_write_key":true}`).wantStatus(http.StatusOK)

@@ -100,13 +100,13 @@ func (d *erasure) forget(ctx context.Context, i int, id, alias string) (storedAl
 			return "", err
 		}
 
-		partCaller := d.caller.Part(d.env.Node, step*maxRounds+d.rounds)
+		partCaller := d.caller.ForItem(d.env.Node, step*maxRounds+d.rounds)
 		out, err := partCaller.Propose(ctx, shard, serve.CallID{Number: 1}, store.Call(machine.OpForget, req))
 		if err != nil {
 			return "", err
 		}
 
-		result, err := calls.Decode[state.Forgotten](serve.Only(out))
+		result, err := calls.Decode[state.Forgotten](serve.SingleResult(out))
 		if d.pending[i] = pendingIn(result.GetPartition()); err != nil || !result.More {
 			return result.GetAlias(), err
 		}

@@ -94,7 +94,7 @@ func (s *service) export(ctx context.Context, p *project.Project, req *pb.Activi
 
 // flush waits until a partition's files reflect all earlier events and erasures and contain nothing expired, and then lists them.
 func (s *service) flush(ctx context.Context, p *project.Project, partition []byte, deadline time.Time) (*state.Listed, error) {
-	cutoff := p.Cutoff(time.Now().UnixMilli())
+	cutoff := p.RetentionCutoff(time.Now().UnixMilli())
 	hasExpired := func(f *state.File) bool { return f.MinTime < cutoff }
 	for isFlushed := false; ; isFlushed = true {
 		listed, err := s.store.List(ctx, partition)
@@ -180,7 +180,7 @@ func (s *service) identities(ctx context.Context, p *project.Project, applied ui
 		}
 
 		if size > reserved {
-			if err := budget.From(ctx).Reserve(ctx, int64(size-reserved)); err != nil {
+			if err := budget.FromContext(ctx).Reserve(ctx, int64(size-reserved)); err != nil {
 				return err
 			}
 			reserved = size

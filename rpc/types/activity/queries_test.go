@@ -18,7 +18,7 @@ import (
 func TestTheAccessLogGivesTheSameResultsInAnyOrder(t *testing.T) {
 	log, err := os.ReadFile(filepath.Join(os.Getenv("HOLDFAST_TESTDATA"), "access.log"))
 	if err != nil {
-		testenv.Missing(t, "access.log in HOLDFAST_TESTDATA")
+		testenv.SkipMissing(t, "access.log in HOLDFAST_TESTDATA")
 	}
 
 	for name, reorder := range map[string]func([]string){
@@ -216,7 +216,7 @@ func TestSplitsBetweenFlushAndQueryChangeNoResult(t *testing.T) {
 			}
 			n.SplitAll()
 			n.beforeAndAfterFlush(func() { n.expectTotals(40*(round+1), 10) })
-			n.Publish()
+			n.PublishTopology()
 		}
 	})
 }

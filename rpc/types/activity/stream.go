@@ -72,7 +72,7 @@ func decodeCursor(p *project.Project, cursor string) ([]position, error) {
 		at[i] = position{d.Uvarint(), d.Uvarint()}
 	}
 
-	if d.End("cursor") != nil {
+	if d.Finish("cursor") != nil {
 		return nil, errCursor
 	}
 	return at, nil
@@ -110,7 +110,7 @@ func (s *service) beginLongPoll(ctx context.Context, d time.Duration) (_ context
 	}
 
 	ctx, endPoll := serve.LongPoll(ctx, d)
-	ctx, stop := serve.UntilClosed(ctx, s.env.Draining)
+	ctx, stop := serve.CancelOnClose(ctx, s.env.Draining)
 	return ctx, func() {
 		stop()
 		endPoll()
@@ -205,7 +205,7 @@ func (s *service) readEvents(ctx context.Context, p *project.Project, at []posit
 
 	resp := &pb.ActivityStreamResponse{Cursor: encodeCursor(p, at)}
 	for i := range events {
-		resp.Events = append(resp.Events, events[i].Message())
+		resp.Events = append(resp.Events, events[i].ToProto())
 	}
 	return resp, nil
 }
@@ -225,7 +225,7 @@ func (s *service) merge(ctx context.Context, sources []source, at []position) er
 			return err
 		}
 
-		if err := budget.From(ctx).Reserve(ctx, memoryFactor*int64(weight)); err != nil {
+		if err := budget.FromContext(ctx).Reserve(ctx, memoryFactor*int64(weight)); err != nil {
 			return err
 		}
 
@@ -272,12 +272,12 @@ func (s *service) applyDeletions(ctx context.Context, p *project.Project, partit
 		return nil
 	}
 
-	markers, err := s.store.MarkersFor(ctx, p, partition, from.taken)
+	markers, err := s.store.TombstonesFor(ctx, p, partition, from.taken)
 	if err != nil {
 		return err
 	}
 
-	kept, cutoff := from.taken[:0], p.Cutoff(time.Now().UnixMilli())
+	kept, cutoff := from.taken[:0], p.RetentionCutoff(time.Now().UnixMilli())
 	for _, e := range from.taken {
 		if e.Time >= cutoff && markers.Apply(&e) != machine.Erased {
 			kept = append(kept, e)

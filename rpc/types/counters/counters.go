@@ -49,7 +49,7 @@ func checkKey[Q interface{ GetKey() string }](req Q) error {
 func checkAdd(req *pb.AddRequest) error {
 	var c check.Fields
 	c.Add(checkKey(req))
-	c.Between("ttl", req.Ttl, 0, check.Century)
+	c.Between("ttl", req.Ttl, 0, check.MaxDurationSeconds)
 	if req.Min != nil && req.Max != nil && *req.Min > *req.Max {
 		c.Failf("min is %d and max is %d, so no sum could be accepted: make min at most max", *req.Min, *req.Max)
 	}
@@ -59,7 +59,7 @@ func checkAdd(req *pb.AddRequest) error {
 func checkSet(req *pb.SetRequest) error {
 	var c check.Fields
 	c.Add(checkKey(req))
-	c.Between("ttl", req.Ttl, 0, check.Century)
+	c.Between("ttl", req.Ttl, 0, check.MaxDurationSeconds)
 	if req.Value == nil { // omitting the value must not reset the counter to 0
 		c.Failf("value is required")
 	}

@@ -84,7 +84,7 @@ func (s *service) content(w http.ResponseWriter, r *http.Request) error {
 	case err != nil && !mayInspect(r, f):
 		return withRetryAfter(w, err)
 	case err == nil && settings.Public:
-		caching = cacheControl(machine.EndOf(f))
+		caching = cacheControl(machine.ExpiryOf(f))
 	}
 
 	if name := r.PathValue("name"); name != "" {
@@ -128,7 +128,7 @@ func (s *service) findReadable(ctx context.Context, id string) (*state.File, err
 		err = s.spaces.Await(ctx, f.Space)
 	}
 	if err == nil && !s.spaces.Of(f.Space).Public {
-		err = machine.Allow(f, ref)
+		err = machine.CheckReadable(f, ref)
 	}
 
 	// An unauthenticated client gets the same error whether the file is private or does not exist.
@@ -162,7 +162,7 @@ func (s *service) shared(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 
-	id, shareID, ok := s.signer.ShareOf(r.PathValue("share"))
+	id, shareID, ok := s.signer.VerifyShareToken(r.PathValue("share"))
 	if !ok {
 		return serve.Errorf(serve.PermissionDenied, "the URL of the share is incomplete, or was changed")
 	}

@@ -282,11 +282,11 @@ func TestNodeWithStaleCatalogCatchesUpBeforeResponding(t *testing.T) {
 			func() { n.doPublic("GET", "/spaces/s/files?ticket="+ticket, nil).wantStatus(http.StatusOK) },
 			func() { image.patch(0, []byte(pngHeader)).wantStatus(http.StatusUnprocessableEntity) },
 		} {
-			n.Forget()
+			n.ClearCatalogCaches()
 			request()
 		}
 
-		n.Forget()
+		n.ClearCatalogCaches()
 		n.putSpace("")
 		n.doPublic("GET", "/spaces/s/files?ticket="+ticket, nil).wantStatus(http.StatusOK)
 	})

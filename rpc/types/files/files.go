@@ -64,8 +64,8 @@ func routes() []serve.Route {
 		{Pattern: "DELETE /api/v1/files/{file_id}", Ticket: true},
 		{Pattern: "POST /api/v1/files/{file_id}/shares", Ticket: true},
 		{Pattern: "DELETE /api/v1/files/{file_id}/shares/{share_id}", Ticket: true},
-		{Pattern: contentRoute, Ticket: true, Optional: true},
-		{Pattern: derivedRoute, Ticket: true, Optional: true},
+		{Pattern: contentRoute, Ticket: true, TicketOptional: true},
+		{Pattern: derivedRoute, Ticket: true, TicketOptional: true},
 	}
 
 	for _, pattern := range slices.Concat(uploadRoutes, []string{shareRoute}) {
@@ -124,7 +124,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	return &serve.Service{
 		Ops: s.ops(), Redeem: s.spaces.Redeem, Metrics: append(s.store.Metrics(), blobStore.Metrics(), jobs.Metrics()),
 		Caps: []serve.Cap{s.spaces.Cap()}, Effects: s.spaces.Effects, HealthIssues: blobStore.HealthIssues, Close: closeAll,
-		HeldWork: s.spaces.HeldWork, RotateSigningKey: s.signer.Rotate,
+		PausedWork: s.spaces.HeldWork, RotateSigningKey: s.signer.Rotate,
 	}, nil
 }
 
@@ -133,9 +133,9 @@ func (s *service) ops() []serve.Op {
 	spaceOfRequest := (*pb.FileSpaceRequest).GetSpace
 	spaceInPath := func(r *http.Request) string { return r.PathValue("space") }
 	ops := []serve.Op{
-		serve.On(serve.Handled("PutSpace", 0, serve.Admin, serve.ConfigChange, s.spaces.Put), (*pb.FileSpace).GetSpace).ComparedBy(getSpace),
+		serve.On(serve.Handled("PutSpace", 0, serve.Admin, serve.ConfigChange, s.spaces.Put), (*pb.FileSpace).GetSpace).WithAuditDiff(getSpace),
 		serve.On(serve.Handled("GetSpace", 0, serve.Read, serve.Traffic, s.spaces.Get), spaceOfRequest),
-		serve.On(serve.Handled("DeleteSpace", 0, serve.Admin, serve.ConfigChange, s.deleteSpace), spaceOfRequest).ComparedBy(getSpace),
+		serve.On(serve.Handled("DeleteSpace", 0, serve.Admin, serve.ConfigChange, s.deleteSpace), spaceOfRequest).WithAuditDiff(getSpace),
 		serve.Handled("ListSpaces", 0, serve.Read, serve.Traffic, s.spaces.List).Filtered(),
 		serve.On(serve.Handled("GetUsage", 0, serve.Read, serve.Traffic, s.usage), spaceOfRequest),
 		serve.On(serve.Handled("CreateTicket", 0, serve.Write, serve.Traffic, s.createTicket), (*pb.FileTicketRequest).GetSpace),

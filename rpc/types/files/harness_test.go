@@ -183,7 +183,7 @@ func (n *node) jumpDays(days fsm.Time) {
 	time.Sleep(time.Second)
 	for _, shard := range n.Shards {
 		shard.SweepUntil(servetest.Now() + days*fsm.Time(oneDay.Milliseconds()))
-		shard.Gap()
+		shard.ReportWatchGap()
 	}
 	time.Sleep(time.Second)
 }

@@ -37,7 +37,7 @@ func (s *service) fileStep(op uint8, req proto.Message, ref *state.Ref) serve.St
 
 func deletionResponse(*state.Empty) proto.Message { return &pb.FileDeletion{} }
 
-func (s *service) planGet(req *pb.FileRequest, who serve.Who) (serve.Step, error) {
+func (s *service) planGet(req *pb.FileRequest, who serve.RequestIdentity) (serve.Step, error) {
 	ref, err := refTo(req.FileId, who.Principal, serve.Read)
 	if err != nil {
 		return serve.Step{}, err
@@ -45,7 +45,7 @@ func (s *service) planGet(req *pb.FileRequest, who serve.Who) (serve.Step, error
 	return s.fileStep(machine.OpFile, ref, ref), nil
 }
 
-func planDelete(req *pb.FileRequest, who serve.Who) (serve.Step, error) {
+func planDelete(req *pb.FileRequest, who serve.RequestIdentity) (serve.Step, error) {
 	ref, err := refTo(req.FileId, who.Principal, serve.Write)
 	if err != nil {
 		return serve.Step{}, err
@@ -62,7 +62,7 @@ func checkNames(c *check.Fields, what string, list []string, maxCount, maxSize i
 	return slices.Compact(slices.Sorted(slices.Values(list)))
 }
 
-func (s *service) planUpdate(req *pb.UpdateFileRequest, who serve.Who) (serve.Step, error) {
+func (s *service) planUpdate(req *pb.UpdateFileRequest, who serve.RequestIdentity) (serve.Step, error) {
 	ref, err := refTo(req.FileId, who.Principal, serve.Write)
 	if err != nil {
 		return serve.Step{}, err
@@ -72,9 +72,9 @@ func (s *service) planUpdate(req *pb.UpdateFileRequest, who serve.Who) (serve.St
 	c.Add(store.CheckName(req.GetName()))
 
 	update := &state.Update{Ref: ref, AdminOf: tenant.Of(who.Principal, serve.Admin, Area).Patterns(), Changes: &state.File{
-		Name: req.GetName(), Metadata: store.Entries(&c, req.Metadata),
+		Name: req.GetName(), Metadata: store.ParseMetadata(&c, req.Metadata),
 		Tags: checkNames(&c, "tags", req.Tags, maxTags, maxLabel), Readers: checkNames(&c, "readers", req.Readers, maxReaders, store.MaxUser),
-		ExpiresAt: c.TimeUp("expires_at", req.ExpiresAt), RetainUntil: c.TimeUp("retain_until", req.RetainUntil),
+		ExpiresAt: c.TimeCeil("expires_at", req.ExpiresAt), RetainUntil: c.TimeCeil("retain_until", req.RetainUntil),
 	}}
 
 	update.Fields = changedFields(&c, req)
@@ -114,7 +114,7 @@ func changedFields(c *check.Fields, req *pb.UpdateFileRequest) (fields []string)
 	return fields
 }
 
-func (s *service) planShare(req *pb.CreateFileShareRequest, who serve.Who) (serve.Step, error) {
+func (s *service) planShare(req *pb.CreateFileShareRequest, who serve.RequestIdentity) (serve.Step, error) {
 	ref, err := refTo(req.FileId, who.Principal, serve.Write)
 	if err != nil {
 		return serve.Step{}, err
@@ -122,7 +122,7 @@ func (s *service) planShare(req *pb.CreateFileShareRequest, who serve.Who) (serv
 
 	var c check.Fields
 	add := &state.AddShare{Ref: ref, Share: make([]byte, secret.ShareIDSize), MaxDownloads: req.MaxDownloads}
-	add.Lifetime = c.Millis("expires_in", cmp.Or(req.ExpiresIn, daySeconds), 1, check.Century)
+	add.Lifetime = c.Millis("expires_in", cmp.Or(req.ExpiresIn, daySeconds), 1, check.MaxDurationSeconds)
 	_, _ = rand.Read(add.Share) // never fails
 
 	return store.Step(machine.OpAddShare, add, func(share *state.Share) proto.Message {
@@ -132,7 +132,7 @@ func (s *service) planShare(req *pb.CreateFileShareRequest, who serve.Who) (serv
 	}), c.Err
 }
 
-func planDeleteShare(req *pb.FileShareRequest, who serve.Who) (serve.Step, error) {
+func planDeleteShare(req *pb.FileShareRequest, who serve.RequestIdentity) (serve.Step, error) {
 	ref, err := refTo(req.FileId, who.Principal, serve.Write)
 	if err != nil {
 		return serve.Step{}, err
@@ -145,7 +145,7 @@ func planDeleteShare(req *pb.FileShareRequest, who serve.Who) (serve.Step, error
 	return store.Step(machine.OpDropShare, &state.ShareRef{Ref: ref, Share: share}, deletionResponse), nil
 }
 
-func (s *service) planReport(req *pb.FileStepReport, who serve.Who) (serve.Step, error) {
+func (s *service) planReport(req *pb.FileStepReport, who serve.RequestIdentity) (serve.Step, error) {
 	ref, err := refTo(req.FileId, who.Principal, serve.Admin)
 	if err != nil {
 		return serve.Step{}, err
@@ -153,9 +153,9 @@ func (s *service) planReport(req *pb.FileStepReport, who serve.Who) (serve.Step,
 
 	var c check.Fields
 	c.Add(space.CheckLabel("name", req.Name))
-	step := &state.Step{Name: req.Name, State: req.State, Reason: c.Text("reason", req.Reason), Metadata: store.Entries(&c, req.Metadata)}
+	step := &state.Step{Name: req.Name, State: req.State, Reason: c.Text("reason", req.Reason), Metadata: store.ParseMetadata(&c, req.Metadata)}
 
-	report := &state.Report{Ref: ref, Step: step, Sha256: store.Digest(&c, req.Sha256)}
+	report := &state.Report{Ref: ref, Step: step, Sha256: store.ParseDigest(&c, req.Sha256)}
 	for _, word := range checkNames(&c, "words", req.Words, pb.MaxWords, maxLabel) {
 		report.Words = append(report.Words, strings.ToLower(word))
 	}
@@ -166,7 +166,7 @@ func (s *service) planReport(req *pb.FileStepReport, who serve.Who) (serve.Step,
 		states, step.State, report.Scan = []string{pb.Clean, pb.Infected, pb.Unscanned}, pb.Done, req.State
 	}
 	if !slices.Contains(states, req.State) {
-		c.Failf("state %.64q: for this step, use %s", req.State, serve.Enumerate(states, "or"))
+		c.Failf("state %.64q: for this step, use %s", req.State, serve.JoinWords(states, "or"))
 	}
 	if needsDigest := req.Name == pb.Digest && req.State == pb.Done; needsDigest != (req.Sha256 != "") {
 		c.Failf("sha256 is required if the step digest is done, and not allowed otherwise")

@@ -19,8 +19,8 @@ func TestDroppedBlobsArePurgedWhenShardIsLowOnSpace(t *testing.T) {
 			t.Errorf("with enough space: got %d rows, want %d, because downloads may be in progress", got, withDeleted)
 		}
 
-		n.Low.Store(true)
-		n.Full.Store(true)
+		n.DiskLow.Store(true)
+		n.DiskFull.Store(true)
 		n.advance(10 * time.Second)
 		if got := n.blobRows(); got != rowsPerFile {
 			t.Errorf("on a full disk: got %d rows, want the %d of the other file", got, rowsPerFile)

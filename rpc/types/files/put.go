@@ -22,7 +22,7 @@ import (
 func (s *service) put(w http.ResponseWriter, r *http.Request) error {
 	settings, err := s.spaces.Find(r.Context(), r.PathValue("space"))
 	key := r.Header.Get(serve.HeaderIdempotency)
-	if err := cmp.Or(err, serve.CheckQuery(r, "name", "owner", "sha256"), serve.CheckKey(key), checkPlainBody(r)); err != nil {
+	if err := cmp.Or(err, serve.CheckQuery(r, "name", "owner", "sha256"), serve.CheckIdempotencyKey(key), checkPlainBody(r)); err != nil {
 		return err
 	}
 
@@ -37,7 +37,7 @@ func (s *service) put(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 
-	if f.Key = s.signer.KeyOf(r.Context(), f, key); f.Key == nil {
+	if f.Key = s.signer.IdempotencyKey(r.Context(), f, key); f.Key == nil {
 		f, err = s.receive(r, f)
 	} else {
 		f, err = s.receiveIdempotent(r, f)
@@ -103,12 +103,12 @@ func (s *service) receiveIdempotent(r *http.Request, f *state.File) (*state.File
 		return nil, err
 	}
 
-	same, err := u.Skip(r.Body)
+	same, err := u.SkipStoredPrefix(r.Body)
 	if err != nil {
 		return nil, serve.Errorf(serve.Unavailable, "the body has ended early: %v", err)
 	}
 	if !same {
-		return nil, store.ErrKeyUsed
+		return nil, store.ErrIdempotencyKeyReused
 	}
 
 	err = writeBody(r, u)

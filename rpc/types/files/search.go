@@ -33,14 +33,14 @@ func (s *service) planSearch(ctx context.Context, req *pb.ListFilesRequest, user
 
 	search := &state.Search{
 		Space: req.Space, Owner: c.Text("owner", cmp.Or(req.Owner, user)), Tag: c.Text("tag", req.Tag), Word: strings.ToLower(c.Text("word", req.Word)),
-		Sha256: store.Digest(&c, req.Sha256), Limit: uint32(size),
+		Sha256: store.ParseDigest(&c, req.Sha256), Limit: uint32(size),
 	}
 	if user != "" && search.Owner != user {
 		c.Add(serve.Errorf(serve.PermissionDenied, "a ticket can only list the files of its own user"))
 	}
 
 	if req.Type != "" {
-		normal, err := space.NormalType(req.Type)
+		normal, err := space.NormalizeType(req.Type)
 		c.Add(err)
 		search.Type = strings.TrimSuffix(normal, "*")
 	}

@@ -19,7 +19,7 @@ import (
 
 // refTo parses a file id, and returns a reference that carries the principal's access rights for role.
 func refTo(id string, p *access.Principal, role access.Role) (*state.Ref, error) {
-	if id == "" || len(id) > serve.MaxField {
+	if id == "" || len(id) > serve.MaxFieldBytes {
 		return nil, serve.Invalidf("file_id must be the id of a file")
 	}
 
@@ -47,7 +47,7 @@ func (s *service) show(f *state.File, user string) *pb.FileInfo {
 		FileId: hex.EncodeToString(f.Id), Space: f.Space, Name: f.Name, Owner: f.Owner, Size: f.Size, Offset: f.Offset,
 		Sha256: hex.EncodeToString(f.Sha256), ContentType: f.ContentType, State: machine.StateOf(f), Reason: f.Reason, Scan: scanOf(f),
 		Metadata: make(map[string]string), Tags: f.Tags, Url: s.signer.ContentURL(settings, f.Id, ""),
-		CreatedAt: timestamp(f.CreatedAt), ExpiresAt: timestamp(machine.EndOf(f)), RetainUntil: timestamp(f.RetainUntil),
+		CreatedAt: timestamp(f.CreatedAt), ExpiresAt: timestamp(machine.ExpiryOf(f)), RetainUntil: timestamp(f.RetainUntil),
 	}
 
 	entries := f.Metadata
@@ -72,7 +72,7 @@ func (s *service) show(f *state.File, user string) *pb.FileInfo {
 	info.Readers = f.Readers
 	shard, _ := serve.ShardAt(s.node, blobs.SlotOf(f.Id)) // cannot fail: the file was just read from this shard
 	for _, share := range f.Shares {
-		if machine.IsUsable(share, s.node.Now(shard)) {
+		if machine.IsShareUsable(share, s.node.Now(shard)) {
 			info.Shares = append(info.Shares, showShare(share))
 		}
 	}

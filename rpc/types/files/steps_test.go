@@ -37,7 +37,7 @@ func TestEachStepGetsOneTaskAndOneResult(t *testing.T) {
 		n.report(u.id, "scan", "infected").wantFields("scan", "clean")
 
 		for _, shard := range n.Shards {
-			shard.Gap()
+			shard.ReportWatchGap()
 		}
 
 		n.lease().wantFields("tasks.count", "2")

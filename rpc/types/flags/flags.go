@@ -70,13 +70,13 @@ func open(env serve.Env) (*serve.Service, error) {
 
 	usageService := usage.Open(env.Node, s)
 	return &serve.Service{
-		Ops:      slices.Concat(definitionOps(s), usageService.Ops(), experimentService.Ops(), webhooks.Ops(), guard.New(s).Ops(), flagd.Ops(env, s, usageService.Count)),
-		Protocol: ofrep.New(env.Node, s, usageService.Count),
-		Metrics:  append(s.Metrics(), usageService.Metrics()),
-		Caps:     append(s.Caps(), webhooks.Cap(), experimentService.Cap()),
-		Effects:  webhooks.Effects,
-		HeldWork: webhooks.HeldWork,
-		Leave:    usageService.Leave,
+		Ops:            slices.Concat(definitionOps(s), usageService.Ops(), experimentService.Ops(), webhooks.Ops(), guard.New(s).Ops(), flagd.Ops(env, s, usageService.Count)),
+		Protocol:       ofrep.New(env.Node, s, usageService.Count),
+		Metrics:        append(s.Metrics(), usageService.Metrics()),
+		Caps:           append(s.Caps(), webhooks.Cap(), experimentService.Cap()),
+		Effects:        webhooks.Effects,
+		PausedWork:     webhooks.HeldWork,
+		BeforeShutdown: usageService.Leave,
 		Close: func() {
 			usageService.Close()
 			webhooks.Close()
@@ -95,7 +95,7 @@ func definitionOps(s *store.Store) []serve.Op {
 
 	// Promote is authorized on the target set, so read access to the source set is checked here.
 	promote := func(ctx context.Context, req *pb.PromoteRequest) (*pb.WriteResponse, error) {
-		if err := tenant.From(ctx, access.Read, access.Flags).Allow(store.NameOf(req.Project, req.Env)); err != nil {
+		if err := tenant.From(ctx, access.Read, access.Flags).Allow(store.GrantName(req.Project, req.Env)); err != nil {
 			return nil, err
 		}
 		return s.Promote(ctx, req)
@@ -142,7 +142,7 @@ func bindLast[Q, A, R any](f func(context.Context, Q, A) (R, error), last A) fun
 	return func(ctx context.Context, req Q) (R, error) { return f(ctx, req, last) }
 }
 
-func promoteTarget(req *pb.PromoteRequest) string { return store.NameOf(req.Project, req.ToEnv) }
+func promoteTarget(req *pb.PromoteRequest) string { return store.GrantName(req.Project, req.ToEnv) }
 
 // wholeProject returns the resource name PROJECT/*, so that SetSplit requires a grant for all environments of the project.
-func wholeProject(req *pb.SetSplitRequest) string { return store.NameOf(req.Project, "*") }
+func wholeProject(req *pb.SetSplitRequest) string { return store.GrantName(req.Project, "*") }

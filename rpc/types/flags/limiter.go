@@ -32,7 +32,7 @@ func withLimit[Q, R any](l *limiter, f func(context.Context, Q) (*R, error)) fun
 		waitCtx, cancel := context.WithTimeout(ctx, serve.RequestTimeout/2)
 		defer cancel()
 
-		clientSem := l.clients[int(routing.Slot(access.From(ctx).Share()))%len(l.clients)]
+		clientSem := l.clients[int(routing.Slot(access.From(ctx).AccountName()))%len(l.clients)]
 		for _, sem := range [...]chan struct{}{clientSem, l.all} {
 			select {
 			case sem <- struct{}{}:

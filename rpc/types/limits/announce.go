@@ -176,8 +176,8 @@ func (d *planBuilder) assignments(req *catalog.Assign, assign bool) (err error) 
 		}
 
 		if assign {
-			changed.added = append(changed.added, req.Of(p.Number, client))
-			edit.After = change.JSON(assignmentMessage(req.Of(p.Number, client)))
+			changed.added = append(changed.added, req.AssignmentFor(p.Number, client))
+			edit.After = change.JSON(assignmentMessage(req.AssignmentFor(p.Number, client)))
 		}
 		d.Edits = append(d.Edits, edit)
 	}
@@ -217,5 +217,5 @@ func (envoyLines) Mark(_ []string, value any) options.AuditMark {
 	return options.AuditMark_HIDDEN
 }
 
-// Free implements change.Schema.
-func (envoyLines) Free([]string) bool { return false }
+// HasDynamicKeys implements change.Schema.
+func (envoyLines) HasDynamicKeys([]string) bool { return false }

@@ -148,8 +148,8 @@ func (a *applier) policy(ctx context.Context, spec *pb.PolicySpec, old *catalog.
 
 		// An explicit burst that equals the default is still a change, because only the default follows a client's rate
 		// override.
-		if changed == "" && policy.DefaultBurst(old) != policy.DefaultBurst(&want) {
-			changed = fmt.Sprintf("burst_capacity: follows the rate: %t → %t", policy.DefaultBurst(old), policy.DefaultBurst(&want))
+		if changed == "" && policy.UsesDefaultBurst(old) != policy.UsesDefaultBurst(&want) {
+			changed = fmt.Sprintf("burst_capacity: follows the rate: %t → %t", policy.UsesDefaultBurst(old), policy.UsesDefaultBurst(&want))
 		}
 		if changed != "" {
 			a.add("update", want.Name, changed, catalog.Call(catalog.OpUpdatePolicy, edit))
@@ -186,7 +186,7 @@ func (a *applier) clients(ctx context.Context, p catalog.Policy, list []*pb.Assi
 	var commands []catalog.Assign
 	listed := make(map[string]bool, len(list))
 	for _, c := range list {
-		c.ClientId = policy.Spelling(&p, c.ClientId)
+		c.ClientId = policy.CanonicalName(&p, c.ClientId)
 		req := &pb.AssignClientsRequest{
 			PolicyId: p.Name, ClientIds: []string{c.ClientId}, OverrideRateLimit: c.OverrideRateLimit, OverrideBurstCapacity: c.OverrideBurstCapacity,
 			Priority: c.Priority, EffectiveFrom: c.EffectiveFrom, EffectiveTo: c.EffectiveTo, Blocked: c.Blocked, Unlimited: c.Unlimited,
@@ -209,12 +209,12 @@ func (a *applier) clients(ctx context.Context, p catalog.Policy, list []*pb.Assi
 		switch {
 		case err != nil:
 			return err
-		case found && reflect.DeepEqual(old, want.Of(p.Number, c.ClientId)):
+		case found && reflect.DeepEqual(old, want.AssignmentFor(p.Number, c.ClientId)):
 			continue
 		}
 
 		if n := len(commands); n > 0 && len(commands[n-1].Clients) < catalog.MaxAssign &&
-			reflect.DeepEqual(want.Of(0, ""), commands[n-1].Of(0, "")) {
+			reflect.DeepEqual(want.AssignmentFor(0, ""), commands[n-1].AssignmentFor(0, "")) {
 			commands[n-1].Clients = append(commands[n-1].Clients, c.ClientId)
 			continue
 		}

@@ -59,7 +59,7 @@ func TestBlockedClientIsDeniedAndTakesNoTokens(t *testing.T) {
 		}
 
 		f := c.Frames(&corepb.PackedFrame{
-			Client: []byte("0123456789abcdef"), Shard: c.Of("client:a").ID, Seq: uint64(method),
+			Client: []byte("0123456789abcdef"), Shard: c.ShardForKey("client:a").ID, Seq: uint64(method),
 			Ops: servetest.Packed(&corepb.Op{Type: fsmlimits.TypeID, Method: method, Request: body}),
 		})[0]
 		if f.Error != nil {

@@ -31,7 +31,7 @@ type checkBatch struct {
 // check is the state of one operation of the frame. plan is nil if the operation is not a check.
 type check struct {
 	plan *plan
-	who  serve.Who
+	who  serve.RequestIdentity
 	// rejected is the error of a check that could not be planned. It is not returned if an earlier attempt executed the
 	// check: the stored result stays valid even if, for example, the policy has since been deleted.
 	rejected error
@@ -73,9 +73,9 @@ func (b *checkBatch) plan() *plan {
 	return &b.plans[len(b.plans)-1]
 }
 
-// End implements serve.Batch.
-func (b *checkBatch) End() {
-	b.Batch.End()
+// Release implements serve.Batch.
+func (b *checkBatch) Release() {
+	b.Batch.Release()
 	b.Batch = nil
 	clear(b.ops)
 	clear(b.plans)
@@ -88,7 +88,7 @@ func (b *checkBatch) End() {
 }
 
 // Prepare implements serve.Batch.
-func (b *checkBatch) Prepare(i int, number uint32, request []byte, w serve.Who) (fsm.Call, error) {
+func (b *checkBatch) Prepare(i int, number uint32, request []byte, w serve.RequestIdentity) (fsm.Call, error) {
 	if number != methodCheck || w.Frame.Query {
 		return b.Batch.Prepare(i, number, request, w)
 	}
@@ -132,13 +132,13 @@ func (l *service) fitsFrame(p *plan, shard uint32) bool {
 	return group == subject && serve.HasSplit(l.node, shard)
 }
 
-// Finish implements serve.Batch.
-func (b *checkBatch) Finish(dst []byte, i int, d serve.Done) ([]byte, bool, error) {
+// FastPath implements serve.Batch.
+func (b *checkBatch) FastPath(dst []byte, i int, d serve.StepResult) ([]byte, bool, error) {
 	c := &b.ops[i]
 	skipped := !d.Executed()
 	switch {
 	case c.plan == nil:
-		return b.Batch.Finish(dst, i, d)
+		return b.Batch.FastPath(dst, i, d)
 	case skipped && c.rejected != nil:
 		return dst, false, c.rejected
 	case skipped && len(c.plan.parts) > 0:
@@ -151,7 +151,7 @@ func (b *checkBatch) Finish(dst []byte, i int, d serve.Done) ([]byte, bool, erro
 			return dst, false, err
 		}
 		var err error
-		if outcome, err = decodeDecision(c.plan, c.who.Frame.Shard, d.Body, d.At); err != nil {
+		if outcome, err = decodeDecision(c.plan, c.who.Frame.Shard, d.Body, d.ExecutedAt); err != nil {
 			return dst, false, err
 		}
 	}
@@ -160,14 +160,14 @@ func (b *checkBatch) Finish(dst []byte, i int, d serve.Done) ([]byte, bool, erro
 	return dst, false, err
 }
 
-// Complete implements serve.Batch. It executes a check that involves shards other than the frame's.
-func (b *checkBatch) Complete(ctx context.Context, i int, d serve.Done) (proto.Message, error) {
+// SlowPath implements serve.Batch. It executes a check that involves shards other than the frame's.
+func (b *checkBatch) SlowPath(ctx context.Context, i int, d serve.StepResult) (proto.Message, error) {
 	c := &b.ops[i]
 	if c.plan == nil {
-		return b.Batch.Complete(ctx, i, d)
+		return b.Batch.SlowPath(ctx, i, d)
 	}
 
-	outcome, err := decide(ctx, c.plan, serve.Framed(b.limits.node, c.who))
+	outcome, err := decide(ctx, c.plan, serve.FrameCaller(b.limits.node, c.who))
 	if err != nil {
 		return nil, err
 	}

@@ -44,7 +44,7 @@ func TestPooledCheckBatchIsCleared(t *testing.T) {
 			}
 		}
 
-		b.End()
+		b.Release()
 		for i := range ops {
 			if ops[i].plan != nil || plans[i].weight != 0 {
 				t.Errorf("operation %d of %d is not cleared", i, n)
@@ -57,7 +57,7 @@ func TestPooledCheckBatchIsCleared(t *testing.T) {
 func TestLargeBuffersAreNotReused(t *testing.T) {
 	b := (&service{}).batch(1, stubBatch{}).(*checkBatch)
 	b.bodies = make([]byte, maxPooledBytes+1)
-	b.End()
+	b.Release()
 	if b.bodies != nil {
 		t.Errorf("a buffer of %d bytes is kept", cap(b.bodies))
 	}
@@ -78,7 +78,7 @@ func TestExecutedCheckKeepsItsResultAfterPolicyIsDeleted(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	shard := c.Of("client:a").ID
+	shard := c.ShardForKey("client:a").ID
 	send := func(seq uint64) *corepb.OpResult {
 		frame := &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: shard, Seq: seq, Ops: servetest.Packed(&corepb.Op{Type: limits.TypeID, Method: methodCheck, Request: check})}
 		resp := c.Frames(frame)[0]

@@ -26,7 +26,7 @@ type fakeShards struct {
 	// now is the time of all groups.
 	now      fsm.Time
 	machines map[uint32]*fsm.Machine
-	stores   map[uint32]*fsmtest.Memory
+	stores   map[uint32]*fsmtest.MemoryStore
 	calls    int
 	// fault returns what happens to the n-th call, counted from 0.
 	fault func(n int, group uint32) fault
@@ -44,7 +44,7 @@ const (
 
 func newFakeShards(t *testing.T, ids ...uint32) *fakeShards {
 	g := &fakeShards{
-		t: t, now: 1_700_000_000_000, machines: make(map[uint32]*fsm.Machine), stores: make(map[uint32]*fsmtest.Memory),
+		t: t, now: 1_700_000_000_000, machines: make(map[uint32]*fsm.Machine), stores: make(map[uint32]*fsmtest.MemoryStore),
 		fault: func(int, uint32) fault { return noFault },
 	}
 
@@ -54,7 +54,7 @@ func newFakeShards(t *testing.T, ids ...uint32) *fakeShards {
 			t.Fatal(err)
 		}
 
-		g.stores[id] = fsmtest.NewMemory()
+		g.stores[id] = fsmtest.NewMemoryStore()
 		if g.machines[id], err = fsm.Open(reg, g.stores[id]); err != nil {
 			t.Fatal(err)
 		}
@@ -160,7 +160,7 @@ func planOf(weight uint32, all ...limits.Limit) *plan {
 
 // frameCaller returns the Caller for an operation of an SDK's frame.
 func (g *fakeShards) frameCaller(seq uint64) serve.Caller {
-	return serve.Framed(g, serve.Who{Frame: &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1, Seq: seq, DeadlineMs: int64(g.now) + 10_000}})
+	return serve.FrameCaller(g, serve.RequestIdentity{Frame: &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1, Seq: seq, DeadlineMs: int64(g.now) + 10_000}})
 }
 
 const (
@@ -284,7 +284,7 @@ func (g *fakeShards) settleHold(h *hold, actual uint32) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	return serve.Only(out)
+	return serve.SingleResult(out)
 }
 
 // A retryable error tells the client that no tokens were taken. That must be true once leftover reservations have expired.
@@ -335,7 +335,7 @@ func TestLostReserveCommandReturnsOutcomeUnknown(t *testing.T) {
 		g := newFakeShards(t, 1, 2)
 		g.fault = func(n int, group uint32) fault { return map[bool]fault{true: lost}[n < 2 && group == 2] }
 
-		for _, c := range []serve.Caller{serve.Anonymous(g), g.frameCaller(1)} {
+		for _, c := range []serve.Caller{serve.NonIdempotentCaller(g), g.frameCaller(1)} {
 			g.calls = 0
 			_, err := coordinate(t.Context(), planOf(weight, limitIn(1), tt.limit), tt.ttl, c)
 			if k := serve.KindOf(err); (k == serve.OutcomeUnknown) != tt.unknown || (k != serve.OutcomeUnknown && k != serve.Unavailable) {
@@ -416,7 +416,7 @@ func TestShadowLimitInOtherGroupNeverDenies(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			g := newFakeShards(t, 1, 2)
 			for i := range uint64(3) { // each takes 4 of 10 tokens, so the third one exceeds the limit
-				for _, c := range []serve.Caller{g.frameCaller(2*i + 1), serve.Anonymous(g)} {
+				for _, c := range []serve.Caller{g.frameCaller(2*i + 1), serve.NonIdempotentCaller(g)} {
 					d, err := coordinate(t.Context(), planOf(4, limitIn(1), shadow(limitIn(2))), ttl, c)
 					if err != nil {
 						t.Fatalf("request %d: %v", i, err)
@@ -460,7 +460,7 @@ func TestPartialConfirmReturnsOutcomeUnknown(t *testing.T) {
 
 	g := newFakeShards(t, 1, 2)
 	g.fault = func(n int, group uint32) fault { return map[bool]fault{true: rejected}[n >= 2 && group == 2] }
-	_, err := coordinate(t.Context(), planOf(weight, limitIn(1), limitIn(2)), 0, serve.Anonymous(g))
+	_, err := coordinate(t.Context(), planOf(weight, limitIn(1), limitIn(2)), 0, serve.NonIdempotentCaller(g))
 	if serve.KindOf(err) != serve.OutcomeUnknown {
 		t.Errorf("only one of two groups confirmed: got error %v of kind %v, want outcome unknown", err, serve.KindOf(err))
 	}
@@ -479,7 +479,7 @@ func TestDifferentWeightsAreTakenAtomically(t *testing.T) {
 			{group: 1, weight: b, limits: []limits.Limit{other}, matchIndexes: []int{1}},
 		}
 
-		d, err := decide(t.Context(), p, serve.Anonymous(g))
+		d, err := decide(t.Context(), p, serve.NonIdempotentCaller(g))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -84,7 +84,7 @@ func (d *decisions) add(policy string) *outcomes {
 		return c
 	}
 
-	c := newOutcomes(d.total, subject.Fit(policy)) // names in Envoy's files can be long or invalid
+	c := newOutcomes(d.total, subject.Normalize(policy)) // names in Envoy's files can be long or invalid
 	known = maps.Clone(known)
 	known[policy] = c
 	d.known.Store(&known)
@@ -104,7 +104,7 @@ func (l *service) countResponse(p *plan, resp *pb.CheckResponse) {
 func (l *service) count(p *plan, policy, scope string, denied, shadow bool) {
 	l.decisions.count(policy, denied, shadow)
 	if denied {
-		l.denials.Add(l.minute(), top.Limit{Policy: policy}, subject.Fit(p.request.Describe(scope)), shadow)
+		l.denials.Add(l.minute(), top.Limit{Policy: policy}, subject.Normalize(p.request.Describe(scope)), shadow)
 	}
 }
 
@@ -118,6 +118,6 @@ func (l envoyCounters) Decided(d envoyrls.Decision) {
 	l.decisions.count(name, d.Denied, d.Shadow)
 	l.rules.of(d.Domain, d.Path, d.Detail).count(d.Denied, d.Shadow)
 	if d.Denied {
-		l.denials.Add(l.minute(), top.Limit{Policy: subject.Fit(name), Domain: d.Domain}, subject.Fit(d.Client), d.Shadow)
+		l.denials.Add(l.minute(), top.Limit{Policy: subject.Normalize(name), Domain: d.Domain}, subject.Normalize(d.Client), d.Shadow)
 	}
 }

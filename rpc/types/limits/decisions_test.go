@@ -62,7 +62,7 @@ func TestDecisionsOfAllProtocolsAreCountedByPolicy(t *testing.T) {
 	}
 
 	f := c.Frames(&corepb.PackedFrame{
-		Client: []byte("0123456789abcdef"), Shard: c.Of("client:a").ID, Seq: 1,
+		Client: []byte("0123456789abcdef"), Shard: c.ShardForKey("client:a").ID, Seq: 1,
 		Ops: servetest.Packed(&corepb.Op{Type: fsmlimits.TypeID, Method: methodCheck, Request: body}),
 	})[0]
 	if f.Error != nil {

@@ -16,7 +16,7 @@ import (
 
 // ImportEnvoy implements the service.
 func (s *policies) ImportEnvoy(ctx context.Context, req *pb.ImportEnvoyRequest) (*pb.ImportEnvoyResponse, error) {
-	if err := budget.From(ctx).Reserve(ctx, envoyrls.ParseMemory(req.Yaml)); err != nil {
+	if err := budget.FromContext(ctx).Reserve(ctx, envoyrls.ParseMemory(req.Yaml)); err != nil {
 		return nil, err
 	}
 
@@ -72,7 +72,7 @@ func (s *policies) checkCapacity(names tenant.Names, d *envoyrls.Domain) error {
 }
 
 func (s *policies) putDomain(ctx context.Context, d catalog.Domain) error {
-	_, err := commit[catalog.Nothing](ctx, s, catalog.Call(catalog.OpPutDomain, d))
+	_, err := commit[catalog.Empty](ctx, s, catalog.Call(catalog.OpPutDomain, d))
 	return err
 }
 

@@ -60,14 +60,14 @@ func (ls *leaser) check(p *plan) *pb.CheckResponse {
 		return nil
 	}
 
-	d, ok := ls.table.Now(leaseKeyOf(&p.request), p.weight)
+	d, ok := ls.table.TryTake(leaseKeyOf(&p.request), p.weight)
 	if !ok || d.Fallback {
 		return nil
 	}
 
-	resp := &pb.CheckResponse{Allowed: d.Allowed, RemainingQuota: d.Left, PolicyApplied: p.matches[0].Policy.ID()}
+	resp := &pb.CheckResponse{Allowed: d.Allowed, RemainingQuota: d.Remaining, PolicyApplied: p.matches[0].Policy.ID()}
 	if !d.Allowed {
-		resp.RetryAfter = d.Retry.Seconds()
+		resp.RetryAfter = d.RetryAfter.Seconds()
 	}
 	return resp
 }
@@ -96,7 +96,7 @@ func (ls *leaser) requestLease(ctx context.Context, key leaseKey, req lease.Requ
 		return lease.Grant{}, err
 	}
 
-	body, err := serve.Only(out)
+	body, err := serve.SingleResult(out)
 	if serve.CodeOf(err) == fsm.Moved { // a split has separated the limits
 		return lease.Grant{}, nil
 	}
@@ -109,30 +109,30 @@ func (ls *leaser) requestLease(ctx context.Context, key leaseKey, req lease.Requ
 		return lease.Grant{}, err
 	}
 
-	grant := lease.Grant{ID: result.ID, Granted: result.Granted, Valid: time.Duration(result.TTL) * time.Millisecond, Leasable: result.Leasable}
+	grant := lease.Grant{ID: result.ID, Granted: result.Granted, TTL: time.Duration(result.TTL) * time.Millisecond, Leasable: result.Leasable}
 	for _, l := range result.State.Limits {
 		if l.Denied && !l.Shadow {
-			grant.Retry = max(grant.Retry, time.Duration(l.RetryIn)*time.Millisecond)
+			grant.RetryAfter = max(grant.RetryAfter, time.Duration(l.RetryIn)*time.Millisecond)
 		}
 	}
 	return grant, nil
 }
 
 // lease returns the step that executes an SDK's lease request.
-func (l *service) lease(req *pb.LeaseRequest, w serve.Who) (serve.Step, error) {
+func (l *service) lease(req *pb.LeaseRequest, w serve.RequestIdentity) (serve.Step, error) {
 	p, call, err := l.planLease(w.Principal, req)
 	if err != nil {
 		return serve.Step{}, err
 	}
 
-	step := serve.Step{Finish: func(d serve.Done) (proto.Message, error) {
+	step := serve.Step{FastPath: func(d serve.StepResult) (proto.Message, error) {
 		if !d.Executed() {
 			return l.noLease(p), nil
 		}
 		if err := d.Err(); err != nil {
 			return nil, err
 		}
-		return l.leaseResponse(p, d.Body, d.At)
+		return l.leaseResponse(p, d.Body, d.ExecutedAt)
 	}}
 
 	if call.Type == 0 {
@@ -153,8 +153,8 @@ func (l *service) planLease(caller *access.Principal, req *pb.LeaseRequest) (*pl
 	if err != nil {
 		return nil, fsm.Call{}, err
 	}
-	if req.TtlMs < 1 || req.TtlMs > limits.MaxLease {
-		return nil, fsm.Call{}, serve.Invalidf("ttl_ms must be 1 to %d", limits.MaxLease)
+	if req.TtlMs < 1 || req.TtlMs > limits.MaxLeaseMillis {
+		return nil, fsm.Call{}, serve.Invalidf("ttl_ms must be 1 to %d", limits.MaxLeaseMillis)
 	}
 	if len(req.Returns) > limits.MaxReturns {
 		return nil, fsm.Call{}, serve.Invalidf("at most %d leases can be returned at once", limits.MaxReturns)

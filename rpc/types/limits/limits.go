@@ -26,12 +26,12 @@ import (
 
 // Type is the data type of rate limits.
 var Type = serve.Type{
-	Area:     access.Limits,
-	Title:    "rate limits",
-	State:    limits.Type(),
-	Services: []protoreflect.FullName{"holdfast.v1.Limits", "holdfast.v1.Policies", "envoy.service.ratelimit.v3.RateLimitService"},
-	REST:     []serve.Gateway{serve.REST(pb.RegisterLimitsHandlerClient, pb.NewLimitsClient), serve.REST(pb.RegisterPoliciesHandlerClient, pb.NewPoliciesClient)},
-	Respond:  limitHeaders,
+	Area:           access.Limits,
+	Title:          "rate limits",
+	State:          limits.Type(),
+	Services:       []protoreflect.FullName{"holdfast.v1.Limits", "holdfast.v1.Policies", "envoy.service.ratelimit.v3.RateLimitService"},
+	REST:           []serve.Gateway{serve.REST(pb.RegisterLimitsHandlerClient, pb.NewLimitsClient), serve.REST(pb.RegisterPoliciesHandlerClient, pb.NewPoliciesClient)},
+	ModifyResponse: limitHeaders,
 	Metrics: []serve.MetricFamily{
 		{Prefix: "holdfast_limit_", Label: "policy", Shared: func(policy string) bool { return policy == "(others)" || strings.HasPrefix(policy, "envoy:") }},
 		{Prefix: "holdfast_envoy_"},
@@ -109,9 +109,9 @@ func open(env serve.Env) (*serve.Service, error) {
 			serve.Handled("ListEnvoy", 0, serve.Read, serve.Traffic, p.ListEnvoy).Filtered(),
 			serve.On(serve.Handled("DeleteEnvoy", 0, serve.Admin, serve.ConfigChange, p.DeleteEnvoy), (*pb.DeleteEnvoyRequest).GetDomain),
 		},
-		Batch:   l.batch,
-		Metrics: []prometheus.Collector{l.decisions.total, l.rules.total},
-		Leave:   l.leases.close,
+		Batch:          l.batch,
+		Metrics:        []prometheus.Collector{l.decisions.total, l.rules.total},
+		BeforeShutdown: l.leases.close,
 		Close: func() {
 			envoy.Close()
 			resolver.Close()
@@ -216,7 +216,7 @@ func (l envoyCounters) Take(ctx context.Context, weights []uint32, matches []pol
 		return nil, err
 	}
 
-	d, err := decide(ctx, p, serve.Anonymous(l.node))
+	d, err := decide(ctx, p, serve.NonIdempotentCaller(l.node))
 	if err == nil && len(d.results) != len(matches) {
 		err = fmt.Errorf("%d results for %d limits", len(d.results), len(matches))
 	}
@@ -229,18 +229,18 @@ func (l envoyCounters) Credit(ctx context.Context, weights []uint32, matches []p
 	if err := l.groupByShard(p); err != nil {
 		return nil, err
 	}
-	d, err := record(ctx, p, -1, serve.Anonymous(l.node))
+	d, err := record(ctx, p, -1, serve.NonIdempotentCaller(l.node))
 	return d.results, err
 }
 
 // peek plans a query that returns the response to a check without taking tokens.
-func (l *service) peek(req *pb.CheckRequest, w serve.Who) (serve.Step, error) {
+func (l *service) peek(req *pb.CheckRequest, w serve.RequestIdentity) (serve.Step, error) {
 	p, err := l.planFor(tenant.Of(w.Principal, access.Read, access.Limits), req, l.planDecision)
 	return l.queryStep(p, w, func(d decision) proto.Message { return l.response(p, d.allowed, d.results, d.now) }), err
 }
 
 // status plans a query for the state of each limit that applies.
-func (l *service) status(req *pb.LimitStatusRequest, w serve.Who) (serve.Step, error) {
+func (l *service) status(req *pb.LimitStatusRequest, w serve.RequestIdentity) (serve.Step, error) {
 	p, err := l.planFor(tenant.Of(w.Principal, access.Read, access.Limits), checkOf(req.ClientId, req.ApiKey, req.Resource, req.Ip, req.Region, req.PolicyId), l.resolveLimits)
 	return l.queryStep(p, w, func(d decision) proto.Message {
 		return &pb.LimitStatusResponse{Policies: l.response(p, true, d.results, d.now).Limits}
@@ -249,8 +249,8 @@ func (l *service) status(req *pb.LimitStatusRequest, w serve.Who) (serve.Step, e
 
 // queryStep returns the step for Peek or Status. If all limits are in one shard, the query can travel in a frame for that
 // shard. Otherwise, or if a split separates them, Complete queries each shard.
-func (l *service) queryStep(p *plan, w serve.Who, respond func(decision) proto.Message) serve.Step {
-	step := serve.Step{Complete: func(ctx context.Context, _ serve.Done) (proto.Message, error) {
+func (l *service) queryStep(p *plan, w serve.RequestIdentity, respond func(decision) proto.Message) serve.Step {
+	step := serve.Step{SlowPath: func(ctx context.Context, _ serve.StepResult) (proto.Message, error) {
 		d, err := l.queryParts(ctx, p)
 		return respond(d), err
 	}}
@@ -260,11 +260,11 @@ func (l *service) queryStep(p *plan, w serve.Who, respond func(decision) proto.M
 		step.Shard = p.parts[0].group
 		step.Call = fsm.Call{Op: limits.OpPeek, Body: take.Append(nil)}
 
-		step.Finish = func(d serve.Done) (proto.Message, error) {
+		step.FastPath = func(d serve.StepResult) (proto.Message, error) {
 			if err := d.Err(); err != nil {
 				return nil, err
 			}
-			found, err := decodeDecision(p, p.parts[0].group, d.Body, d.At)
+			found, err := decodeDecision(p, p.parts[0].group, d.Body, d.ExecutedAt)
 			return respond(found), err
 		}
 	}
@@ -310,7 +310,7 @@ func checkOf(client, apiKey, resource, ip, region, policyID string) *pb.CheckReq
 // The default and maximum TTL of a reservation, in seconds.
 const (
 	defaultReserveSeconds = 60
-	maxReserveSeconds     = limits.MaxReserve / 1000
+	maxReserveSeconds     = limits.MaxReserveMillis / 1000
 )
 
 // reservationTTL validates the TTL of a reservation, and applies the default if it is 0.

@@ -24,7 +24,7 @@ func namesOf(ctx context.Context, role access.Role) tenant.Names {
 }
 
 // resetNames returns the names that a Reset request must be authorized for.
-func resetNames(req *pb.LimitResetRequest) []string { return tenant.Given(req.ClientId) }
+func resetNames(req *pb.LimitResetRequest) []string { return tenant.NonEmpty(req.ClientId) }
 
 // planFor allocates a plan, and fills and authorizes it with planWithin.
 func (l *service) planFor(granted tenant.Names, req *pb.CheckRequest, fill func(*plan, *pb.CheckRequest) error) (*plan, error) {
@@ -56,7 +56,7 @@ func (l *service) planWithin(granted tenant.Names, p *plan, req *pb.CheckRequest
 
 	for i := range p.matches {
 		counted := len(p.parts) > 0 || !blocks(&p.matches[i])
-		if matched := p.matches[i].Policy; counted && !policy.CountsClients(matched) && !granted.Has(matched.Name) {
+		if matched := p.matches[i].Policy; counted && !policy.CountsByClient(matched) && !granted.Has(matched.Name) {
 			return granted.Allow(matched.Name)
 		}
 	}
@@ -85,7 +85,7 @@ func (p *plan) token(kind tokenKind, holds []hold) string {
 	for i := range p.matches {
 		m := &p.matches[i]
 		if slices.ContainsFunc(holds, func(h hold) bool { return slices.Contains(h.keys, m.Limit.Key) }) {
-			b = base64.RawURLEncoding.AppendEncode(append(b, '.'), p.request.Counter(m.Policy))
+			b = base64.RawURLEncoding.AppendEncode(append(b, '.'), p.request.CounterName(m.Policy))
 		}
 	}
 	return string(b)
@@ -136,12 +136,12 @@ func (l *service) ownDenials(granted tenant.Names, all top.Report) top.Report {
 
 // hasRow reports whether granted covers the counter that a row of the top denials describes.
 func (l *service) hasRow(granted tenant.Names, k top.Key) bool {
-	switch p := l.resolver.Named(k.Policy); {
+	switch p := l.resolver.PolicyByName(k.Policy); {
 	case k.Domain != "":
 		return granted.Has(k.Domain)
 	case p == nil:
 		return false
-	case !policy.CountsClients(p):
+	case !policy.CountsByClient(p):
 		return granted.Has(p.Name)
 	case strings.Count(k.Client, " ") == strings.Count(p.Scope, "+"): // no value has a space
 		client, _, _ := strings.Cut(k.Client, " ")

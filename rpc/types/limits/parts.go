@@ -141,7 +141,7 @@ func (p *plan) propose(ctx context.Context, c serve.Caller, pt *part, id serve.C
 		}
 	}
 
-	body, err = serve.Only(out)
+	body, err = serve.SingleResult(out)
 	return body, out, err
 }
 

@@ -102,8 +102,8 @@ func (l *service) resolveLimits(p *plan, req *pb.CheckRequest) error {
 	}
 
 	p.request = policy.Request{
-		Client: subject.Client(req.ClientId), APIKey: subject.Fit(req.ApiKey), IP: ip, Region: subject.Fit(req.Region),
-		Resource: subject.Fit(req.Resource), Policies: req.Policies,
+		Client: subject.Client(req.ClientId), APIKey: subject.Normalize(req.ApiKey), IP: ip, Region: subject.Normalize(req.Region),
+		Resource: subject.Normalize(req.Resource), Policies: req.Policies,
 	}
 
 	if req.ClientId == "" && req.ApiKey == "" && req.Resource == "" && req.Ip == "" && req.Region == "" {

@@ -84,7 +84,7 @@ func checkPolicy(p *catalog.Policy) error {
 // calendar's length.
 func checkRules(p *catalog.Policy) error {
 	algorithm, _ := limits.ParseAlgorithm(p.Algorithm)
-	if p.Burst != 0 && algorithm != 0 && !algorithm.Bursts() {
+	if p.Burst != 0 && algorithm != 0 && !algorithm.HasBurst() {
 		return serve.Invalidf("burst_capacity is for token_bucket and leaky_bucket: %s has none", algorithm)
 	}
 
@@ -284,10 +284,10 @@ func (s *policies) update(ctx context.Context, p catalog.Policy, req *pb.UpdateP
 		return p, err
 	}
 
-	if policy.CountsAddresses(&old) && !policy.CountsAddresses(&p) {
+	if policy.CountsByIP(&old) && !policy.CountsByIP(&p) {
 		serve.Warnf(ctx, "policy %s no longer counts by ip, so its assignments to addresses and networks no longer apply", p.Name)
 	}
-	if inject.On(inject.ForgetPolicy) {
+	if inject.On(inject.DropPolicyChange) {
 		return p, nil
 	}
 	return commit[catalog.Policy](ctx, s, catalog.Call(catalog.OpUpdatePolicy, catalog.PolicyEdit{Policy: p, Expected: expectedRevision, Actor: serve.Actor(ctx)}))
@@ -318,11 +318,11 @@ func merge(p *catalog.Policy, req *pb.UpdatePolicyRequest) (err error) {
 	switch {
 	case req.BurstCapacity != nil:
 		p.Burst, p.BurstGiven = *req.BurstCapacity, *req.BurstCapacity != 0
-	case policy.DefaultBurst(&old) || p.Algorithm != old.Algorithm:
+	case policy.UsesDefaultBurst(&old) || p.Algorithm != old.Algorithm:
 		p.Burst = 0
 		p.BurstGiven = false
 	default: // a policy from an older version may have a burst that its algorithm does not use
-		if a, _ := limits.ParseAlgorithm(p.Algorithm); !a.Bursts() {
+		if a, _ := limits.ParseAlgorithm(p.Algorithm); !a.HasBurst() {
 			p.Burst = 0
 			p.BurstGiven = false
 		}
@@ -357,7 +357,7 @@ func (s *policies) DeletePolicy(ctx context.Context, req *pb.DeletePolicyRequest
 		return nil, err
 	}
 
-	_, err = commit[catalog.Nothing](ctx, s, catalog.Call(catalog.OpDeletePolicy, catalog.PolicyRef{Policy: ref, Actor: serve.Actor(ctx)}))
+	_, err = commit[catalog.Empty](ctx, s, catalog.Call(catalog.OpDeletePolicy, catalog.PolicyRef{Policy: ref, Actor: serve.Actor(ctx)}))
 	if err != nil {
 		return nil, err
 	}
@@ -429,7 +429,7 @@ func (s *policies) AssignClients(ctx context.Context, req *pb.AssignClientsReque
 // canonicalNames returns the names in the form in which assignments to p store them.
 func canonicalNames(p *catalog.Policy, names []string) (stored []string) {
 	for _, name := range names {
-		stored = append(stored, policy.Spelling(p, name))
+		stored = append(stored, policy.CanonicalName(p, name))
 	}
 	return stored
 }
@@ -449,16 +449,16 @@ func warnIfIneffective(ctx context.Context, p *catalog.Policy, a *catalog.Assign
 	}
 
 	for _, name := range a.Clients {
-		network, isNetwork := policy.Network(name)
+		network, isNetwork := policy.ParseNetwork(name)
 		address, _, _ := strings.Cut(name, "/")
 
-		_, isAddress := policy.Network(address)
+		_, isAddress := policy.ParseNetwork(address)
 		switch {
-		case isNetwork && !policy.CountsAddresses(p):
+		case isNetwork && !policy.CountsByIP(p):
 			serve.Warnf(ctx, "policy %s does not count by ip, so %q only matches a client_id: use a policy with the scope ip", p.Name, name)
 		case isNetwork && network.Bits() > ipv6ClientBits:
 			serve.Warnf(ctx, "the Go middleware sends only the first 64 bits of an IPv6 address, so it will not match %q: name the /64", name)
-		case !isNetwork && (isAddress || ipv4Like.MatchString(name)) && policy.CountsAddresses(p):
+		case !isNetwork && (isAddress || ipv4Like.MatchString(name)) && policy.CountsByIP(p):
 			serve.Warnf(ctx, "%q is not a valid network such as 192.0.2.0/24, so it only matches a client_id", name)
 		case name != catalog.Everyone && strings.Contains(name, "*"):
 			serve.Warnf(ctx, "%q only matches exactly this text: assignments have no patterns, but the resource of a policy has", name)
@@ -475,7 +475,7 @@ func (s *policies) newAssign(p catalog.Policy, req *pb.AssignClientsRequest) (a 
 	}
 
 	if req.OverrideRateLimit != nil {
-		if policy.DefaultBurst(&p) {
+		if policy.UsesDefaultBurst(&p) {
 			p.Burst = 0
 		}
 		a.Rate, p.Rate = *req.OverrideRateLimit, *req.OverrideRateLimit
@@ -590,7 +590,7 @@ func (s *policies) PolicyHistory(ctx context.Context, req *pb.PolicyHistoryReque
 		return nil, err
 	}
 
-	list, err := serve.QueryCatalog[[]catalog.Audit](ctx, s.node, catalog.Call(catalog.OpHistory, catalog.PolicyRef{Policy: ref}))
+	list, err := serve.QueryCatalog[[]catalog.AuditEntry](ctx, s.node, catalog.Call(catalog.OpHistory, catalog.PolicyRef{Policy: ref}))
 	if err != nil {
 		return nil, err
 	}

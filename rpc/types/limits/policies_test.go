@@ -215,8 +215,8 @@ func TestUnusedBurstOfOldPolicyIsRemoved(t *testing.T) {
 func TestDescriptionIsNotTruncated(t *testing.T) {
 	s, _ := newPolicies(t)
 	for text, ok := range map[string]bool{
-		strings.Repeat("x", serve.MaxField-1) + "é": true, strings.Repeat("x", maxDescription): true,
-		strings.Repeat("x", maxDescription+1): false, strings.Repeat("x", serve.MaxField+1) + "\xff": false,
+		strings.Repeat("x", serve.MaxFieldBytes-1) + "é": true, strings.Repeat("x", maxDescription): true,
+		strings.Repeat("x", maxDescription+1): false, strings.Repeat("x", serve.MaxFieldBytes+1) + "\xff": false,
 	} {
 		p, err := s.CreatePolicy(servetest.Context(t), &pb.CreatePolicyRequest{Name: fmt.Sprintf("p-%d-%v", len(text), ok), RateLimit: 5, TimeWindow: 60, Description: text})
 		if (err == nil) != ok || (ok && p.Description != text) {

@@ -36,7 +36,7 @@ func onPolicy[Q any, P policyRequest[Q]](o serve.Op) serve.Op {
 		case *pb.UpdatePolicyRequest:
 			names = append(names, req.GetName())
 		}
-		return tenant.Given(names...)
+		return tenant.NonEmpty(names...)
 	}).Filtered()
 }
 
@@ -119,7 +119,7 @@ func (s *policies) page(ctx context.Context, query catalog.Page) (page catalog.P
 
 // isHistoryHidden reports whether an entry of a policy's history would reveal a former name or a client that granted does
 // not cover.
-func isHistoryHidden(granted tenant.Names, a *catalog.Audit) bool {
+func isHistoryHidden(granted tenant.Names, a *catalog.AuditEntry) bool {
 	if a.Policy != nil {
 		return !granted.Has(a.Policy.Name)
 	}

@@ -68,7 +68,7 @@ func TestRepeatedRecordsAreChargedOnce(t *testing.T) {
 
 	for range 2 {
 		f := c.Frames(&corepb.PackedFrame{
-			Client: []byte("0123456789abcdef"), Shard: c.Of("client:a").ID, Seq: 1,
+			Client: []byte("0123456789abcdef"), Shard: c.ShardForKey("client:a").ID, Seq: 1,
 			Ops: servetest.Packed(&corepb.Op{Type: fsmlimits.TypeID, Method: methodRecord, Request: body}),
 		})[0]
 		if f.Error != nil || f.Results[0].Code != 0 {

@@ -110,7 +110,7 @@ func TestRetriedFrameAfterPolicyChangeTakesNoMoreTokens(t *testing.T) {
 	// of limits in each response.
 	send := func(seq uint64, tries ...[]limits.Limit) (rows []int) {
 		for _, all := range tries {
-			w := serve.Who{Principal: access.Unrestricted(access.LocalName), Frame: &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1, Seq: seq, DeadlineMs: int64(g.now) + 10_000}}
+			w := serve.RequestIdentity{Principal: access.Unrestricted(access.LocalName), Frame: &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1, Seq: seq, DeadlineMs: int64(g.now) + 10_000}}
 			b := service.batch(1, stubBatch{}).(*checkBatch)
 			b.ops[0] = check{plan: planOf(weight, all...), who: w}
 			call := fsm.Noop()
@@ -128,12 +128,12 @@ func TestRetriedFrameAfterPolicyChangeTakesNoMoreTokens(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			d := serve.Done{Result: out.Results[0], At: out.Time, Replayed: out.Replayed}
+			d := serve.StepResult{Result: out.Results[0], ExecutedAt: out.Time, Replayed: out.Replayed}
 			resp := &pb.CheckResponse{}
-			body, later, err := b.Finish(nil, 0, d)
+			body, later, err := b.FastPath(nil, 0, d)
 			if err == nil && later {
 				var m proto.Message
-				if m, err = b.Complete(servetest.Context(t), 0, d); err == nil {
+				if m, err = b.SlowPath(servetest.Context(t), 0, d); err == nil {
 					resp = m.(*pb.CheckResponse)
 				}
 			} else if err == nil {

@@ -60,7 +60,7 @@ func envoyJSON(table *serve.Table) serve.Handler {
 		var req rls.RateLimitRequest
 		body, err := io.ReadAll(r.Body)
 		if err == nil {
-			err = protojson.Unmarshal(serve.ReadableJSON(body), &req)
+			err = protojson.Unmarshal(serve.SanitizeJSON(body), &req)
 		}
 		if err != nil {
 			return serve.Invalidf("malformed request: %v", err)

@@ -43,8 +43,8 @@ func newRuleDecisions() *ruleDecisions {
 // of returns the counters labeled with detail. If detail is empty or the cardinality limit is reached, it returns those
 // labeled with path.
 func (d *ruleDecisions) of(domain, path, detail string) *outcomes {
-	key := ruleKey{subject.Fit(domain), subject.Fit(path)}
-	detail = subject.Fit(detail)
+	key := ruleKey{subject.Normalize(domain), subject.Normalize(path)}
+	detail = subject.Normalize(detail)
 
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -17,7 +17,7 @@ func TestSettleContinuesAfterFailedGroup(t *testing.T) {
 	g := newFakeShards(t, 1, 2, 3)
 	l := &service{node: g}
 	p := planOf(weight, limitIn(1), limitIn(2), limitIn(3))
-	d, err := coordinate(servetest.Context(t), p, time.Minute, serve.Anonymous(l.node))
+	d, err := coordinate(servetest.Context(t), p, time.Minute, serve.NonIdempotentCaller(l.node))
 	if err != nil {
 		t.Fatal(err)
 	}

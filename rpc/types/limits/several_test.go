@@ -109,7 +109,7 @@ func TestLeaseTakesFromAllPolicies(t *testing.T) {
 	}
 
 	resp := c.Frames(&corepb.PackedFrame{
-		Client: []byte("0123456789abcdef"), Shard: c.Of("client:a").ID, Seq: 1,
+		Client: []byte("0123456789abcdef"), Shard: c.ShardForKey("client:a").ID, Seq: 1,
 		Ops: servetest.Packed(&corepb.Op{Type: fsmlimits.TypeID, Method: methodLease, Request: lease}),
 	})[0]
 	if resp.Error != nil {

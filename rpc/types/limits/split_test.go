@@ -223,9 +223,9 @@ func TestSplitAtAnyStepChangesNoResult(t *testing.T) {
 
 		rig.SplitAll()
 		if via != "plain" {
-			rig.SetTopology(rig.Map)
+			rig.SetTopology(rig.InitialTopology)
 			rig.wantResponse("retry with the old topology", via, op)
-			rig.Publish()
+			rig.PublishTopology()
 			rig.wantResponse("retry with the new topology", via, op)
 		}
 		return reached
@@ -242,7 +242,7 @@ func TestRetryWithDifferentTopologyCompletesFailedAttempt(t *testing.T) {
 
 				if splitFirst {
 					rig.SplitAll()
-					rig.Publish()
+					rig.PublishTopology()
 				}
 
 				fired := rig.BeforeStep(step, func(shard uint32) { rig.Shard(shard).FailNext(servetest.Lost) })
@@ -250,9 +250,9 @@ func TestRetryWithDifferentTopologyCompletesFailedAttempt(t *testing.T) {
 				reached := fired()
 
 				rig.BeforeStep(0, nil)
-				if rig.SetTopology(rig.Map); !splitFirst {
+				if rig.SetTopology(rig.InitialTopology); !splitFirst {
 					rig.SplitAll()
-					rig.Publish()
+					rig.PublishTopology()
 				}
 
 				rig.wantResponse("retry", via, op)
@@ -277,7 +277,7 @@ func TestNodeWithStaleTopologyFindsMovedCounters(t *testing.T) {
 
 func TestFailedRetryAfterSplitReturnsOutcomeUnknown(t *testing.T) {
 	withSplitRig(t, layoutSeparated, func(rig *splitRig) {
-		c := serve.Framed(rig, serve.Who{Frame: &corepb.PackedFrame{Client: make([]byte, 16), DeadlineMs: int64(servetest.Now()) + 1000}})
+		c := serve.FrameCaller(rig, serve.RequestIdentity{Frame: &corepb.PackedFrame{Client: make([]byte, 16), DeadlineMs: int64(servetest.Now()) + 1000}})
 		check := func(ctx context.Context) (decision, error) {
 			p := &plan{weight: 1, matches: rig.twoMatches()}
 			rig.must(nil, (&service{node: rig}).groupByShard(p))
@@ -288,7 +288,7 @@ func TestFailedRetryAfterSplitReturnsOutcomeUnknown(t *testing.T) {
 		rig.Shard(rig.Split(1)).FailNext(servetest.Rejected)
 		rig.Shard(1).FailNext(servetest.Rejected)
 
-		rig.Publish()
+		rig.PublishTopology()
 		if _, err := check(rig.t.Context()); serve.KindOf(err) != serve.OutcomeUnknown {
 			rig.t.Errorf("got %v, want OUTCOME_UNKNOWN", err)
 		}
@@ -323,7 +323,7 @@ func TestLeaseIsReturnedAfterSplit(t *testing.T) {
 			resp := &pb.LeaseResponse{}
 			rig.must(nil, rig.frame(1, methodLease, &pb.LeaseRequest{Check: check, Want: 8, TtlMs: 1000}, resp))
 			if rig.SplitAll(); published {
-				rig.Publish()
+				rig.PublishTopology()
 			}
 
 			req := &pb.LeaseRequest{Check: check, Want: 4, TtlMs: 1000, Returns: []*pb.LeaseReturn{{LeaseId: resp.LeaseId, Unused: 7}}}
@@ -341,7 +341,7 @@ func TestLeaseIsReturnedAfterSplit(t *testing.T) {
 func TestFrameForwardedAfterSplitKeepsOperationOrder(t *testing.T) {
 	withSplitRig(t, layoutMoved, func(rig *splitRig) {
 		child := rig.Split(1)
-		rig.Publish()
+		rig.PublishTopology()
 		body, err := proto.Marshal(rig.req)
 		rig.must(body, err)
 

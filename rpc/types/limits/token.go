@@ -104,7 +104,7 @@ func decodeToken(want tokenKind, token string) ([]hold, error) {
 		}
 	}
 
-	if d.End("token") != nil {
+	if d.Finish("token") != nil {
 		return nil, errToken
 	}
 	if kind != want {

@@ -45,7 +45,7 @@ func readAccessLog(t *testing.T, path, geoip string) (list []loggedClick) {
 	}
 	defer db.Close()
 
-	agents := new(visitor.Reader)
+	agents := new(visitor.Classifier)
 	for i, line := range strings.Split(strings.TrimSpace(string(text)), "\n") {
 		words := strings.Fields(line)
 		quoted := strings.Split(line, `"`)

@@ -72,7 +72,7 @@ func (s *service) createBatch(ctx context.Context, req *pb.CreateBatchRequest) (
 		}
 
 		group.Go(func() error {
-			l, err := s.insert(ctx, shards.Begin(s.node, caller.Part(s.node, i)), req.Links[i], d, find)
+			l, err := s.insert(ctx, shards.Begin(s.node, caller.ForItem(s.node, i)), req.Links[i], d, find)
 			resp.Results[i] = s.result(l, err, o)
 			return nil
 		})
@@ -170,7 +170,7 @@ func (s *service) checkAliasFree(ctx context.Context, req *pb.CreateRequest, d *
 		return success, nil
 	}
 
-	existing, err := shards.Lookup(ctx, s.node, &pb.Address{Domain: domains.Stored(d), Code: req.Alias})
+	existing, err := shards.Lookup(ctx, s.node, &pb.Address{Domain: domains.StoredName(d), Code: req.Alias})
 	switch {
 	case serve.KindOf(err) == serve.NotFound:
 		return success, nil

@@ -24,7 +24,7 @@ func (fingerprintRecorder) Replica(uint32) (serve.Replica, bool)  { return nil, 
 func (fingerprintRecorder) CatchUp(context.Context, uint32) error { return nil }
 
 func (fingerprintRecorder) Topology() *catalog.Topology {
-	return &catalog.Topology{Shards: []catalog.Shard{{ID: 1, Last: catalog.Slots - 1}}}
+	return &catalog.Topology{Shards: []catalog.Shard{{ID: 1, Last: catalog.NumSlots - 1}}}
 }
 
 func (n fingerprintRecorder) Propose(_ context.Context, _ uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {

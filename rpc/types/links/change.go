@@ -31,16 +31,16 @@ func (s *service) beginAt(ctx context.Context, req proto.Message, domain, code s
 
 // change executes a command on the link at an address. It returns once no live node serves a stale copy of the link.
 func (s *service) change(ctx context.Context, seq *shards.Request, a *pb.Address, op uint8, cmd shards.Message) (*pb.Link, error) {
-	out, err := seq.At(ctx, a, op, cmd)
+	out, err := seq.DoAtAddress(ctx, a, op, cmd)
 	if err != nil {
 		return nil, err
 	}
 
-	s.site.Invalidate(ctx, fsm.OneSlot(shards.Home(out.Link)))
+	s.site.Invalidate(ctx, fsm.OneSlot(shards.HomeSlot(out.Link)))
 	return s.toResponse(out.Link, originOf(ctx)), nil
 }
 
-func (s *service) planUpdate(req *pb.UpdateRequest, w serve.Who) (serve.Step, error) {
+func (s *service) planUpdate(req *pb.UpdateRequest, w serve.RequestIdentity) (serve.Step, error) {
 	return handlerStep(w, req, s.update), nil
 }
 
@@ -82,7 +82,7 @@ func (s *service) update(ctx context.Context, req *pb.UpdateRequest) (*pb.Link, 
 func (s *service) rename(ctx context.Context, seq *shards.Request, edit *pb.Edit) (*pb.Link, error) {
 	// Read the link's identity and epoch.
 	a := edit.Address
-	before, err := seq.At(ctx, a, links.OpLocate, a)
+	before, err := seq.DoAtAddress(ctx, a, links.OpLocate, a)
 	if err != nil {
 		return nil, err
 	}
@@ -92,7 +92,7 @@ func (s *service) rename(ctx context.Context, seq *shards.Request, edit *pb.Edit
 
 	// Reserve the new code with a pointer, which has no effect yet.
 	claim := &pb.Claim{Code: *edit.Update.Alias, Pointer: &pb.Pointer{Ref: a.Ref, Epoch: edit.Epoch}}
-	if _, _, err := seq.Take(ctx, claim.Code, links.OpClaim, claim); err != nil {
+	if _, _, err := seq.TakeCode(ctx, claim.Code, links.OpClaim, claim); err != nil {
 		return nil, err
 	}
 
@@ -113,7 +113,7 @@ func (s *service) deleteStalePointer(ctx context.Context, former *pb.Address) {
 	ctx, cancel := context.WithTimeout(ctx, pointerCleanupTimeout)
 	defer cancel()
 
-	out, err := shards.Once(s.node).By(ctx, former.Code, links.OpLookup, &pb.Address{Domain: former.Domain, Code: former.Code})
+	out, err := shards.OneShot(s.node).DoByCode(ctx, former.Code, links.OpLookup, &pb.Address{Domain: former.Domain, Code: former.Code})
 	if err == nil && proto.Equal(out.Pointer.GetRef(), former.Ref) {
 		_, _ = shards.Reclaim(ctx, s.node, &pb.Claim{Code: former.Code, Pointer: out.Pointer})
 	}
@@ -137,7 +137,7 @@ func (s *service) takeDown(ctx context.Context, req *pb.TakeDownRequest) (*pb.Li
 	return s.change(ctx, seq, a, links.OpEdit, &pb.Edit{Address: a, TakedownReason: &reason})
 }
 
-func (s *service) planDelete(req *pb.DeleteRequest, w serve.Who) (serve.Step, error) {
+func (s *service) planDelete(req *pb.DeleteRequest, w serve.RequestIdentity) (serve.Step, error) {
 	return handlerStep(w, req, s.remove), nil
 }
 
@@ -194,7 +194,7 @@ func (s *service) eraseInShard(ctx context.Context, shard uint32, user string, s
 	cmd := &pb.Erase{UserId: user, KeepTakenDown: shards.KeepTakenDown(access.From(ctx))}
 	for again := true; again; again = more && time.Since(start) < eraseTimeLimit {
 		var erased pb.Erased
-		if err := shards.Once(s.node).Do(ctx, shard, links.OpErase, cmd, &erased); err != nil {
+		if err := shards.OneShot(s.node).Do(ctx, shard, links.OpErase, cmd, &erased); err != nil {
 			return 0, false, err
 		}
 

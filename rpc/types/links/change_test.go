@@ -60,11 +60,11 @@ func TestInterruptedRenameLeavesNewCodeFree(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 		mustCreate(t, client, &pb.CreateRequest{Alias: "old", Title: "mine"})
 		code := "new"
-		for c.Of(code) == c.Of("old") {
+		for c.ShardForKey(code) == c.ShardForKey("old") {
 			code += "x"
 		}
 
-		c.Of(code).Fault = servetest.ResponseLost // the pointer is stored, but the node aborts the rename
+		c.ShardForKey(code).Fault = servetest.ResponseLost // the pointer is stored, but the node aborts the rename
 		if _, err := client.Update(t.Context(), &pb.UpdateRequest{ShortCode: "old", Alias: &code}); err == nil {
 			t.Fatal("the rename was not interrupted")
 		}

@@ -45,7 +45,7 @@ type settings interface {
 // checkSettings validates the fields that create and update requests share. tags and maxClicks point into req.
 func (s *service) checkSettings(req settings, tags *[]string, maxClicks *uint32, o origin) error {
 	switch {
-	case message.HasUnknown(req.ProtoReflect()): // an unknown field would halt the replicas
+	case message.HasUnknownFields(req.ProtoReflect()): // an unknown field would halt the replicas
 		return serve.Invalidf("the request has a field that this node does not know")
 	case !slices.Contains([]uint32{0, 301, 302, 307, 308}, req.GetRedirectStatus()):
 		return serve.Invalidf("redirect_status %d: use 301, 302, 307 or 308", req.GetRedirectStatus())
@@ -76,7 +76,7 @@ func (s *service) checkCreate(req *pb.CreateRequest, o origin) (*pb.Domain, erro
 		return nil, serve.Invalidf("%.500s", strings.ToValidUTF8(req.Unreadable, ""))
 	}
 
-	d, err := s.domains.Named(req.Domain)
+	d, err := s.domains.Lookup(req.Domain)
 	switch {
 	case err != nil:
 	case !d.Verified:
@@ -120,7 +120,7 @@ func checkImported(req *pb.CreateRequest) error {
 var clearable = []string{"expires_at", "max_clicks", "password", "rules", "tags", "title", "user_id", "utm"}
 
 func (s *service) checkUpdate(req *pb.UpdateRequest, o origin) error {
-	d, err := s.domains.Named(req.Domain)
+	d, err := s.domains.Lookup(req.Domain)
 	switch {
 	case err != nil:
 		return err

@@ -22,13 +22,13 @@ const maxDraws = 1 << 16
 // drawFor sets up to n random codes in cmd that hash to the given slots, and pins cmd to that whole slot range, so that the
 // shard rejects cmd if it has split. Without the pin, the command would follow its codes to one half, while a retry with
 // other codes could go to the other half and create a second link.
-func (s *service) drawFor(cmd *pb.Insert, slots fsm.Slots, length uint32, n int) {
+func (s *service) drawFor(cmd *pb.Insert, slots fsm.SlotRange, length uint32, n int) {
 	cmd.Drawn = s.draw(slots, length, n)
 	cmd.Slots = &pb.SlotRange{First: uint32(slots.First), Last: uint32(slots.Last)}
 }
 
 // draw returns up to n unpredictable codes that hash to the given slots. It uses rejection sampling.
-func (s *service) draw(slots fsm.Slots, length uint32, n int) []string {
+func (s *service) draw(slots fsm.SlotRange, length uint32, n int) []string {
 	var seed [32]byte
 	_, _ = rand.Read(seed[:]) // never fails: crypto/rand stops the process instead
 	random := mathrand.New(mathrand.NewChaCha8(seed))

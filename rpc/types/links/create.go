@@ -26,7 +26,7 @@ import (
 func linkOf(req *pb.CreateRequest, d *pb.Domain) *pb.Link {
 	imported := req.Imported
 	return &pb.Link{
-		ShortCode: req.Alias, Domain: domains.Stored(d), LongUrl: req.LongUrl, ExpiresAt: req.ExpiresAt, UserId: req.UserId,
+		ShortCode: req.Alias, Domain: domains.StoredName(d), LongUrl: req.LongUrl, ExpiresAt: req.ExpiresAt, UserId: req.UserId,
 		Title: req.Title, Tags: req.Tags, RedirectStatus: req.RedirectStatus, MaxClicks: req.MaxClicks, Active: req.Active,
 		Rules: req.Rules, ForwardQuery: req.ForwardQuery, Utm: req.Utm,
 		CreatedAt: imported.GetCreatedAt(), Clicks: imported.GetClicks(), TakedownReason: imported.GetTakedownReason(),
@@ -36,7 +36,7 @@ func linkOf(req *pb.CreateRequest, d *pb.Domain) *pb.Link {
 
 // planCreate plans a create request that arrived in an SDK frame. The common case is a single command inside that frame,
 // so a random code must hash to the frame's shard. Passwords and reuse take the slow path, create.
-func (s *service) planCreate(req *pb.CreateRequest, who serve.Who) (serve.Step, error) {
+func (s *service) planCreate(req *pb.CreateRequest, who serve.RequestIdentity) (serve.Step, error) {
 	slow := handlerStep(who, req, s.create)
 	if req.Password != "" || req.Reuse || allowImported(who.Principal, req) != nil {
 		return slow, nil //nolint:nilerr // the slow path checks again and returns the error
@@ -102,7 +102,7 @@ func (s *service) insert(ctx context.Context, seq *shards.Request, req *pb.Creat
 	cmd := &pb.Insert{Link: l, Reuse: req.Reuse && links.ReuseTerm(l) != ""}
 
 	if req.Alias != "" {
-		out, renamed, err := seq.Take(ctx, req.Alias, links.OpInsert, cmd)
+		out, renamed, err := seq.TakeCode(ctx, req.Alias, links.OpInsert, cmd)
 		// The shard of the alias cannot check a renamed link for reuse, because it stores only a pointer.
 		if renamed != nil && cmd.Reuse && links.Interchangeable(renamed, l) {
 			return renamed, nil
@@ -240,6 +240,6 @@ func (s *service) insertDrawn(ctx context.Context, seq *shards.Request, cmd *pb.
 // nextSlot returns the slot to try when the codes near slot are exhausted. It lies in the next of the slot ranges with which
 // the cluster was created. Splits do not affect the result, so a retried request visits the same slots.
 func nextSlot(t *catalog.Topology, slot uint16) uint16 {
-	next := shards.Original(t, shards.Original(t, slot).Last+1)
+	next := shards.InitialRange(t, shards.InitialRange(t, slot).Last+1)
 	return next.First + uint16(xxh3.HashSeed(nil, uint64(slot))%(uint64(next.Last-next.First)+1))
 }

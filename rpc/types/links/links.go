@@ -125,7 +125,7 @@ func (s *service) close() {
 }
 
 func open(env serve.Env) (*serve.Service, error) {
-	s := &service{node: env.Node, passwords: password.New(), reserved: env.Reserved, tls: env.Web.TLS}
+	s := &service{node: env.Node, passwords: password.New(), reserved: env.IsReservedPath, tls: env.Web.TLS}
 	if err := s.openParts(env); err != nil {
 		s.close()
 		return nil, err
@@ -138,7 +138,7 @@ func open(env serve.Env) (*serve.Service, error) {
 			serve.InFrames(serve.Handled("Resolve", 0, serve.Read, serve.Traffic, s.resolve), frameResolve, s.planResolve).Filtered(),
 			serve.OnAll(serve.Planned("Update", frameUpdate, serve.Write, serve.DataChange, s.planUpdate), s.updateNames).Filtered(),
 			serve.Planned("Delete", frameDelete, serve.Write, serve.DataChange, s.planDelete).Filtered(),
-			serve.Handled("TakeDown", frameTakeDown, serve.Admin, serve.ConfigChange, s.takeDown).ComparedBy(pb.Links_Resolve_FullMethodName),
+			serve.Handled("TakeDown", frameTakeDown, serve.Admin, serve.ConfigChange, s.takeDown).WithAuditDiff(pb.Links_Resolve_FullMethodName),
 			serve.OnAll(serve.Handled("CreateBatch", 0, serve.Write, serve.Traffic, s.createBatch), s.batchNames),
 			serve.OnAll(serve.Handled("CheckBatch", 0, serve.Write, serve.Traffic, s.checkBatch), s.batchNames),
 			serve.OnAll(serve.Handled("Summarize", 0, serve.Read, serve.DataRead, s.summarize), searchNames).Filtered(),
@@ -161,10 +161,10 @@ func (s *service) begin(ctx context.Context, req proto.Message) (*shards.Request
 }
 
 // handlerStep returns a step that adds no call to the SDK frame and leaves all the work to f.
-func handlerStep[Q any, R proto.Message](w serve.Who, req Q, f func(context.Context, Q) (R, error)) serve.Step {
-	return serve.Step{Complete: func(ctx context.Context, _ serve.Done) (proto.Message, error) {
+func handlerStep[Q any, R proto.Message](w serve.RequestIdentity, req Q, f func(context.Context, Q) (R, error)) serve.Step {
+	return serve.Step{SlowPath: func(ctx context.Context, _ serve.StepResult) (proto.Message, error) {
 		if w.Frame != nil {
-			ctx = serve.WithWho(ctx, w)
+			ctx = serve.WithIdentity(ctx, w)
 		}
 		return f(ctx, req)
 	}}
@@ -179,7 +179,7 @@ func (s *service) withFastPath(slot uint16, call fsm.Call, slow serve.Step) serv
 	slow.Slot = slot
 	slow.Call = call
 
-	slow.Unfinished = func(d serve.Done) bool {
+	slow.NeedsSlowPath = func(d serve.StepResult) bool {
 		callErr = d.Err()
 		if callErr == nil {
 			callErr = out.UnmarshalVT(d.Body)
@@ -188,7 +188,7 @@ func (s *service) withFastPath(slot uint16, call fsm.Call, slow serve.Step) serv
 		return d.Code == fsm.Moved || noLink
 	}
 
-	slow.Finish = func(serve.Done) (proto.Message, error) {
+	slow.FastPath = func(serve.StepResult) (proto.Message, error) {
 		if callErr != nil {
 			return nil, callErr
 		}
@@ -197,7 +197,7 @@ func (s *service) withFastPath(slot uint16, call fsm.Call, slow serve.Step) serv
 	return slow
 }
 
-func (s *service) planResolve(req *pb.ResolveRequest, w serve.Who) (serve.Step, error) {
+func (s *service) planResolve(req *pb.ResolveRequest, w serve.RequestIdentity) (serve.Step, error) {
 	a, err := s.domains.AddressFor(w.Principal, access.Read, req.Domain, req.ShortCode)
 	if err != nil {
 		return serve.Step{}, err
@@ -238,7 +238,7 @@ func (s *service) toResponse(l *pb.Link, o origin) *pb.Link {
 
 // shortURL returns the short URL of a link. It returns "" if the domain has no base URL and no host is known yet.
 func (s *service) shortURL(domain, code string, o origin) string {
-	d, _ := s.domains.Named(domain) // stored names are valid
+	d, _ := s.domains.Lookup(domain) // stored names are valid
 	base := d.GetBaseUrl()
 	if base == "" {
 		if o.host == "" || s.isClusterNode(o.host) {

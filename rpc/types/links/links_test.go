@@ -196,7 +196,7 @@ func TestInvalidRequestsAreRejected(t *testing.T) {
 		}
 	}
 
-	if n := c.Of("").Done(links.OpInsert); n != 0 {
+	if n := c.ShardForKey("").CommandCount(links.OpInsert); n != 0 {
 		t.Errorf("%d commands reached a shard", n)
 	}
 
@@ -219,7 +219,7 @@ func TestInvalidCodesReachNoShard(t *testing.T) {
 	defer c.Close()
 
 	for name, code := range map[string]string{"a long code": strings.Repeat("c", 1000), "a huge code": strings.Repeat("\x00", 1<<20), "a code that is not UTF-8": "\xff"} {
-		entries := c.Of(code).Entries
+		entries := c.ShardForKey(code).Entries
 		_, deleteErr := client.Delete(t.Context(), &pb.DeleteRequest{ShortCode: code})
 		_, resolveErr := client.Resolve(t.Context(), &pb.ResolveRequest{ShortCode: code})
 		for _, err := range []error{deleteErr, resolveErr} {
@@ -228,7 +228,7 @@ func TestInvalidCodesReachNoShard(t *testing.T) {
 			}
 		}
 
-		if n := c.Of(code).Entries - entries; n != 0 {
+		if n := c.ShardForKey(code).Entries - entries; n != 0 {
 			t.Errorf("%s: %d commands reached the shard", name, n)
 		}
 	}

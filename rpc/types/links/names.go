@@ -21,7 +21,7 @@ func ownerName(user string) string { return cmp.Or(user, "*") }
 // createNames returns the names that the client's grants must cover for req. The other ...Names functions do the same for
 // their requests.
 func (s *service) createNames(req *pb.CreateRequest) []string {
-	return tenant.Given(ownerName(req.GetUserId()), s.domains.GrantName(req.GetDomain()))
+	return tenant.NonEmpty(ownerName(req.GetUserId()), s.domains.GrantName(req.GetDomain()))
 }
 
 // allowImported returns a permission error if req is an import that only an admin of all links may make: a link that is
@@ -48,7 +48,7 @@ func (s *service) batchNames(req *pb.CreateBatchRequest) (names []string) {
 
 func (s *service) updateNames(req *pb.UpdateRequest) (names []string) {
 	if req.Alias != nil {
-		names = tenant.Given(s.domains.GrantName(req.Domain))
+		names = tenant.NonEmpty(s.domains.GrantName(req.Domain))
 	}
 	if req.UserId != nil || slices.Contains(req.Clear, "user_id") {
 		names = append(names, ownerName(req.GetUserId()))
@@ -56,4 +56,4 @@ func (s *service) updateNames(req *pb.UpdateRequest) (names []string) {
 	return names
 }
 
-func searchNames(req *pb.SearchRequest) []string { return tenant.Given(req.UserId) }
+func searchNames(req *pb.SearchRequest) []string { return tenant.NonEmpty(req.UserId) }

@@ -42,7 +42,7 @@ func (o *Options) AddFlags(f *pflag.FlagSet) {
 	f.StringVar(&o.Addr, "redirect", "", "public address that serves short links and nothing else, such as :8080")
 	o.certificates.Add(f, "redirect")
 	f.DurationVar(&o.Staleness, "link-staleness", o.Staleness, "how long a node redirects from memory without a response from the link's shard; the same on all nodes")
-	serve.MustAgree(f, "link-staleness")
+	serve.MarkClusterWide(f, "link-staleness")
 	f.Var((*bytesize.Size)(&o.CacheBytes), "link-cache", "memory for visited short links, in addition to --memory (default half of --memory, at most 512MiB)")
 	f.IntVar(&o.Misses, "link-misses", o.Misses, "unknown short codes that a visitor may ask for in a minute; 0 for unlimited")
 	f.StringVar(&o.BlockList, "block-list", "", "file with hosts and networks to which no short link may lead; reloaded when it changes")

@@ -33,7 +33,7 @@ func (s *service) qrCode(ctx context.Context, req *pb.QRCodeRequest) (*pb.Image,
 	switch strings.ToLower(req.Format) {
 	case "", "png":
 		const compressorBytes = 1 << 20 // estimated memory of the PNG encoder
-		if err := budget.From(ctx).Reserve(ctx, int64(size*size)+compressorBytes); err != nil {
+		if err := budget.FromContext(ctx).Reserve(ctx, int64(size*size)+compressorBytes); err != nil {
 			return nil, err
 		}
 

@@ -77,7 +77,7 @@ func (s *service) find(ctx context.Context, role access.Role, req *pb.SearchRequ
 		return nil, err
 	}
 
-	scan.Owners = shards.Owners(access.From(ctx), role)
+	scan.Owners = shards.OwnerPatterns(access.From(ctx), role)
 	startCursor := scan.After
 
 	// Links are spread evenly, so twice a shard's share of the page almost always fills the page in one round.
@@ -122,7 +122,7 @@ func nextCursor(scan *pb.Scan, page []*pb.Link) []byte {
 		return scan.After
 	}
 
-	at := links.Rewind(scan.After)
+	at := links.PositionAtSameTime(scan.After)
 	if len(page) > 0 {
 		if last := links.Position(page[len(page)-1]); bytes.Compare(last, at) > 0 {
 			return last
@@ -162,7 +162,7 @@ func hasExactTotal(req *pb.SearchRequest) bool {
 
 // scanOf validates a search request and converts it into a shard query.
 func (s *service) scanOf(req *pb.SearchRequest) (*pb.Scan, error) {
-	d, err := s.domains.Named(req.Domain)
+	d, err := s.domains.Lookup(req.Domain)
 	err = cmp.Or(err,
 		serve.CheckText("user_id", req.UserId), serve.CheckLongText("text", req.Text, target.MaxBytes), checkTags(&req.Tag),
 		checkTime("created_after", req.CreatedAfter), checkTime("created_before", req.CreatedBefore),
@@ -177,7 +177,7 @@ func (s *service) scanOf(req *pb.SearchRequest) (*pb.Scan, error) {
 		return nil, serve.ErrPageToken
 	}
 	if req.Domain != "" {
-		scan.Domain = new(domains.Stored(d))
+		scan.Domain = new(domains.StoredName(d))
 	}
 	if req.CreatedBefore != nil {
 		scan.ToMs = new(req.CreatedBefore.AsTime().UnixMilli())
@@ -221,12 +221,12 @@ func (s *service) readAsURL(text string) (targetText string, shortURL *pb.Addres
 		}
 	}
 
-	if d := s.domains.Own(host); d != nil {
+	if d := s.domains.Verified(host); d != nil {
 		if rest, ok := strings.CutPrefix(canonical, d.BaseUrl+"/"); ok { // the base URL can have a path
 			canonical = "/" + rest
 		}
 		if u, err := url.Parse(canonical); err == nil {
-			shortURL = &pb.Address{Domain: domains.Stored(d), Code: strings.Trim(u.Path, "/")}
+			shortURL = &pb.Address{Domain: domains.StoredName(d), Code: strings.Trim(u.Path, "/")}
 		}
 	}
 	return targetText, shortURL

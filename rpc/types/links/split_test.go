@@ -59,13 +59,13 @@ func checkRetryAfterSplit[R proto.Message](t *testing.T, s *splittingCluster, re
 	t.Helper()
 	want := callDuringSplit(t, s, request)
 	s.SplitAll()
-	s.SetTopology(s.Map)
+	s.SetTopology(s.InitialTopology)
 
 	for range 2 {
 		if got, err := request(withIdempotencyKey(t.Context(), "key")); err != nil || !proto.Equal(got, want) {
 			t.Fatalf("split before step %d: the repetition got %v, %v; want %v", s.step, got, err, want)
 		}
-		s.Publish()
+		s.PublishTopology()
 	}
 }
 
@@ -131,7 +131,7 @@ func TestScarceCodesAreDrawnOnceAcrossSplits(t *testing.T) {
 		var fill []fsm.Call
 		for _, a := range codeAlphabet {
 			for _, b := range codeAlphabet {
-				if code := string(a) + string(b); c.Of(code).ID == 1 {
+				if code := string(a) + string(b); c.ShardForKey(code).ID == 1 {
 					fill = append(fill, shards.Call(links.OpInsert, &pb.Insert{Link: &pb.Link{ShortCode: code}}))
 				}
 			}
@@ -154,7 +154,7 @@ func TestScarceCodesAreDrawnOnceAcrossSplits(t *testing.T) {
 			}
 
 			c.SplitAll()
-			c.Publish()
+			c.PublishTopology()
 		}
 	})
 }
@@ -248,8 +248,8 @@ func TestLargeTotalsAreRecountedOnceAfterSplit(t *testing.T) {
 
 		child := c.Shard(c.SplitAt(1, 500))
 		for range 2 {
-			if got := totalLinks(t, client); got != n || child.Done(links.OpBackfill) != 1 {
-				t.Errorf("got %d links after %d backfills, want %d after 1", got, child.Done(links.OpBackfill), n)
+			if got := totalLinks(t, client); got != n || child.CommandCount(links.OpBackfill) != 1 {
+				t.Errorf("got %d links after %d backfills, want %d after 1", got, child.CommandCount(links.OpBackfill), n)
 			}
 		}
 	})

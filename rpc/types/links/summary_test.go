@@ -68,7 +68,7 @@ func TestShortURLIsIdenticalOnAllNodes(t *testing.T) {
 	c, _ := start(t)
 	defer c.Close()
 
-	topology := *c.Map
+	topology := *c.InitialTopology
 	topology.Nodes = []catalog.Node{{ID: "a", HTTP: "a.example:7480", State: catalog.Active}, {ID: "b", HTTP: "b.example:7481", State: catalog.Active}}
 	c.SetTopology(&topology)
 	c.REST("POST", "/api/v1/links", `{"long_url": "https://example.net/", "alias": "docs"}`)

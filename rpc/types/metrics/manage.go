@@ -57,7 +57,7 @@ func (s *service) deleteMetric(ctx context.Context, req *pb.MetricRequest) (*pb.
 
 	out, err := caller.Propose(ctx, shard, serve.CallID{Number: 1}, store.Call(machine.OpDelete, ref))
 	if err == nil {
-		_, err = serve.Only(out)
+		_, err = serve.SingleResult(out)
 	}
 	return &pb.DeletedMetricItem{}, err
 }
@@ -87,7 +87,7 @@ func (s *service) deleteDatabase(ctx context.Context, req *pb.MetricDatabaseRequ
 
 	// Delete the data on a best-effort basis. If this fails, the leader job deletes the remaining metrics within hours.
 	const concurrency = 32
-	all, _ := s.Store.Names(ctx, d, store.Unmetered)
+	all, _ := s.Store.MetricNames(ctx, d, store.Unmetered)
 	var deletions errgroup.Group
 	deletions.SetLimit(concurrency)
 
@@ -138,11 +138,11 @@ func (s *service) putMetadata(ctx context.Context, req *pb.MetricMetadata) (*pb.
 		return nil, c.Err
 	}
 
-	d, err := s.Databases.Create(ctx, req.Database)
+	d, err := s.Databases.GetOrCreate(ctx, req.Database)
 	if err != nil {
 		return nil, err
 	}
-	return req, s.Writer.Override(ctx, d, req.Metric, &state.Metadata{Type: req.Type, Help: req.Help, Unit: req.Unit})
+	return req, s.Writer.OverrideMetadata(ctx, d, req.Metric, &state.Metadata{Type: req.Type, Help: req.Help, Unit: req.Unit})
 }
 
 func (s *service) putRules(ctx context.Context, req *pb.MetricRuleFile) (*pb.MetricRuleFile, error) {

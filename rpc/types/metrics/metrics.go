@@ -47,7 +47,7 @@ var Type = serve.Type{
 const maxConcurrentQueries = 4
 
 type service struct {
-	rules.Parts
+	rules.Deps
 	node     serve.Node
 	engine   *query.Engine
 	receiver *receive.Receiver
@@ -65,7 +65,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	}
 
 	s.engine, s.receiver = query.New(env, s.Databases, s.Store, "PromQL queries", maxConcurrentQueries), receive.New(s.Databases, s.Writer)
-	s.leader, s.runner = leader.Start(env, s.Databases, s.Store), rules.Start(env, s.Parts)
+	s.leader, s.runner = leader.Start(env, s.Databases, s.Store), rules.Start(env, s.Deps)
 	s.closers = append(s.closers, s.leader.Close, s.runner.Close)
 
 	return &serve.Service{
@@ -73,7 +73,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		Metrics:      append(slices.Concat(s.leader.Metrics(), s.runner.Metrics()), s.Writer.Metrics(), s.Store.Blobs.Metrics()),
 		Caps:         append(s.Databases.Caps(), s.Files.Cap(), s.Receivers.Cap(), s.Writer.Cap(), s.engine.Limiter.Cap("metric_queries")),
 		Effects:      s.effects,
-		HeldWork:     s.Receivers.HeldWork,
+		PausedWork:   s.Receivers.PausedWork,
 		HealthIssues: s.healthIssues,
 		Close:        s.close,
 	}, nil
@@ -126,7 +126,7 @@ func (s *service) ops() []serve.Op {
 		inDatabase("ListAlerts", serve.Read, serve.Traffic, s.listAlerts),
 
 		serve.Handled("ListDatabases", 0, serve.Read, serve.Traffic, s.Databases.List).Filtered(),
-		inDatabase("PutDatabase", serve.Admin, serve.ConfigChange, s.Databases.Put).ComparedBy(pb.Metrics_GetDatabase_FullMethodName).Since(fsm.IsolationLevel),
+		inDatabase("PutDatabase", serve.Admin, serve.ConfigChange, s.Databases.Put).WithAuditDiff(pb.Metrics_GetDatabase_FullMethodName).Since(fsm.IsolationLevel),
 		inDatabase("GetDatabase", serve.Read, serve.Traffic, s.Databases.Get).Since(fsm.IsolationLevel),
 		inDatabase("GetUsage", serve.Read, serve.Traffic, s.usage).Since(fsm.IsolationLevel),
 		forDatabase("DeleteDatabase", serve.Admin, serve.ConfigChange, withoutDefault(withDatabase(s.deleteDatabase))),
@@ -135,19 +135,19 @@ func (s *service) ops() []serve.Op {
 		inDatabase("Fold", serve.Write, serve.Traffic, s.compact),
 		inDatabase("PutMetadata", serve.Write, serve.DataChange, s.putMetadata),
 
-		inDatabase("PutClass", serve.Admin, serve.ConfigChange, s.Databases.PutClass).ComparedBy(getClass),
+		inDatabase("PutClass", serve.Admin, serve.ConfigChange, s.Databases.PutClass).WithAuditDiff(getClass),
 		inDatabase("GetClass", serve.Read, serve.Traffic, s.Databases.GetClass),
-		inDatabase("DeleteClass", serve.Admin, serve.ConfigChange, s.Databases.DeleteClass).ComparedBy(getClass),
+		inDatabase("DeleteClass", serve.Admin, serve.ConfigChange, s.Databases.DeleteClass).WithAuditDiff(getClass),
 		inDatabase("ListClasses", serve.Read, serve.Traffic, s.Databases.ListClasses),
 
-		inDatabase("PutRules", serve.Admin, serve.ConfigChange, s.putRules).ComparedBy(getRules),
+		inDatabase("PutRules", serve.Admin, serve.ConfigChange, s.putRules).WithAuditDiff(getRules),
 		inDatabase("GetRules", serve.Read, serve.Traffic, s.Files.Get),
-		inDatabase("DeleteRules", serve.Admin, serve.ConfigChange, s.Files.Delete).ComparedBy(getRules),
+		inDatabase("DeleteRules", serve.Admin, serve.ConfigChange, s.Files.Delete).WithAuditDiff(getRules),
 		inDatabase("ListRules", serve.Read, serve.Traffic, s.Files.List),
 
-		serve.Handled("PutReceiver", 0, serve.Admin, serve.ConfigChange, withDatabase(s.Receivers.Put)).ComparedBy(getReceiver),
+		serve.Handled("PutReceiver", 0, serve.Admin, serve.ConfigChange, withDatabase(s.Receivers.Put)).WithAuditDiff(getReceiver),
 		serve.Handled("GetReceiver", 0, serve.Admin, serve.Traffic, s.Receivers.Get),
-		serve.Handled("DeleteReceiver", 0, serve.Admin, serve.ConfigChange, s.Receivers.Delete).ComparedBy(getReceiver),
+		serve.Handled("DeleteReceiver", 0, serve.Admin, serve.ConfigChange, s.Receivers.Delete).WithAuditDiff(getReceiver),
 		serve.Handled("ListReceivers", 0, serve.Admin, serve.Traffic, s.Receivers.List),
 	}
 }
@@ -165,7 +165,7 @@ func (s *service) httpOps() []serve.Op {
 	}
 
 	for i, op := range ops {
-		named := func(r *http.Request) []string { return tenant.Given(r.Header.Values(pb.HeaderDatabase)...) }
+		named := func(r *http.Request) []string { return tenant.NonEmpty(r.Header.Values(pb.HeaderDatabase)...) }
 		ops[i] = serve.OnAll(op, named).Filtered().WithPlainNames()
 	}
 	return ops
@@ -190,7 +190,7 @@ func inDatabase[Q, R any, PQ request[Q], PR response[R]](method string, role ser
 
 // forDatabase declares an operation on one database like inDatabase, but leaves it to f to resolve and authorize the database.
 func forDatabase[Q, R any, PQ request[Q], PR response[R]](method string, role serve.Access, class serve.AuditClass, f func(context.Context, PQ) (PR, error)) serve.Op {
-	named := func(req *Q) []string { return tenant.Given(PQ(req).GetDatabase()) }
+	named := func(req *Q) []string { return tenant.NonEmpty(PQ(req).GetDatabase()) }
 	return serve.OnAll(serve.Handled(method, 0, role, class, f), named).Filtered()
 }
 
@@ -207,7 +207,7 @@ func withoutDefault[Q, R any, PQ request[Q]](f func(context.Context, PQ) (R, err
 // withDatabase wraps f so that the request's database is resolved, authorized and written to its database field first.
 func withDatabase[Q, R any, PQ request[Q]](f func(context.Context, PQ) (R, error)) func(context.Context, PQ) (R, error) {
 	return func(ctx context.Context, req PQ) (none R, _ error) {
-		name, err := database.Choose(ctx, req.GetDatabase())
+		name, err := database.Resolve(ctx, req.GetDatabase())
 		if err != nil {
 			return none, err
 		}

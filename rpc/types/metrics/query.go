@@ -28,7 +28,7 @@ const maxTokenBytes = 128 << 10
 func parseQuery(req *pb.MetricQuery) (query.Request, error) {
 	const maxSeconds = 100 * 365 * 24 * 3600 // seconds
 	var c check.Fields
-	r := query.Request{Expr: req.Query, End: time.Now(), OnlyRaw: req.OnlyRaw}
+	r := query.Request{Expr: req.Query, End: time.Now(), RawOnly: req.OnlyRaw}
 	r.Step = time.Duration(c.Millis("step_seconds", req.StepSeconds, 0, maxSeconds)) * time.Millisecond
 	r.Resolution = time.Duration(c.Millis("max_source_resolution_seconds", req.MaxSourceResolutionSeconds, 0, maxSeconds)) * time.Millisecond
 

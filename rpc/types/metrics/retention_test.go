@@ -200,7 +200,7 @@ func TestSamplesExpireOnFullDisks(t *testing.T) {
 		n.write("g _ 2")
 
 		before := n.rows()
-		n.Full.Store(true)
+		n.DiskFull.Store(true)
 		n.advance(oneDay + 2*time.Hour)
 
 		n.advance(10 * time.Minute)
@@ -285,7 +285,7 @@ func TestNoSampleIsLostOrDoubledWhereverACompactionIsInterrupted(t *testing.T) {
 					shard.FailNext(servetest.None)
 				}
 
-				n.Publish()
+				n.PublishTopology()
 				n.write(`g{x="1"} _x9 1 1`)
 				n.advance(time.Hour)
 

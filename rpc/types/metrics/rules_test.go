@@ -38,7 +38,7 @@ func (n *node) pushFor(lines string, d time.Duration) {
 // failOver deposes the node on every shard for the duration d, which discards its leader state, and then re-elects it.
 func (n *node) failOver(d time.Duration) {
 	for _, shard := range n.Shards {
-		shard.Depose()
+		shard.StepDown()
 	}
 
 	n.advance(d)
@@ -186,7 +186,7 @@ func TestAlertsFireOnFullDisksAndWithoutCatalog(t *testing.T) {
 		in := n.receiver("webhook", "/")
 		n.putRules(`{record: r, expr: vector(1)}`, `{alert: Gone, expr: absent(up), for: 3m}`).wantStatus(http.StatusOK)
 		n.advance(time.Minute)
-		n.Full.Store(true)
+		n.DiskFull.Store(true)
 		n.catalogStale.Store(true)
 		n.failOver(10 * time.Second)
 		n.advance(4 * time.Minute)

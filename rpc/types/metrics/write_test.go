@@ -204,18 +204,18 @@ func gzipped(text string) string {
 func TestWriteReturns503WhenDiskIsFullOrShardIsUnavailable(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write("a 1")
-		n.Full.Store(true)
+		n.DiskFull.Store(true)
 		n.send(n.series("a _ 2")).wantStatus(http.StatusServiceUnavailable, "Retry-After", "1")
 		n.expect("a", 0, "1")
-		n.Full.Store(false)
+		n.DiskFull.Store(false)
 
 		for _, shard := range n.Shards {
-			shard.Silent.Store(true)
+			shard.Leaderless.Store(true)
 		}
 
 		n.push("a 2").wantStatus(http.StatusServiceUnavailable, "Retry-After", "1")
 		for _, shard := range n.Shards {
-			shard.Silent.Store(false)
+			shard.Leaderless.Store(false)
 		}
 	})
 }
@@ -270,7 +270,7 @@ func (n *node) silenceShardOf(name string, others ...string) string {
 		}
 	}
 
-	n.Shard(own).Silent.Store(true)
+	n.Shard(own).Leaderless.Store(true)
 	return name
 }
 

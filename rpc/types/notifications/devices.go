@@ -50,7 +50,7 @@ func (s *service) putDevice(ctx context.Context, req *pb.PushDevice) (*pb.Accept
 			return nil, err
 		}
 	}
-	return &pb.Accepted{}, shards.Release(ctx, s.node, staged.Dropped)
+	return &pb.Accepted{}, shards.ReleaseAddresses(ctx, s.node, staged.Dropped)
 }
 
 // takeAddress makes a user the owner of the address of a staged device, and activates it.
@@ -156,5 +156,5 @@ func (s *service) deleteDevice(ctx context.Context, req *pb.PushDeviceRequest) (
 	if err != nil {
 		return nil, err
 	}
-	return &pb.Accepted{}, shards.Release(ctx, s.node, dropped.Devices)
+	return &pb.Accepted{}, shards.ReleaseAddresses(ctx, s.node, dropped.Devices)
 }

@@ -140,7 +140,7 @@ func TestMessageIsSentOnceIfBeginStepResponseIsLost(t *testing.T) {
 		n.template("sms", `"channels": ["sms"]`)
 		n.send("sms", "ann", "x", `"scheduled_at": "2000-01-01T00:00:10Z"`)
 		n.settle()
-		n.Of("ann").FailNext(servetest.ResponseLost)
+		n.ShardForKey("ann").FailNext(servetest.ResponseLost)
 		n.advance(time.Minute)
 		n.wantStates("ann", "sms sent")
 		n.want("requests", twilio.count(), 1)

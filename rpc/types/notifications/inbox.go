@@ -20,7 +20,7 @@ import (
 
 const maxMarkedPerRequest = 1000
 
-func planGetInbox(req *pb.RecipientPageRequest, _ serve.Who) (serve.Step, error) {
+func planGetInbox(req *pb.RecipientPageRequest, _ serve.RequestIdentity) (serve.Step, error) {
 	var c check.Fields
 	c.Add(checkName("user_id", req.UserId))
 	size, err := serve.PageSize(req.PageSize)

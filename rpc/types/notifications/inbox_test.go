@@ -144,7 +144,7 @@ func TestInboxStreamDeliversNewItemsAndResumes(t *testing.T) {
 func TestInboxStreamTellsEventSourceToReconnectDuringOutage(t *testing.T) {
 	withInbox(t, func(n *node) {
 		link := "/api/v1/users/ann/inbox/stream?ticket=" + n.call("POST", "/users/ann/inbox/ticket", "{}")["ticket"].(string)
-		n.Of("ann").Unreadable.Store(true)
+		n.ShardForKey("ann").Unreadable.Store(true)
 		w := n.publicRequest("GET", link, "", "Accept", "text/event-stream")
 		n.want("the response to an EventSource", []any{w.Code, strings.TrimSpace(w.Body.String())}, "[200 retry: 2000]")
 		n.want("the status for other callers", n.publicRequest("GET", link, "").Code, http.StatusServiceUnavailable)

@@ -68,7 +68,7 @@ func (s *service) readJob(ctx context.Context, role access.Role, jobID string) (
 	return found, serve.EachShard(ctx, s.node, shards.Call(machine.OpJobTotals, ref), func(_ uint32, body []byte) error {
 		var part state.Totals
 		err := part.UnmarshalVT(body)
-		machine.Merge(found.Totals, &part)
+		machine.MergeTotals(found.Totals, &part)
 		return err
 	})
 }
@@ -158,7 +158,7 @@ func (s *service) cancelJob(ctx context.Context, j *state.Job) error {
 	ref := &state.JobRef{Job: j.Id}
 	if j.User == "" {
 		err := serve.AllShards(ctx, s.node, func(ctx context.Context, shard uint32) error {
-			_, err := shards.In[state.Empty](ctx, s.node, shard, machine.OpMarkCancelled, ref)
+			_, err := shards.DoInShard[state.Empty](ctx, s.node, shard, machine.OpMarkCancelled, ref)
 			return err
 		})
 		if err != nil {
@@ -236,7 +236,7 @@ var receiptTypes = map[string]state.Receipt_Type{
 }
 
 // planEvent validates a RecordEvent request and turns it into a receipt command.
-func planEvent(req *pb.ReceiptRequest, who serve.Who) (serve.Step, error) {
+func planEvent(req *pb.ReceiptRequest, who serve.RequestIdentity) (serve.Step, error) {
 	var c check.Fields
 	c.Add(checkName("user_id", req.UserId))
 
@@ -249,7 +249,7 @@ func planEvent(req *pb.ReceiptRequest, who serve.Who) (serve.Step, error) {
 	}
 
 	suppresses := kind == state.Receipt_BOUNCED || kind == state.Receipt_COMPLAINED
-	if suppresses && tickets.IsHolder(who.Principal) { // suppression also blocks mandatory messages, such as security alerts
+	if suppresses && tickets.IsTicketPrincipal(who.Principal) { // suppression also blocks mandatory messages, such as security alerts
 		return serve.Step{}, serve.Errorf(serve.PermissionDenied, "a ticket cannot report %s: report it from your service", req.Type)
 	}
 	if suppresses && req.Channel != pb.Email && req.Channel != pb.SMS && req.Channel != pb.Voice {

@@ -15,7 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
 )
 
-func planLog(req *pb.RecipientPageRequest, _ serve.Who) (serve.Step, error) {
+func planLog(req *pb.RecipientPageRequest, _ serve.RequestIdentity) (serve.Step, error) {
 	size, sizeErr := serve.PageSize(req.PageSize)
 	from, tokenErr := decodePageToken(req.PageToken)
 	step := shards.Step(machine.OpLog, &state.ReadLog{User: req.UserId, From: from, Limit: uint32(size)}, showLog)

@@ -211,9 +211,9 @@ func TestNodeWithStaleCatalogAcceptsLinksAndTickets(t *testing.T) {
 		n.settle()
 		link := strings.Trim(relay.mails.take().Header.Get("List-Unsubscribe"), "<>")
 		ticket := n.call("POST", "/users/ann/inbox/ticket", "{}")["ticket"].(string)
-		n.Forget()
+		n.ClearCatalogCaches()
 		n.want("the status of the link", n.publicRequest("POST", link, "List-Unsubscribe=One-Click").Code, 200)
-		n.Forget()
+		n.ClearCatalogCaches()
 		n.want("the status of the inbox", n.publicRequest("GET", "/api/v1/users/ann/inbox?ticket="+ticket, "").Code, 200)
 	})
 }

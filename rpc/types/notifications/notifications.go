@@ -85,7 +85,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	return &serve.Service{
 		Ops: s.ops(), Redeem: signer.Redeem, Metrics: append(s.sender.Metrics(), providers),
 		Caps: []serve.Cap{providers.Cap(), s.streams.cap()}, Effects: s.effects, HealthIssues: providers.HealthIssues,
-		HeldWork: s.heldWork, RotateSigningKey: signer.Rotate, Leave: s.sender.Leave,
+		PausedWork: s.heldWork, RotateSigningKey: signer.Rotate, BeforeShutdown: s.sender.Leave,
 		Close: func() {
 			s.sender.Close()
 			providers.Close()
@@ -110,10 +110,10 @@ func (s *service) ops() []serve.Op {
 		serve.On(serve.Planned("RecordEvent", 0, serve.Write, serve.Traffic, planEvent), (*pb.ReceiptRequest).GetUserId),
 
 		serve.On(serve.Handled("PutTemplate", 0, serve.Admin, serve.ConfigChange, s.putTemplate), (*pb.Template).GetTemplateId).
-			ComparedBy(pb.Notifications_GetTemplate_FullMethodName),
+			WithAuditDiff(pb.Notifications_GetTemplate_FullMethodName),
 		serve.On(serve.Planned("GetTemplate", 0, serve.Read, serve.Traffic, planGetTemplate), templateID),
 		serve.On(serve.Planned("DeleteTemplate", 0, serve.Admin, serve.ConfigChange, planDeleteTemplate), templateID).
-			ComparedBy(pb.Notifications_GetTemplate_FullMethodName),
+			WithAuditDiff(pb.Notifications_GetTemplate_FullMethodName),
 		serve.Handled("ListTemplates", 0, serve.Read, serve.Traffic, s.listTemplates).Filtered(),
 		serve.On(serve.Handled("Stats", 0, serve.Read, serve.Traffic, s.stats), (*pb.TemplateStatsRequest).GetTemplateId),
 
@@ -136,9 +136,9 @@ func (s *service) ops() []serve.Op {
 		serve.HTTP(clickRoute, serve.Read, serve.Traffic, s.click).Public(),
 		serve.HTTP(callbackRoute, serve.Write, serve.Traffic, s.callback).Public(),
 
-		serve.Handled("PutProvider", 0, serve.Admin, serve.ConfigChange, s.providers.Put).ComparedIn(providerList, "providers"),
+		serve.Handled("PutProvider", 0, serve.Admin, serve.ConfigChange, s.providers.Put).WithAuditDiffInList(providerList, "providers"),
 		serve.Handled("ListProviders", 0, serve.Admin, serve.Traffic, s.providers.List),
-		serve.Handled("DeleteProvider", 0, serve.Admin, serve.ConfigChange, s.providers.Delete).ComparedIn(providerList, "providers"),
+		serve.Handled("DeleteProvider", 0, serve.Admin, serve.ConfigChange, s.providers.Delete).WithAuditDiffInList(providerList, "providers"),
 	}
 }
 
@@ -155,7 +155,7 @@ func checkName(what, name string) error {
 
 func checkChannel(what, name string) error {
 	if !slices.Contains(pb.Channels(), name) {
-		return serve.Invalidf("%s %.64q: use %s", what, name, serve.Enumerate(pb.Channels(), "or"))
+		return serve.Invalidf("%s %.64q: use %s", what, name, serve.JoinWords(pb.Channels(), "or"))
 	}
 	return nil
 }

@@ -18,7 +18,7 @@ import (
 
 // previewNames returns the names to authorize: the template and, if given, the user.
 func previewNames(req *pb.NotificationPreviewRequest) []string {
-	return append([]string{req.TemplateId}, tenant.Given(req.UserId)...)
+	return append([]string{req.TemplateId}, tenant.NonEmpty(req.UserId)...)
 }
 
 // preview renders without signed links, because a read-only client must not obtain links that can change state.
@@ -58,8 +58,8 @@ func (s *service) preview(ctx context.Context, req *pb.NotificationPreviewReques
 	due := at + variant.GetDelay() + plan.Digest
 	for _, name := range plan.Channels {
 		d := &pb.PreviewDelivery{
-			Channel: name, Title: out.Title, Body: out.Body, DueAt: timestamp(s.sender.AfterQuiet(due, plan, user, name)),
-			Skipped: machine.Obstacle(user, plan, name),
+			Channel: name, Title: out.Title, Body: out.Body, DueAt: timestamp(s.sender.AfterQuietHours(due, plan, user, name)),
+			Skipped: machine.SkipReason(user, plan, name),
 		}
 
 		if name == pb.Email {

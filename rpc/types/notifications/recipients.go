@@ -34,7 +34,7 @@ func checkPhone(c *check.Fields, what, number string) {
 	}
 }
 
-func (s *service) planPutProfile(req *pb.Recipient, _ serve.Who) (serve.Step, error) {
+func (s *service) planPutProfile(req *pb.Recipient, _ serve.RequestIdentity) (serve.Step, error) {
 	var c check.Fields
 	c.Add(checkName("user_id", req.UserId))
 
@@ -135,7 +135,7 @@ func (s *service) erase(ctx context.Context, req *pb.RecipientRequest) (*pb.Acce
 	ref := &state.UserRef{User: req.UserId}
 	erased, err := shards.Next[state.Dropped](ctx, request, machine.OpErase, ref)
 	for err == nil {
-		if err = shards.Release(ctx, s.node, erased.Devices); err != nil || !erased.More {
+		if err = shards.ReleaseAddresses(ctx, s.node, erased.Devices); err != nil || !erased.More {
 			break
 		}
 		erased, err = shards.Do[state.Dropped](ctx, s.node, machine.OpErase, ref)
@@ -145,7 +145,7 @@ func (s *service) erase(ctx context.Context, req *pb.RecipientRequest) (*pb.Acce
 
 const maxFrequencyCap = 1000
 
-func planPutPreferences(req *pb.PutPreferencesRequest, _ serve.Who) (serve.Step, error) {
+func planPutPreferences(req *pb.PutPreferencesRequest, _ serve.RequestIdentity) (serve.Step, error) {
 	var c check.Fields
 	c.Add(checkName("user_id", req.UserId))
 	c.AtMost("preferences", len(req.Preferences), machine.MaxPreferences, "entries")
@@ -192,7 +192,7 @@ func checkPreference(c *check.Fields, path string, given *pb.Preference) *pb.Pre
 	return p
 }
 
-func planGetPreferences(req *pb.RecipientRequest, _ serve.Who) (serve.Step, error) {
+func planGetPreferences(req *pb.RecipientRequest, _ serve.RequestIdentity) (serve.Step, error) {
 	return shards.Step(machine.OpUser, &state.UserRef{User: req.UserId}, showPreferences), checkName("user_id", req.UserId)
 }
 

@@ -128,8 +128,8 @@ func (s *service) createJob(ctx context.Context, req jobRequest, a *audience) (*
 func (s *service) assignJobID(ctx context.Context, req jobRequest, j *state.Job) (request *shards.Request, err error) {
 	key := serve.IdempotencyKey(ctx)
 	if key != "" {
-		request = &shards.Request{Node: s.node, Caller: serve.Anonymous(s.node)}
-		err = serve.CheckSentKey(ctx)
+		request = &shards.Request{Node: s.node, Caller: serve.NonIdempotentCaller(s.node)}
+		err = serve.CheckRequestIdempotencyKey(ctx)
 	} else {
 		request, err = shards.Begin(ctx, s.node, req)
 	}
@@ -255,7 +255,7 @@ func encodeVariables(c *check.Fields, variables *structpb.Struct) []byte {
 
 // planStart validates the scheduling fields and sets the job's start time.
 func (s *service) planStart(ctx context.Context, req jobRequest, j *state.Job) error {
-	if len(tenant.Given(req.GetLocalTime(), req.GetCron())) > 1 || (req.GetScheduledAt() != nil && req.GetLocalTime()+req.GetCron() != "") {
+	if len(tenant.NonEmpty(req.GetLocalTime(), req.GetCron())) > 1 || (req.GetScheduledAt() != nil && req.GetLocalTime()+req.GetCron() != "") {
 		return serve.Invalidf("give only one of scheduled_at, local_time and cron")
 	}
 	if req.GetZone() != "" && req.GetLocalTime()+req.GetCron() == "" {
@@ -265,7 +265,7 @@ func (s *service) planStart(ctx context.Context, req jobRequest, j *state.Job) e
 	var c check.Fields
 	c.Add(s.checkZone("zone", req.GetZone()))
 	plan, now := j.Plan, time.Now()
-	plan.Zone, plan.Start = req.GetZone(), c.TimeUp("scheduled_at", req.GetScheduledAt())
+	plan.Zone, plan.Start = req.GetZone(), c.TimeCeil("scheduled_at", req.GetScheduledAt())
 
 	if c.Text("cron", req.GetCron()) != "" && c.Err == nil {
 		schedule, err := cron.Parse(req.GetCron(), req.GetZone())
@@ -285,7 +285,7 @@ func (s *service) planStart(ctx context.Context, req jobRequest, j *state.Job) e
 			c.Failf("local_time %.64q must be a time without a zone that is still in the future in some zone, such as %s", req.GetLocalTime(), now.AddDate(0, 0, 1).Format("2006-01-02T09:00"))
 		}
 
-		first, _ := walltime.Moments(wallClock, s.zones.Of(plan.Zone))
+		first, _ := walltime.Instants(wallClock, s.zones.LoadOrUTC(plan.Zone))
 		plan.Local, plan.Start, j.EstimatedStart = true, wallClock.UnixMilli(), first.UnixMilli()
 	}
 

@@ -93,7 +93,7 @@ func TestSegmentSelectsOnlyTenantsMatchingUsersDuringSplit(t *testing.T) {
 		_, resp := shop.REST("POST", "/api/v1/notifications/bulk", bulk)
 		n.SplitBefore(5)
 		n.advance(time.Second)
-		n.Publish() // the job itself may have moved to the new shard
+		n.PublishTopology() // the job itself may have moved to the new shard
 		n.advance(5 * time.Second)
 
 		status := n.status(resp["job_id"].(string))
@@ -159,7 +159,7 @@ func TestEraseLeavesNoRowsWithUserData(t *testing.T) {
 
 func TestTenantCannotCancelOtherTenantsJobWithSharedTemplate(t *testing.T) {
 	withInbox(t, func(n *node) {
-		tenant := func(name string) servetest.Caller {
+		tenant := func(name string) servetest.Client {
 			grant := func(pattern string) access.Grant {
 				return access.Grant{Role: access.Write, Area: Area, Pattern: pattern}
 			}

@@ -48,7 +48,7 @@ func (s *service) stats(ctx context.Context, req *pb.TemplateStatsRequest) (*pb.
 		}
 
 		resp.Days = append(resp.Days, dayStats)
-		machine.Merge(all, days[day])
+		machine.MergeTotals(all, days[day])
 	}
 
 	resp.Variants, resp.Compared = compareVariants(template.Source.Variants, all)
@@ -70,7 +70,7 @@ func (s *service) readDays(ctx context.Context, template string, first uint32) (
 			if days[part.Day] == nil {
 				days[part.Day] = &state.Totals{}
 			}
-			machine.Merge(days[part.Day], part)
+			machine.MergeTotals(days[part.Day], part)
 		}
 		return page.NextDay, page.NextDay != 0, err
 	})

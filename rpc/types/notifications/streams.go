@@ -114,7 +114,7 @@ func (s *streams) waitAtLeader(ctx context.Context, _ uint32, request []byte) ([
 
 	select {
 	case <-wakeCh:
-	case <-time.After(sse.Heartbeat):
+	case <-time.After(sse.HeartbeatInterval):
 	case <-s.draining:
 	case <-ctx.Done():
 	}
@@ -162,7 +162,7 @@ func (s *streams) stream(w http.ResponseWriter, r *http.Request) error {
 	})
 
 	events := sse.Start(w)
-	events.Position(req.Id)
+	events.SetLastEventID(req.Id)
 
 	for r.Method != http.MethodHead && events.Flush() == nil {
 		items, err := s.next(ctx, req)
@@ -170,7 +170,7 @@ func (s *streams) stream(w http.ResponseWriter, r *http.Request) error {
 			break // the client reconnects, and sees the error then if it persists
 		}
 		if len(items) == 0 {
-			events.Beat()
+			events.SendHeartbeat()
 		}
 
 		for _, item := range items {
@@ -216,10 +216,10 @@ func (s *streams) next(ctx context.Context, req *state.ReadInbox) ([]*state.Inbo
 		return nil, err
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, sse.Heartbeat+serve.RequestTimeout)
+	ctx, cancel := context.WithTimeout(ctx, sse.HeartbeatInterval+serve.RequestTimeout)
 	defer cancel()
 
-	body, err := s.node.AskLeader(ctx, shard, waitTopic, shards.Call(machine.OpInbox, req).Body, true)
+	body, err := s.node.CallLeader(ctx, shard, waitTopic, shards.Call(machine.OpInbox, req).Body, true)
 	if err := cmp.Or(err, ctx.Err()); err != nil {
 		return nil, err
 	}

@@ -35,7 +35,7 @@ const (
 )
 
 func (s *service) putTemplate(ctx context.Context, t *pb.Template) (*pb.Template, error) {
-	if message.HasUnknown(t.ProtoReflect()) {
+	if message.HasUnknownFields(t.ProtoReflect()) {
 		return nil, serve.Invalidf("the request has a field that this node does not know")
 	}
 	if err := checkTemplate(t); err != nil {
@@ -68,7 +68,7 @@ func checkTemplate(t *pb.Template) error {
 		c.Add(checkLabel("category", t.Category))
 	}
 	if len(t.Channels) == 0 {
-		c.Failf("channels is required: use some of %s", serve.Enumerate(pb.Channels(), "and"))
+		c.Failf("channels is required: use some of %s", serve.JoinWords(pb.Channels(), "and"))
 	}
 
 	checkChannels(&c, t.Channels)
@@ -163,7 +163,7 @@ func (s *service) warnAboutTemplate(ctx context.Context, t *pb.Template) {
 			kinds = []string{channel.WebPush, channel.FCM, channel.APNs}
 		}
 		if name != pb.InApp && !slices.ContainsFunc(kinds, func(kind string) bool { return len(s.providers.OfKind(kind)) > 0 }) {
-			serve.Warnf(ctx, "the channel %s has no provider, so its deliveries are skipped: add one of the kind %s", name, serve.Enumerate(kinds, "or"))
+			serve.Warnf(ctx, "the channel %s has no provider, so its deliveries are skipped: add one of the kind %s", name, serve.JoinWords(kinds, "or"))
 		}
 		if name != pb.Email && slices.ContainsFunc(contents, func(c *pb.Content) bool { return c.Title == "" && c.Body == "" }) {
 			serve.Warnf(ctx, "only mail uses html, so messages on the channel %s would be empty: add a body", name)
@@ -175,12 +175,12 @@ func (s *service) warnAboutTemplate(ctx context.Context, t *pb.Template) {
 	}
 }
 
-func planGetTemplate(req *pb.TemplateRequest, _ serve.Who) (serve.Step, error) {
+func planGetTemplate(req *pb.TemplateRequest, _ serve.RequestIdentity) (serve.Step, error) {
 	identity := func(t *pb.Template) proto.Message { return t }
 	return shards.Step(machine.OpTemplate, &state.TemplateRef{Id: req.TemplateId}, identity), checkName("template_id", req.TemplateId)
 }
 
-func planDeleteTemplate(req *pb.TemplateRequest, _ serve.Who) (serve.Step, error) {
+func planDeleteTemplate(req *pb.TemplateRequest, _ serve.RequestIdentity) (serve.Step, error) {
 	return shards.Step(machine.OpDeleteTemplate, &state.TemplateRef{Id: req.TemplateId}, accepted[*state.Empty]), checkName("template_id", req.TemplateId)
 }
 

@@ -71,9 +71,9 @@ func TestCronRunsMissedDuringOutageAreCoalesced(t *testing.T) {
 	withInbox(t, func(n *node) {
 		n.send("note", "ann", "x", `"cron": "@every 10m", "expires_in": 900`)
 		n.advance(11 * time.Minute)
-		n.Full.Store(true)
+		n.DiskFull.Store(true)
 		n.advance(time.Hour)
-		n.Full.Store(false)
+		n.DiskFull.Store(false)
 		n.advance(time.Minute)
 		n.wantStates("ann", "in_app delivered", "in_app delivered")
 	})

@@ -23,22 +23,22 @@ func (s *service) effects(ctx context.Context, by func(principal string) bool) (
 	for _, waiting := range jobs {
 		j := waiting.Job
 		effects = append(effects, serve.Effect{
-			Area: Area, Scope: j.Plan.Template, Kind: jobKind, Name: hex.EncodeToString(j.Id), By: j.Author, Cancels: true,
+			Area: Area, Scope: j.Plan.Template, Kind: jobKind, Name: hex.EncodeToString(j.Id), CreatedBy: j.Author, Irreversible: true,
 			Pause: func(ctx context.Context) error { return s.cancelJob(ctx, j) },
 		})
 	}
 	return effects, err
 }
 
-// heldWork implements serve.Service.HeldWork.
-func (s *service) heldWork(ctx context.Context) (held []serve.HeldWork, _ error) {
+// heldWork implements serve.Service.PausedWork.
+func (s *service) heldWork(ctx context.Context) (held []serve.PausedWork, _ error) {
 	jobs, err := s.unfinishedJobs(ctx, func(*state.Job) bool { return true })
 	for _, waiting := range jobs {
 		count := waiting.Deliveries
 		if j := waiting.Job; j.Due != 0 {
 			count = max(count, j.EstimatedUsers) // the job has not created all its deliveries yet
 		}
-		held = append(held, serve.HeldWork{Kind: jobKind, Name: hex.EncodeToString(waiting.Id), Waiting: &count, Due: fsm.Time(waiting.Due)})
+		held = append(held, serve.PausedWork{Kind: jobKind, Name: hex.EncodeToString(waiting.Id), Waiting: &count, Due: fsm.Time(waiting.Due)})
 	}
 	return held, err
 }

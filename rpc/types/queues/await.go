@@ -40,7 +40,7 @@ func (e *Engine) awaitTask(ctx context.Context, req *pb.AwaitTaskRequest) (*pb.T
 	waitCtx, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
 
-	waitCtx, stop := serve.UntilClosed(waitCtx, e.draining)
+	waitCtx, stop := serve.CancelOnClose(waitCtx, e.draining)
 	defer stop()
 
 	for {
@@ -57,7 +57,7 @@ func (e *Engine) awaitTask(ctx context.Context, req *pb.AwaitTaskRequest) (*pb.T
 }
 
 func (e *Engine) getTask(ctx context.Context, req *pb.TaskRequest) (*pb.Task, error) {
-	s, err := e.planGetTask(req, serve.WhoOf(ctx))
+	s, err := e.planGetTask(req, serve.IdentityOf(ctx))
 	if err != nil {
 		return nil, err
 	}
@@ -79,7 +79,7 @@ func (e *Engine) pollUntilFinished(ctx context.Context, id pb.ID) error {
 		return err
 	}
 
-	_, err = e.node.AskLeader(ctx, shard, topicFinished, request, true)
+	_, err = e.node.CallLeader(ctx, shard, topicFinished, request, true)
 	return err
 }
 

@@ -28,9 +28,9 @@ func step(slot uint16, op uint8, req proto.Message) (serve.Step, error) {
 }
 
 // stepTo builds the step for a command or query, and sets its Finish to decode the result and convert it with toResponse.
-func stepTo[R any, P message.Of[R]](slot uint16, op uint8, req proto.Message, toResponse func(P, serve.Done) proto.Message) (serve.Step, error) {
+func stepTo[R any, P message.Pointer[R]](slot uint16, op uint8, req proto.Message, toResponse func(P, serve.StepResult) proto.Message) (serve.Step, error) {
 	s, err := step(slot, op, req)
-	s.Finish = func(d serve.Done) (proto.Message, error) {
+	s.FastPath = func(d serve.StepResult) (proto.Message, error) {
 		r := P(new(R))
 		if err := decode(d, r); err != nil {
 			return nil, err
@@ -41,7 +41,7 @@ func stepTo[R any, P message.Of[R]](slot uint16, op uint8, req proto.Message, to
 }
 
 // decode decodes a result into resp, which then aliases the result's buffer.
-func decode(d serve.Done, resp proto.Message) error {
+func decode(d serve.StepResult, resp proto.Message) error {
 	if err := d.Err(); err != nil {
 		return classify(err)
 	}
@@ -64,7 +64,7 @@ func classify(err error) error {
 
 // Do executes a command or query of the state machine in the shard of a slot, and decodes the result into resp.
 func (e *Engine) Do(ctx context.Context, slot uint16, op uint8, req, resp proto.Message) error {
-	return e.call(ctx, serve.Anonymous(e.node), 1, slot, op, req, resp)
+	return e.call(ctx, serve.NonIdempotentCaller(e.node), 1, slot, op, req, resp)
 }
 
 // call executes an operation on behalf of c. number is the command's position within the client's request, which identifies the
@@ -103,7 +103,7 @@ func (e *Engine) execute(ctx context.Context, c serve.Caller, id serve.CallID, s
 		return out, err
 	}
 
-	body, err := serve.Only(out)
+	body, err := serve.SingleResult(out)
 	if err != nil {
 		return out, classify(err)
 	}
@@ -123,12 +123,12 @@ func readLocal(replica serve.Replica, op uint8, req, resp proto.Message) error {
 	if err != nil {
 		return err
 	}
-	return decode(serve.Done{Result: results[0]}, resp)
+	return decode(serve.StepResult{Result: results[0]}, resp)
 }
 
 // EachPage reads all pages of a query from all shards. request builds the query for the rows after a key. add is called with one
 // page at a time, and returns the cursor for that shard's next page, or an empty cursor after the last page.
-func EachPage[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, request func(after []byte) proto.Message, add func(P) (after []byte)) error {
+func EachPage[R any, P message.Pointer[R]](ctx context.Context, n serve.Node, op uint8, request func(after []byte) proto.Message, add func(P) (after []byte)) error {
 	first, err := step(0, op, request(nil))
 	if err != nil {
 		return err

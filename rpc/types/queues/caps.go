@@ -152,7 +152,7 @@ func (e *Engine) effects(ctx context.Context, by func(string) bool) ([]serve.Eff
 
 			if err == nil && by(s.Author) {
 				found[i] = serve.Effect{
-					Area: access.Queues, Scope: name, Kind: "schedule", Name: name, By: s.Author, Paused: s.Paused && !s.Restored,
+					Area: access.Queues, Scope: name, Kind: "schedule", Name: name, CreatedBy: s.Author, Paused: s.Paused && !s.Restored,
 					Pause: func(ctx context.Context) error {
 						return e.Do(ctx, routing.Slot(name), schedules.OpPause, scheduleRef(name), &state.Schedule{})
 					},

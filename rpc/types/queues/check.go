@@ -26,7 +26,7 @@ const (
 // Limits of durations, in seconds.
 const (
 	day     = 24 * 3600
-	century = check.Century
+	century = check.MaxDurationSeconds
 )
 
 const defaultPriority = 5
@@ -129,7 +129,7 @@ func newTask(req *pb.NewTask) (*state.NewTask, error) {
 		Type:           c.name("type", req.Type),
 		Payload:        req.Payload,
 		Priority:       defaultPriority,
-		RunAt:          c.TimeUp("run_at", req.RunAt),
+		RunAt:          c.TimeCeil("run_at", req.RunAt),
 		DelayMs:        c.Millis("delay", req.Delay, 0, century),
 		MaxAttempts:    c.positive("max_attempts", req.MaxAttempts),
 		Backoff:        c.backoff(req.Backoff),
@@ -189,7 +189,7 @@ func (e *Engine) checkLevel(tasks ...*state.NewTask) error {
 }
 
 func (e *Engine) needFairLevel(what string) error {
-	if !serve.AllHaveLevel(e.node, queues.FairLevel) {
+	if !serve.AllHaveLevel(e.node, queues.FairnessLevel) {
 		return fmt.Errorf("%w: %s", fsm.ErrTooNew, what)
 	}
 	return nil

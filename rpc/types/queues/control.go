@@ -26,13 +26,13 @@ func (e *Engine) queueOps() []serve.Op {
 	return []serve.Op{
 		onQueue[pb.QueueRequest](serve.Handled("GetQueue", 0, serve.Read, serve.Traffic, e.getQueue)),
 		serve.Handled("ListQueues", 0, serve.Read, serve.Traffic, e.listQueues).Filtered(),
-		serve.Handled("GetDefaultQuota", 0, serve.Read, serve.Traffic, e.getDefaultQuota).Since(fsm.SharesLevel),
+		serve.Handled("GetDefaultQuota", 0, serve.Read, serve.Traffic, e.getDefaultQuota).Since(fsm.FairShareLevel),
 		serve.Handled("SetDefaultQuota", 0, serve.Admin, serve.ConfigChange, e.setDefaultQuota).
-			ComparedBy(pb.Queues_GetDefaultQuota_FullMethodName).Since(fsm.SharesLevel),
-		onQueue[pb.ConfigureRequest](serve.Handled("Configure", 0, serve.Admin, serve.ConfigChange, e.configure).ComparedBy(get)),
-		onQueue[pb.DeleteQueueRequest](serve.Handled("DeleteQueue", 0, serve.Admin, serve.ConfigChange, e.deleteQueue).ComparedBy(get)),
-		onQueue[pb.PauseRequest](serve.Handled("Pause", 0, serve.Admin, serve.ConfigChange, e.setPaused(true)).ComparedBy(get)),
-		onQueue[pb.PauseRequest](serve.Handled("Resume", 0, serve.Admin, serve.ConfigChange, e.setPaused(false)).ComparedBy(get)),
+			WithAuditDiff(pb.Queues_GetDefaultQuota_FullMethodName).Since(fsm.FairShareLevel),
+		onQueue[pb.ConfigureRequest](serve.Handled("Configure", 0, serve.Admin, serve.ConfigChange, e.configure).WithAuditDiff(get)),
+		onQueue[pb.DeleteQueueRequest](serve.Handled("DeleteQueue", 0, serve.Admin, serve.ConfigChange, e.deleteQueue).WithAuditDiff(get)),
+		onQueue[pb.PauseRequest](serve.Handled("Pause", 0, serve.Admin, serve.ConfigChange, e.setPaused(true)).WithAuditDiff(get)),
+		onQueue[pb.PauseRequest](serve.Handled("Resume", 0, serve.Admin, serve.ConfigChange, e.setPaused(false)).WithAuditDiff(get)),
 		onQueue[pb.ListTasksRequest](serve.Handled("ListTasks", 0, serve.Read, serve.DataRead, e.listTasks(""))),
 		onQueue[pb.ListTasksRequest](serve.Handled("ListDead", 0, serve.Read, serve.DataRead, e.listTasks("dead"))),
 		onQueue[pb.JobRequest](serve.Handled("StartJob", 0, serve.Admin, serve.ConfigChange, e.startJob("", ""))),
@@ -111,7 +111,7 @@ func (e *Engine) configure(ctx context.Context, req *pb.ConfigureRequest) (*pb.Q
 	command.KeepSqs = req.KeepSqs && req.Sqs != nil
 	if req.GetMaxRunningPerKey() > 0 || req.Sqs != nil {
 		c.Add(e.needFairLevel("max_running_per_key and sqs"))
-	} else if !serve.AllHaveLevel(e.node, queues.FairLevel) { // clients send back the 0 that GetQueue returned
+	} else if !serve.AllHaveLevel(e.node, queues.FairnessLevel) { // clients send back the 0 that GetQueue returned
 		command.Settings.MaxRunningPerKey = nil
 	}
 
@@ -119,7 +119,7 @@ func (e *Engine) configure(ctx context.Context, req *pb.ConfigureRequest) (*pb.Q
 		c.Add(e.checkDeadLetterQueue(ctx, target))
 	}
 
-	c.AtMost("max_running_by_type", len(req.MaxRunningByType), queues.MaxLanes, "entries")
+	c.AtMost("max_running_by_type", len(req.MaxRunningByType), queues.MaxSubqueues, "entries")
 	for _, name := range slices.Sorted(maps.Keys(req.MaxRunningByType)) {
 		command.TypeLimits = append(command.TypeLimits, &state.Configure_TypeLimit{Type: c.name("type", name), MaxRunning: req.MaxRunningByType[name]})
 	}
@@ -230,7 +230,7 @@ func (c *checker) filter(req filtered, impliedState string) *state.Filter {
 
 	return &state.Filter{
 		State: s, Type: c.name("type", req.GetType()), Group: c.Text("group", req.GetGroup()), ErrorContains: c.Text("error_contains", req.GetErrorContains()),
-		CreatedAfter: c.Time("created_after", req.GetCreatedAfter()), CreatedBefore: c.TimeUp("created_before", req.GetCreatedBefore()),
+		CreatedAfter: c.Time("created_after", req.GetCreatedAfter()), CreatedBefore: c.TimeCeil("created_before", req.GetCreatedBefore()),
 	}
 }
 
@@ -273,7 +273,7 @@ func (e *Engine) startJob(impliedAction, impliedState string) func(context.Conte
 		}
 
 		command := &state.StartJob{Queue: c.queue(req.Queue), Action: state.Job_Action(action), Filter: c.filter(req, impliedState), Limit: c.positive("limit", req.Limit)}
-		command.Filter.DueBefore = c.TimeUp("due_before", req.DueBefore)
+		command.Filter.DueBefore = c.TimeCeil("due_before", req.DueBefore)
 		if req.DueBefore != nil && !serve.AllHaveLevel(e.node, fsm.IsolationLevel) {
 			c.Add(fmt.Errorf("%w: due_before", fsm.ErrTooNew))
 		}
@@ -306,13 +306,13 @@ func (e *Engine) startJob(impliedAction, impliedState string) func(context.Conte
 	}
 }
 
-func planJob(op uint8) func(*pb.GetJobRequest, serve.Who) (serve.Step, error) {
-	return func(req *pb.GetJobRequest, _ serve.Who) (serve.Step, error) {
+func planJob(op uint8) func(*pb.GetJobRequest, serve.RequestIdentity) (serve.Step, error) {
+	return func(req *pb.GetJobRequest, _ serve.RequestIdentity) (serve.Step, error) {
 		var c checker
 		ref := &state.JobRef{Queue: c.queue(req.Queue), Id: c.id("job_id", req.JobId)}
 		if c.Err != nil {
 			return serve.Step{}, c.Err
 		}
-		return stepTo(routing.Slot(req.Queue), op, ref, func(j *state.Job, _ serve.Done) proto.Message { return jobOf(j) })
+		return stepTo(routing.Slot(req.Queue), op, ref, func(j *state.Job, _ serve.StepResult) proto.Message { return jobOf(j) })
 	}
 }

@@ -129,7 +129,7 @@ func (e *Engine) markUnknown(ctx context.Context, parents []*state.Parent, repea
 // checkParentsFirst wraps the step of a command whose new tasks have parents to check. The command is then taken out of the
 // client's frame and executed after markUnknown. A retry takes the same path as its first attempt, which may have had different
 // grants.
-func (e *Engine) checkParentsFirst(s serve.Step, w serve.Who, request, command proto.Message, tasks []*state.NewTask) serve.Step {
+func (e *Engine) checkParentsFirst(s serve.Step, w serve.RequestIdentity, request, command proto.Message, tasks []*state.NewTask) serve.Step {
 	if !slices.ContainsFunc(tasks, func(t *state.NewTask) bool { return len(t.Dependencies.GetParents()) > 0 }) {
 		return s
 	}
@@ -137,18 +137,18 @@ func (e *Engine) checkParentsFirst(s serve.Step, w serve.Who, request, command p
 	parents := parentsToCheck(w.Principal, s.Slot, tasks)
 	slot := s.Slot
 	op := s.Call.Op
-	finish := s.Finish
+	finish := s.FastPath
 
 	if len(parents) > 0 {
 		s = serve.Step{}
 	}
 
-	s.Complete = func(ctx context.Context, d serve.Done) (proto.Message, error) {
+	s.SlowPath = func(ctx context.Context, d serve.StepResult) (proto.Message, error) {
 		if d.Executed() { // an earlier attempt stayed in its frame
 			return finish(d)
 		}
 		if w.Frame != nil {
-			ctx = serve.WithWho(ctx, w)
+			ctx = serve.WithIdentity(ctx, w)
 		}
 		if err := e.markUnknown(ctx, parents, w.Frame != nil || serve.IdempotencyKey(ctx) != ""); err != nil {
 			return nil, err
@@ -159,7 +159,7 @@ func (e *Engine) checkParentsFirst(s serve.Step, w serve.Who, request, command p
 			return nil, err
 		}
 
-		marked.Finish = finish
+		marked.FastPath = finish
 		return serve.Run(ctx, e.node, request, marked, queues.TypeID)
 	}
 

@@ -39,7 +39,7 @@ func taskFor(queue string, req *pb.NewTask) (*state.NewTask, error) {
 	return t, nil
 }
 
-func (e *Engine) planEnqueue(req *pb.NewTask, w serve.Who, by string) (serve.Step, error) {
+func (e *Engine) planEnqueue(req *pb.NewTask, w serve.RequestIdentity, by string) (serve.Step, error) {
 	t, err := taskFor(req.Queue, req)
 	if err = cmp.Or(CheckName("queue", req.Queue), err); err != nil {
 		return serve.Step{}, err
@@ -50,7 +50,7 @@ func (e *Engine) planEnqueue(req *pb.NewTask, w serve.Who, by string) (serve.Ste
 	}
 
 	command := &state.Enqueue{Queue: req.Queue, Tasks: []*state.NewTask{t}, By: by}
-	s, err := stepTo(routing.Slot(req.Queue), queues.OpEnqueue, command, func(r *state.Enqueued, _ serve.Done) proto.Message { return enqueuedOf(r) })
+	s, err := stepTo(routing.Slot(req.Queue), queues.OpEnqueue, command, func(r *state.Enqueued, _ serve.StepResult) proto.Message { return enqueuedOf(r) })
 	return e.checkParentsFirst(s, w, req, command, command.Tasks), err
 }
 
@@ -122,14 +122,14 @@ func (b *batch) chunk() []*state.NewTask {
 	return b.tasks
 }
 
-func (e *Engine) planBatch(req *pb.EnqueueBatchRequest, w serve.Who) (serve.Step, error) {
+func (e *Engine) planBatch(req *pb.EnqueueBatchRequest, w serve.RequestIdentity) (serve.Step, error) {
 	b, err := e.newBatch(req, chunkTasks)
 	if err != nil {
 		return serve.Step{}, err
 	}
 
 	command := &state.Enqueue{Queue: req.Queue, Tasks: b.tasks, By: anonymousActor}
-	s, err := stepTo(routing.Slot(req.Queue), queues.OpEnqueueBatch, command, func(r *state.EnqueueResults, _ serve.Done) proto.Message {
+	s, err := stepTo(routing.Slot(req.Queue), queues.OpEnqueueBatch, command, func(r *state.EnqueueResults, _ serve.StepResult) proto.Message {
 		b.record(r.Results)
 		return b.response
 	})
@@ -147,7 +147,7 @@ func (e *Engine) enqueueBatch(ctx context.Context, req *pb.EnqueueBatchRequest) 
 		return nil, err
 	}
 
-	if err := e.markUnknown(ctx, parentsToCheck(access.From(ctx), routing.Slot(req.Queue), b.tasks), c.Repeated); err != nil {
+	if err := e.markUnknown(ctx, parentsToCheck(access.From(ctx), routing.Slot(req.Queue), b.tasks), c.IsRetry); err != nil {
 		return nil, err
 	}
 	return e.sendBatch(ctx, c, req.Queue, b)
@@ -158,7 +158,7 @@ func (e *Engine) sendBatch(ctx context.Context, c serve.Caller, queue string, b 
 	for i := 0; len(b.tasks) > 0; i++ {
 		command := &state.Enqueue{Queue: queue, Tasks: b.chunk(), By: actor(ctx)}
 		resp := &state.EnqueueResults{}
-		if err := e.call(ctx, c.Part(e.node, i), 1, routing.Slot(queue), queues.OpEnqueueBatch, command, resp); err != nil {
+		if err := e.call(ctx, c.ForItem(e.node, i), 1, routing.Slot(queue), queues.OpEnqueueBatch, command, resp); err != nil {
 			if i == 0 {
 				return nil, err
 			}
@@ -166,7 +166,7 @@ func (e *Engine) sendBatch(ctx context.Context, c serve.Caller, queue string, b 
 			// The client still needs the ids from the earlier chunks. Later chunks are not sent, because they must not overtake
 			// this one.
 			rest := serve.Unavailable
-			if c.Repeated {
+			if c.IsRetry {
 				err = fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, err)
 				rest = serve.OutcomeUnknown
 			}

@@ -39,7 +39,7 @@ type leaseParams struct {
 func parseLeaseRequest(req *pb.LeaseRequest) (*leaseParams, error) {
 	var c checker
 	c.AtMost("queues", len(req.Queues), maxQueues, "names")
-	if c.AtMost("types", len(req.Types), queues.MaxLanes, "names"); c.Err != nil {
+	if c.AtMost("types", len(req.Types), queues.MaxSubqueues, "names"); c.Err != nil {
 		return nil, c.Err
 	}
 
@@ -76,7 +76,7 @@ func parseLeaseRequest(req *pb.LeaseRequest) (*leaseParams, error) {
 func (params *leaseParams) command(queue string) *state.LeaseTasks {
 	return &state.LeaseTasks{
 		Selector: &state.Selector{Queue: queue, Types: params.filter.Types, Labels: params.filter.Labels},
-		Worker:   params.worker, Max: params.max, LeaseMs: params.leaseMs, Secret: Secret(), Sqs: params.sqs,
+		Worker:   params.worker, Max: params.max, LeaseMs: params.leaseMs, Secret: NewLeaseSecret(), Sqs: params.sqs,
 	}
 }
 
@@ -110,13 +110,13 @@ func (e *Engine) lease(ctx context.Context, req *pb.LeaseRequest, params *leaseP
 func (e *Engine) leaseAs(ctx context.Context, caller serve.Caller, params *leaseParams) (*pb.LeaseResponse, error) {
 	l := &leaseCall{Engine: e, leaseParams: params, sources: make(map[string]*source, len(params.queues))}
 	for i, queue := range params.queues {
-		l.sources[queue] = &source{Engine: e, command: params.command(queue), caller: caller.Part(e.node, i), keepOnDisconnect: caller.Idempotent}
+		l.sources[queue] = &source{Engine: e, command: params.command(queue), caller: caller.ForItem(e.node, i), keepOnDisconnect: caller.Idempotent}
 	}
 
-	if caller.Repeated {
+	if caller.IsRetry {
 		switch found, err := l.replay(ctx); {
 		case found && params.sqs && len(l.tasks) == 0: // an SQS client may reuse an attempt id once its messages are no longer in flight
-			return e.leaseAs(ctx, serve.Anonymous(e.node), params)
+			return e.leaseAs(ctx, serve.NonIdempotentCaller(e.node), params)
 		case found || err != nil:
 			return &pb.LeaseResponse{Tasks: l.tasks}, err
 		}
@@ -163,7 +163,7 @@ func (l *leaseCall) run(ctx context.Context) (err error) {
 		ready, err = l.ready(ctx, l.leaseParams, deadline)
 	}
 
-	for err == nil && len(ready) > 0 && serve.CheckValid(ctx) == nil {
+	for err == nil && len(ready) > 0 && serve.CheckCredential(ctx) == nil {
 		if l.leaseFromReady(ctx, ready); len(l.tasks) > 0 {
 			return nil
 		}
@@ -173,7 +173,7 @@ func (l *leaseCall) run(ctx context.Context) (err error) {
 		ready, err = l.ready(ctx, l.leaseParams, deadline)
 	}
 
-	return cmp.Or(serve.CheckValid(ctx), l.failure, err) // the API key may have become invalid during the wait
+	return cmp.Or(serve.CheckCredential(ctx), l.failure, err) // the API key may have become invalid during the wait
 }
 
 // leaseFromReady leases from one ready queue after another until the response is full.
@@ -220,12 +220,12 @@ func (l *leaseCall) drop(queue string) {
 // takeWithBudget reserves memory for the largest possible result, and then calls takeInterruptibly. Reserving first means that
 // leased tasks can always be delivered.
 func (s *source) takeWithBudget(ctx context.Context, skipIfSlow bool) ([]*pb.Task, error) {
-	claim := budget.From(ctx)
+	claim := budget.FromContext(ctx)
 	maxBytes := min(int64(s.command.Max)*maxPayload, int64(s.command.MaxBytes))
 	if err := claim.Reserve(ctx, maxBytes); err != nil {
 		return nil, err
 	}
-	defer claim.Add(-maxBytes)
+	defer claim.ForceReserve(-maxBytes)
 	return s.takeInterruptibly(ctx, skipIfSlow)
 }
 

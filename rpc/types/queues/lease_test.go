@@ -31,7 +31,7 @@ func (n testNode) startLongPoll(leased *atomic.Int64, types ...string) {
 // queueInOtherShard returns a queue name that routes to a different shard than "q".
 func (n testNode) queueInOtherShard() string {
 	name := "r"
-	for n.Of(name) == n.Of("q") {
+	for n.ShardForKey(name) == n.ShardForKey("q") {
 		name += "r"
 	}
 	return name
@@ -40,10 +40,10 @@ func (n testNode) queueInOtherShard() string {
 func TestIdleLongPollOutlastsCallTimeoutAndWritesNothing(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		begin := time.Now()
-		index := n.Of("q").Machine.Applied().Index
+		index := n.ShardForKey("q").Machine.Applied().Index
 		wantEqual(t, "tasks", len(n.send(200, "POST lease", `{"queues":["q","r"],"wait_seconds":60}`)["tasks"].([]any)), 0)
 		wantEqual(t, "duration", time.Since(begin), time.Minute)
-		wantEqual(t, "log index", n.Of("q").Machine.Applied().Index, index)
+		wantEqual(t, "log index", n.ShardForKey("q").Machine.Applied().Index, index)
 	})
 }
 
@@ -60,7 +60,7 @@ func TestTaskWakesOneOfManyWorkers(t *testing.T) {
 		synctest.Wait()
 		wantEqual(t, "tasks leased at once", leased.Load(), 3)
 		time.Sleep(time.Second)
-		wantEqual(t, "lease commands", n.Of("q").Done(queues.OpLease), 3)
+		wantEqual(t, "lease commands", n.ShardForKey("q").CommandCount(queues.OpLease), 3)
 	})
 }
 
@@ -93,7 +93,7 @@ func TestWorkersWakeWhenPauseOrLimitEnds(t *testing.T) {
 			n.startLongPoll(&leased)
 		}
 
-		n.Of("q").Gap()
+		n.ShardForKey("q").ReportWatchGap()
 		expect("in the pause", 0)
 		n.send(200, "POST queues/q/resume", "")
 		expect("after the pause", 1)
@@ -108,7 +108,7 @@ func TestLongPollsAreLimitedAndEndAtShutdown(t *testing.T) {
 		wantEqual(t, "reason", n.send(429, "POST queues/q/lease", `{"wait_seconds":60}`)["reason"], "OVERLOADED")
 		EngineOf(n.Conn).polls.Max = 1
 		begin := time.Now()
-		time.AfterFunc(time.Second, n.Server.EndHTTPStreams)
+		time.AfterFunc(time.Second, n.Server.CloseHTTPStreams)
 		n.send(200, "POST queues/q/lease", `{"wait_seconds":60}`)
 		wantEqual(t, "duration", time.Since(begin), time.Second)
 		n.send(503, "POST queues/q/lease", `{"wait_seconds":60}`)
@@ -130,7 +130,7 @@ func (n slowNode) Do(ctx context.Context, shard uint32, calls []fsm.Call) (fsm.F
 
 func TestUndeliveredLeasesAreReleased(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		slow, err := serve.Open(serve.Env{Node: slowNode{n.Cluster, n.Of("q").ID}, Log: slog.New(slog.DiscardHandler)}, Type)
+		slow, err := serve.Open(serve.Env{Node: slowNode{n.Cluster, n.ShardForKey("q").ID}, Log: slog.New(slog.DiscardHandler)}, Type)
 		wantEqual(t, "error", err, nil)
 		defer slow.Close()
 		e := EngineOf(serve.Local{Table: slow})
@@ -155,7 +155,7 @@ func TestUndeliveredLeasesAreReleased(t *testing.T) {
 
 func TestLeaderlessShardDoesNotBlockLeasesFromOtherQueues(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		n.Of("q").Silent.Store(true)
+		n.ShardForKey("q").Leaderless.Store(true)
 		req := &pb.LeaseRequest{Queues: []string{"q", n.queueInOtherShard()}, StrictOrder: true, Max: new(uint32(5))}
 		n.mustEnqueue(n.queueInOtherShard(), "")
 		n.mustEnqueue(n.queueInOtherShard(), `{"delay":5}`)
@@ -209,12 +209,12 @@ func TestLeasesShareFrameByteBudgetAndSkipLinearizableRead(t *testing.T) {
 			n.mustEnqueue("q", `{"payload":`+strings.Repeat("1", 100_000)+`}`)
 		}
 
-		queriesBefore := n.Asked.Load()
+		queriesBefore := n.QueryCount.Load()
 		resp := &pb.LeaseResponse{}
 		wantEqual(t, "error", proto.Unmarshal(n.frame(1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: new(uint32(10))}, 100)[0].Response, resp), nil)
 		wantEqual(t, "tasks of the first lease", len(resp.Tasks), 2)
 		wantEqual(t, "payload", len(resp.Tasks[0].Payload), 100_000)
-		wantEqual(t, "linearizable queries", n.Asked.Load(), queriesBefore)
+		wantEqual(t, "linearizable queries", n.QueryCount.Load(), queriesBefore)
 	})
 }
 

@@ -62,7 +62,7 @@ func (e *Engine) Send(ctx context.Context, req *pb.EnqueueBatchRequest, envelope
 			valid = valid[1:]
 		}
 	}
-	return e.sendBatch(ctx, serve.Anonymous(e.node), req.Queue, b)
+	return e.sendBatch(ctx, serve.NonIdempotentCaller(e.node), req.Queue, b)
 }
 
 // Receive leases tasks for an SQS consumer. Unlike with Lease, a task whose lease expires is visible again immediately, and is

@@ -29,7 +29,7 @@ func newRunTimes() *prometheus.HistogramVec {
 }
 
 // observe records the run time if a command has ended an attempt.
-func (e *Engine) observe(op uint8, r *state.Outcome, d serve.Done) {
+func (e *Engine) observe(op uint8, r *state.Outcome, d serve.StepResult) {
 	var outcome string
 	switch op {
 	case queues.OpComplete:
@@ -41,7 +41,7 @@ func (e *Engine) observe(op uint8, r *state.Outcome, d serve.Done) {
 	}
 
 	if outcome != "" && r.LeasedAt != 0 && !d.Replayed && !r.Repeated {
-		e.runTimes.WithLabelValues(outcome).Observe(seconds(int64(d.At) - r.LeasedAt))
+		e.runTimes.WithLabelValues(outcome).Observe(seconds(int64(d.ExecutedAt) - r.LeasedAt))
 	}
 }
 

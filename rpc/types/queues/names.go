@@ -24,14 +24,16 @@ type queueRequest[Q any] interface {
 
 // onQueue wraps an operation so that it requires its role on the queue named in the request.
 func onQueue[Q any, P queueRequest[Q]](o serve.Op) serve.Op {
-	return serve.OnAll(o, func(req *Q) []string { return tenant.Given(P(req).GetQueue()) })
+	return serve.OnAll(o, func(req *Q) []string { return tenant.NonEmpty(P(req).GetQueue()) })
 }
 
 // onTask wraps an operation whose request has a task id and an optional queue. The task's queue is only known in the shard, so the
 // operation must set Within for the shard to check access.
 func onTask[Q any, P queueRequest[Q]](o serve.Op) serve.Op { return onQueue[Q, P](o).Filtered() }
 
-func leaseNames(req *pb.LeaseRequest) []string { return append(tenant.Given(req.Queue), req.Queues...) }
+func leaseNames(req *pb.LeaseRequest) []string {
+	return append(tenant.NonEmpty(req.Queue), req.Queues...)
+}
 
 func completeNames(req *pb.CompleteRequest) []string { return withQueues(req.Queue, req.FollowUps) }
 
@@ -47,7 +49,7 @@ func withQueues(name string, tasks []*pb.NewTask) []string {
 	for _, t := range tasks {
 		names = append(names, t.GetQueue())
 	}
-	return distinct(tenant.Given(names...))
+	return distinct(tenant.NonEmpty(names...))
 }
 
 // allowPolicy returns an error unless the client may take tokens from a policy. The node later takes them without the client's

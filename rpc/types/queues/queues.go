@@ -40,11 +40,11 @@ var Type = serve.Type{
 		serve.REST(pb.RegisterWorkflowsHandlerClient, pb.NewWorkflowsClient),
 		serve.REST(pb.RegisterSchedulesHandlerClient, pb.NewSchedulesClient),
 	},
-	JSON:    restjson.Form{},
+	JSON:    restjson.Codec{},
 	Metrics: []serve.MetricFamily{{Prefix: "holdfast_queue_", Label: "queue", Shared: func(queue string) bool { return queue == otherQueues }}},
 	Open:    open,
 
-	PausedByLoad: true,
+	PausesOnRestore: true,
 }
 
 // leadershipCheckInterval is how often the node checks which shards it leads. A long poll can trigger an immediate check.
@@ -64,7 +64,7 @@ type Engine struct {
 	ctx           context.Context // ends when the service is closed
 	work          sync.WaitGroup
 	elected       chan struct{} // triggers an early leadership check
-	rooms         sync.Map      // shard id → *waiters.Room, for the shards that this node leads
+	rooms         sync.Map      // shard id → *waiters.Set, for the shards that this node leads
 	polls         tenant.Semaphore
 	usage         *usageCache
 	scheduleCache scheduleCache
@@ -93,7 +93,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	e.node.HandleLeader(topicReady, e.serveReady)
 	e.node.HandleLeader(topicFinished, e.serveFinished)
 
-	deliveries := leader.Config{Node: e.node, Log: e.log, Do: e.Do, Full: func(ctx context.Context, queue string) bool {
+	deliveries := leader.Config{Node: e.node, Log: e.log, Do: e.Do, QuotaReached: func(ctx context.Context, queue string) bool {
 		return e.usage.full(ctx, queue) != nil
 	}}
 
@@ -103,7 +103,7 @@ func open(env serve.Env) (*serve.Service, error) {
 
 	return &serve.Service{
 		Ops: ops, Engine: e, Metrics: []prometheus.Collector{e.runTimes, newCollector(e)}, Caps: e.caps(), Effects: e.effects, HealthIssues: e.healthIssues,
-		HeldWork: e.heldWork,
+		PausedWork: e.heldWork,
 		Close: func() {
 			cancel()
 			e.work.Wait()

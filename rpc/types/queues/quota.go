@@ -106,7 +106,7 @@ func (u *usageCache) lookUp(queue string) (known queueUsage, stale bool) {
 
 func (u *usageCache) read(ctx context.Context, queue string) (time.Duration, error) {
 	u.refresh(ctx, queue) // if it fails, the next task for the queue asks again
-	return leaderjob.Done, nil
+	return leaderjob.NoRequeue, nil
 }
 
 // refresh reads the usage of a queue, and reports whether its shard responded.
@@ -162,7 +162,7 @@ func (e *Engine) addQuota(ctx context.Context, req *pb.ConfigureRequest, command
 		return nil
 	case own && req.DefaultQuota:
 		return serve.Invalidf("default_quota cannot be combined with max_tasks or max_bytes")
-	case !serve.AllHaveLevel(e.node, fsm.SharesLevel):
+	case !serve.AllHaveLevel(e.node, fsm.FairShareLevel):
 		return fmt.Errorf("%w: the quota of a queue", fsm.ErrTooNew)
 	}
 
@@ -189,7 +189,7 @@ func (e *Engine) setDefaultQuota(ctx context.Context, req *pb.Quota) (*pb.Quota,
 	err = serve.AllShards(ctx, e.node, func(ctx context.Context, shard uint32) error {
 		out, err := e.node.Do(ctx, shard, []fsm.Call{s.Call})
 		if err == nil {
-			_, err = serve.Only(out)
+			_, err = serve.SingleResult(out)
 		}
 		return err
 	})

@@ -116,7 +116,7 @@ func TestSchedulesWaitWhileTheirQueueIsFull(t *testing.T) {
 func TestOutboxIsBoundedAndReported(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		target := n.queueInOtherShard()
-		n.Of(target).Silent.Store(true)
+		n.ShardForKey(target).Leaderless.Store(true)
 		begin := time.Now()
 		for range outbox.MaxWaiting / 1000 {
 			wantEqual(t, "status below the cap", n.completeWithFollowUps(target, 1000), 200)
@@ -126,7 +126,7 @@ func TestOutboxIsBoundedAndReported(t *testing.T) {
 		wantEqual(t, "outbox", n.send(200, "GET queues/q", ``)["outbox"], any(float64(outbox.MaxWaiting)))
 		wantEqual(t, "metric", EngineOf(n.Conn).outboxBacklog().Waiting, outbox.MaxWaiting)
 
-		n.Of(target).Silent.Store(false)
+		n.ShardForKey(target).Leaderless.Store(false)
 		time.Sleep(time.Minute)
 		wantEqual(t, "outbox afterwards", n.send(200, "GET queues/q", ``)["outbox"], any(0.0))
 		wantEqual(t, "status afterwards", n.completeWithFollowUps(target, 1), 200)

@@ -74,10 +74,10 @@ func (e *Engine) checkPolicy(ctx context.Context, queue, policy string) error {
 	return err
 }
 
-// Metered reserves up to want tokens from a queue's rate policy and calls lease if it gets any. It then consumes one token for
+// WithRateLimit reserves up to want tokens from a queue's rate policy and calls lease if it gets any. It then consumes one token for
 // each leased task and refunds the rest. After an error, the tokens may not have been consumed, and the caller must release the
 // tasks.
-func (e *Engine) Metered(ctx context.Context, queue, policy string, want uint32, lease func(paid uint32) (leased uint32, err error)) error {
+func (e *Engine) WithRateLimit(ctx context.Context, queue, policy string, want uint32, lease func(paid uint32) (leased uint32, err error)) error {
 	held, err := e.reserve(ctx, queue, policy, want)
 	if err != nil {
 		return err

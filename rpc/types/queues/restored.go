@@ -7,8 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// heldWork implements serve.Service.HeldWork.
-func (e *Engine) heldWork(ctx context.Context) ([]serve.HeldWork, error) {
+// heldWork implements serve.Service.PausedWork.
+func (e *Engine) heldWork(ctx context.Context) ([]serve.PausedWork, error) {
 	held, err := e.restoredQueues(ctx)
 	if err != nil {
 		return held, err
@@ -18,7 +18,7 @@ func (e *Engine) heldWork(ctx context.Context) ([]serve.HeldWork, error) {
 	return append(held, schedules...), err
 }
 
-func (e *Engine) restoredQueues(ctx context.Context) (held []serve.HeldWork, _ error) {
+func (e *Engine) restoredQueues(ctx context.Context) (held []serve.PausedWork, _ error) {
 	for req := new(pb.ListQueuesRequest); ; {
 		page, err := e.listQueues(ctx, req)
 		if err != nil {
@@ -31,7 +31,7 @@ func (e *Engine) restoredQueues(ctx context.Context) (held []serve.HeldWork, _ e
 			}
 			depth := queue.Depth
 			unfinished := depth.GetWaiting() + depth.GetScheduled() + depth.GetReady() + depth.GetRunning() + depth.GetRetrying()
-			held = append(held, serve.HeldWork{Kind: "queue", Name: queue.Queue, Waiting: &unfinished})
+			held = append(held, serve.PausedWork{Kind: "queue", Name: queue.Queue, Waiting: &unfinished})
 		}
 
 		if page.NextPageToken == "" {
@@ -41,7 +41,7 @@ func (e *Engine) restoredQueues(ctx context.Context) (held []serve.HeldWork, _ e
 	}
 }
 
-func (e *Engine) restoredSchedules(ctx context.Context) (held []serve.HeldWork, _ error) {
+func (e *Engine) restoredSchedules(ctx context.Context) (held []serve.PausedWork, _ error) {
 	for req := new(pb.ListSchedulesRequest); ; {
 		page, err := e.listSchedules(ctx, req)
 		if err != nil {
@@ -50,7 +50,7 @@ func (e *Engine) restoredSchedules(ctx context.Context) (held []serve.HeldWork, 
 
 		for _, schedule := range page.Schedules {
 			if schedule.Restored {
-				held = append(held, serve.HeldWork{Kind: "schedule", Name: schedule.Name})
+				held = append(held, serve.PausedWork{Kind: "schedule", Name: schedule.Name})
 			}
 		}
 

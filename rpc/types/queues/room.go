@@ -22,7 +22,7 @@ import (
 const topicReady = "queues/ready"
 
 // wakeWaiters is the leader job that wakes long-polling workers when tasks become available in a shard. If it misses events, it
-// replaces the waiters.Room, which makes all waiters poll again.
+// replaces the waiters.Set, which makes all waiters poll again.
 func (e *Engine) wakeWaiters(ctx context.Context, shard uint32, r serve.Replica) {
 	for ctx.Err() == nil {
 		room := waiters.New(func(ctx context.Context, queue, filter string) (int, time.Duration) {
@@ -44,7 +44,7 @@ func (e *Engine) wakeWaiters(ctx context.Context, shard uint32, r serve.Replica)
 
 			for _, event := range events {
 				if event.Type == queues.TypeID {
-					room.Changed(string(event.Body))
+					room.Notify(string(event.Body))
 				}
 			}
 		})
@@ -57,7 +57,7 @@ func (e *Engine) wakeWaiters(ctx context.Context, shard uint32, r serve.Replica)
 	}
 }
 
-// countAvailable implements waiters.Look: it returns how many tasks a worker could lease from a queue, or how long to wait before
+// countAvailable implements waiters.PollFunc: it returns how many tasks a worker could lease from a queue, or how long to wait before
 // checking again. It reads the local replica, because a linearizable read of an idle shard writes to the log. If waitForToken is
 // set, it waits for a rate limit token that is due soon.
 func (e *Engine) countAvailable(ctx context.Context, r serve.Replica, queue, filter string, waitForToken bool) (tasks int, retryAfter time.Duration, err error) {
@@ -136,7 +136,7 @@ func (e *Engine) forwardPoll(ctx context.Context, shard uint32, req *state.Poll)
 }
 
 // hasQueues reports whether all queues of a poll are in a range of slots.
-func hasQueues(slots fsm.Slots, req *state.Poll) bool {
+func hasQueues(slots fsm.SlotRange, req *state.Poll) bool {
 	return !slices.ContainsFunc(req.Queues, func(name string) bool { return !slots.Has(routing.Slot(name)) })
 }
 
@@ -175,7 +175,7 @@ func (e *Engine) readyNow(ctx context.Context, shard uint32, req *state.Poll, fi
 	return nil, failure
 }
 
-// waitUntilReady blocks in the shard's waiters.Room until one of the queues in req has a matching task.
+// waitUntilReady blocks in the shard's waiters.Set until one of the queues in req has a matching task.
 func (e *Engine) waitUntilReady(ctx context.Context, shard uint32, req *state.Poll, filter string) ([]string, error) {
 	room, ok := e.rooms.Load(shard)
 	r, here := e.node.Replica(shard)
@@ -187,11 +187,11 @@ func (e *Engine) waitUntilReady(ctx context.Context, shard uint32, req *state.Po
 		return nil, fsm.ErrNotLeader
 	}
 
-	if !hasQueues(r.Applied().Half.Slots(), req) { // a split after this check closes the room
+	if !hasQueues(r.Applied().LastSplit.Slots(), req) { // a split after this check closes the room
 		return nil, fsm.Errorf(fsm.Moved, "shard %d has split", shard)
 	}
 
-	switch queue, err := room.(*waiters.Room).Wait(ctx, req.Queues, filter, int(req.Max)); {
+	switch queue, err := room.(*waiters.Set).Wait(ctx, req.Queues, filter, int(req.Max)); {
 	case errors.Is(err, waiters.ErrFull):
 		return nil, fmt.Errorf("%w: %w", fsm.ErrOverloaded, err)
 	case err != nil:

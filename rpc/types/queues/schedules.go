@@ -29,12 +29,12 @@ const defaultQueue = "default"
 func (e *Engine) scheduleOps() []serve.Op {
 	const get = pb.Schedules_GetSchedule_FullMethodName
 	return []serve.Op{
-		serve.OnAll(serve.Handled("PutSchedule", 0, serve.Write, serve.ConfigChange, e.putSchedule).ComparedBy(get), scheduleNames),
+		serve.OnAll(serve.Handled("PutSchedule", 0, serve.Write, serve.ConfigChange, e.putSchedule).WithAuditDiff(get), scheduleNames),
 		serve.On(serve.Handled("GetSchedule", 0, serve.Read, serve.DataRead, e.getSchedule), (*pb.ScheduleRequest).GetName),
-		serve.On(serve.Handled("DeleteSchedule", 0, serve.Write, serve.ConfigChange, e.deleteSchedule).ComparedBy(get), (*pb.ScheduleRequest).GetName),
-		serve.On(serve.Handled("PauseSchedule", 0, serve.Write, serve.ConfigChange, e.pauseSchedule).ComparedBy(get), (*pb.ScheduleRequest).GetName),
-		serve.On(serve.Handled("ResumeSchedule", 0, serve.Write, serve.ConfigChange, e.resumeSchedule).ComparedBy(get), (*pb.ScheduleRequest).GetName),
-		serve.On(serve.Handled("RunSchedule", 0, serve.Write, serve.DataChange, e.runSchedule), (*pb.ScheduleRequest).GetName).Since(queues.FairLevel),
+		serve.On(serve.Handled("DeleteSchedule", 0, serve.Write, serve.ConfigChange, e.deleteSchedule).WithAuditDiff(get), (*pb.ScheduleRequest).GetName),
+		serve.On(serve.Handled("PauseSchedule", 0, serve.Write, serve.ConfigChange, e.pauseSchedule).WithAuditDiff(get), (*pb.ScheduleRequest).GetName),
+		serve.On(serve.Handled("ResumeSchedule", 0, serve.Write, serve.ConfigChange, e.resumeSchedule).WithAuditDiff(get), (*pb.ScheduleRequest).GetName),
+		serve.On(serve.Handled("RunSchedule", 0, serve.Write, serve.DataChange, e.runSchedule), (*pb.ScheduleRequest).GetName).Since(queues.FairnessLevel),
 		serve.Handled("ListSchedules", 0, serve.Read, serve.DataRead, e.listSchedules).Filtered(),
 		serve.Handled("Preview", 0, serve.Read, serve.Traffic, preview).Filtered(),
 	}

@@ -24,10 +24,10 @@ func (f *flowCluster) wantOccurrences(minutes ...int) {
 func TestScheduleFiresOnTimeWithoutPolling(t *testing.T) {
 	withFlowCluster(t, func(f *flowCluster) {
 		f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: f.a, Cron: "10 * * * *", Queue: f.b, Payload: []byte("p")}))
-		queriesBefore := f.Asked.Load()
+		queriesBefore := f.QueryCount.Load()
 		time.Sleep(8 * time.Minute)
-		f.equal("queries while idle", f.Asked.Load()-queriesBefore, 0)
-		f.Of(f.a).FailNext(servetest.ResponseLost)
+		f.equal("queries while idle", f.QueryCount.Load()-queriesBefore, 0)
+		f.ShardForKey(f.a).FailNext(servetest.ResponseLost)
 		time.Sleep(3 * time.Minute)
 
 		got := f.leaseAll(f.b, 1)[0]
@@ -52,9 +52,9 @@ func TestScheduleCatchesUpOnLatestMissedRuns(t *testing.T) {
 	for catchUp, want := range [][]int{{}, {9}, {6, 9}} {
 		withFlowCluster(t, func(f *flowCluster) {
 			f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: f.a, Cron: "*/3 * * * *", Queue: f.b, CatchUp: new(uint32(catchUp))}))
-			f.Of(f.a).Silent.Store(true)
+			f.ShardForKey(f.a).Leaderless.Store(true)
 			time.Sleep(10 * time.Minute)
-			f.Of(f.a).Silent.Store(false)
+			f.ShardForKey(f.a).Leaderless.Store(false)
 			time.Sleep(time.Minute)
 			f.wantOccurrences(want...)
 			time.Sleep(time.Minute)
@@ -150,9 +150,9 @@ func TestScheduleCountsSkippedRuns(t *testing.T) {
 		f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: f.a, Cron: "*/3 * * * *", CatchUp: new(uint32), Task: &pb.NewTask{Queue: f.b, UniqueKey: "k"}}))
 		time.Sleep(10 * time.Minute)
 		skipped(2, 9)
-		f.Of(f.a).Silent.Store(true)
+		f.ShardForKey(f.a).Leaderless.Store(true)
 		time.Sleep(6 * time.Minute)
-		f.Of(f.a).Silent.Store(false)
+		f.ShardForKey(f.a).Leaderless.Store(false)
 		time.Sleep(time.Minute)
 		skipped(4, 15)
 	})
@@ -161,7 +161,7 @@ func TestScheduleCountsSkippedRuns(t *testing.T) {
 func TestUniqueWindowEqualToIntervalDropsNoRun(t *testing.T) {
 	withFlowCluster(t, func(f *flowCluster) {
 		f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: f.a, Cron: "* * * * *", Task: &pb.NewTask{Queue: f.b, UniqueKey: "k", UniqueWindow: 60}}))
-		f.Of(f.b).FailNext(servetest.Rejected) // the first run arrives late
+		f.ShardForKey(f.b).FailNext(servetest.Rejected) // the first run arrives late
 		time.Sleep(10 * time.Second)
 
 		for range 3 {

@@ -103,7 +103,7 @@ func (n testNode) report(status int, verb string, t *pb.Task) map[string]any {
 // frame sends one frame holding several copies of req to the shard of queue "q", and returns the results.
 func (n testNode) frame(seq uint64, method uint32, req proto.Message, times int) []*corepb.OpResult {
 	n.t.Helper()
-	return n.frameTo(n.Of("q").ID, seq, method, req, times)
+	return n.frameTo(n.ShardForKey("q").ID, seq, method, req, times)
 }
 
 func (n testNode) frameTo(shard uint32, seq uint64, method uint32, req proto.Message, times int) []*corepb.OpResult {
@@ -254,7 +254,7 @@ func FuzzRESTForm(f *testing.F) {
 		_ = restjson.Unmarshal(text, &pb.CompleteRequest{}) // must not panic
 		protoJSON := fmt.Appendf(nil, `{"payload":%q}`, base64.StdEncoding.EncodeToString(text))
 		task := &pb.Task{}
-		form, err := restjson.Form{}.Rewrite(task, protoJSON)
+		form, err := restjson.Codec{}.Rewrite(task, protoJSON)
 
 		wantEqual(t, "error", cmp.Or(err, restjson.Unmarshal(form, task)), nil)
 		if want := string(bytes.TrimSpace(text)); want != "null" {
@@ -287,7 +287,7 @@ func TestInvalidRequestsNeverReachLog(t *testing.T) {
 			}
 		}
 
-		wantEqual(t, "log entries", n.Of("q").Entries, 0)
+		wantEqual(t, "log entries", n.ShardForKey("q").Entries, 0)
 	})
 }
 
@@ -352,7 +352,7 @@ func TestQueryFrameResponseSizeIsBounded(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		request, _ := proto.Marshal(&pb.TaskRequest{TaskId: n.mustEnqueue("q", `{"payload":`+strings.Repeat("1", maxPayload)+`}`)})
 		ops := servetest.Packed(&corepb.Op{Type: pb.TypeID, Method: serve.FirstQuery, Request: request})
-		resp := n.Frames(&corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: n.Of("q").ID, Query: true, Ops: slices.Repeat(ops, 512)})[0]
+		resp := n.Frames(&corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: n.ShardForKey("q").ID, Query: true, Ops: slices.Repeat(ops, 512)})[0]
 		if size := resp.SizeVT(); size > frameLeaseBytes {
 			t.Errorf("got a response of %d bytes, want at most %d", size, frameLeaseBytes)
 		}

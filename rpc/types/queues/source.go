@@ -32,7 +32,7 @@ type source struct {
 // frameLeaseBytes is the byte budget that the leases in one frame share. Each lease can still get at least one task.
 const frameLeaseBytes = 16 << 20
 
-func (e *Engine) planLease(req *pb.LeaseRequest, who serve.Who) (serve.Step, error) {
+func (e *Engine) planLease(req *pb.LeaseRequest, who serve.RequestIdentity) (serve.Step, error) {
 	d, err := parseLeaseRequest(req)
 	if err != nil {
 		return serve.Step{}, err
@@ -44,13 +44,13 @@ func (e *Engine) planLease(req *pb.LeaseRequest, who serve.Who) (serve.Step, err
 	s := &source{Engine: e, command: d.command(d.queues[0]), leased: &state.Leased{}}
 	s.command.MaxBytes = uint32(frameLeaseBytes / len(who.Frame.Ops))
 	plan, err := step(s.slot(), queues.OpLease, s.command)
-	plan.Unfinished = func(d serve.Done) bool {
+	plan.NeedsSlowPath = func(d serve.StepResult) bool {
 		return d.Code == fsm.OK && s.leased.UnmarshalVT(d.Body) == nil && (len(s.leased.Grants) > 0 || s.needsTokens())
 	}
 
-	plan.Finish = func(d serve.Done) (proto.Message, error) { return &pb.LeaseResponse{}, d.Err() }
-	plan.Complete = func(ctx context.Context, d serve.Done) (proto.Message, error) {
-		s.caller = serve.Framed(e.node, who)
+	plan.FastPath = func(d serve.StepResult) (proto.Message, error) { return &pb.LeaseResponse{}, d.Err() }
+	plan.SlowPath = func(ctx context.Context, d serve.StepResult) (proto.Message, error) {
+		s.caller = serve.FrameCaller(e.node, who)
 		s.replayed = d.Replayed
 
 		if d.Replayed && s.needsTokens() {
@@ -82,7 +82,7 @@ func (s *source) needsTokens() bool {
 // earlier attempt.
 func (s *source) propose(ctx context.Context, recall bool) error {
 	resp := &state.Leased{}
-	out, err := s.execute(ctx, s.caller, serve.CallID{Number: s.number + 1, Recall: recall}, s.slot(), queues.OpLease, s.command, resp)
+	out, err := s.execute(ctx, s.caller, serve.CallID{Number: s.number + 1, ReplayOnly: recall}, s.slot(), queues.OpLease, s.command, resp)
 	if err == nil {
 		s.number++
 		s.leased = resp
@@ -115,7 +115,7 @@ func (s *source) take(ctx context.Context) ([]*pb.Task, error) {
 
 // finishWithBudget reserves memory for the tasks, and then calls finish. If the reservation fails, it releases the tasks.
 func (s *source) finishWithBudget(ctx context.Context) ([]*pb.Task, error) {
-	claim := budget.From(ctx)
+	claim := budget.FromContext(ctx)
 	reserved := min(int64(s.command.Max)*maxPayload, int64(s.command.MaxBytes)+maxPayload, queues.MaxBytes)
 	if err := claim.Reserve(ctx, reserved); err != nil {
 		s.release()
@@ -127,7 +127,7 @@ func (s *source) finishWithBudget(ctx context.Context) ([]*pb.Task, error) {
 		reserved -= int64(t.SizeVT())
 	}
 
-	claim.Add(-reserved)
+	claim.ForceReserve(-reserved)
 	return tasks, err
 }
 
@@ -135,7 +135,7 @@ func (s *source) finishWithBudget(ctx context.Context) ([]*pb.Task, error) {
 // and repeats it.
 func (s *source) finish(ctx context.Context) ([]*pb.Task, error) {
 	if a := s.leased.Available; s.needsTokens() && !s.windowExhausted() {
-		err := s.Metered(ctx, s.command.Selector.Queue, a.RatePolicy, min(a.Count, s.command.Max), func(paid uint32) (uint32, error) {
+		err := s.WithRateLimit(ctx, s.command.Selector.Queue, a.RatePolicy, min(a.Count, s.command.Max), func(paid uint32) (uint32, error) {
 			s.command.RatePolicy = a.RatePolicy
 			s.command.Max = paid
 			err := s.propose(ctx, false)

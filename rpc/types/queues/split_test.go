@@ -19,12 +19,14 @@ import (
 )
 
 // splitOff splits the shard that holds name so that name moves to the new shard, and returns that shard's ID.
-func (n testNode) splitOff(name string) uint32 { return n.SplitAt(n.Of(name).ID, routing.Slot(name)) }
+func (n testNode) splitOff(name string) uint32 {
+	return n.SplitAt(n.ShardForKey(name).ID, routing.Slot(name))
+}
 
 // neighbor returns a name that shares a shard with "q" and stays in that shard after splitOff("q").
 func (n testNode) neighbor() string {
 	for i := 0; ; i++ {
-		if name := fmt.Sprint("r", i); n.Of(name) == n.Of("q") && routing.Slot(name) < routing.Slot("q") {
+		if name := fmt.Sprint("r", i); n.ShardForKey(name) == n.ShardForKey("q") && routing.Slot(name) < routing.Slot("q") {
 			return name
 		}
 	}
@@ -80,7 +82,7 @@ func TestRepeatedFrameLeasesOnceAcrossSplit(t *testing.T) {
 			n.send(200, "POST queues/q/tasks:batch", `{"tasks":[{},{},{}]}`)
 			var responses [2]pb.LeaseResponse
 			for i := range responses {
-				r := n.frameTo(n.Of(neighbor).ID, 1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: new(uint32(2))}, 1)[0]
+				r := n.frameTo(n.ShardForKey(neighbor).ID, 1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: new(uint32(2))}, 1)[0]
 				wantEqual(t, "error", r.Message, "")
 				wantEqual(t, "error", proto.UnmarshalOptions{Merge: true}.Unmarshal(r.Response, &responses[i]), nil)
 			}
@@ -145,9 +147,9 @@ func TestParentShardStopsFiringMovedSchedulesAfterSplit(t *testing.T) {
 		n.scheduleEveryMinute("q")
 		synctest.Wait()
 		child := n.Shard(n.splitOff("q"))
-		child.Depose()
+		child.StepDown()
 		time.Sleep(2 * time.Minute)
-		wantEqual(t, "commands that fire", child.Done(schedules.OpFire), 0)
+		wantEqual(t, "commands that fire", child.CommandCount(schedules.OpFire), 0)
 	})
 }
 

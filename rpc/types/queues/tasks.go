@@ -33,9 +33,9 @@ func (e *Engine) taskOps() []serve.Op {
 		onTask[pb.TaskRequest](opWithActor[pb.Outcome](e, "Cancel", pb.FrameCancel, serve.DataChange, e.planAction(queues.OpCancel))),
 		onTask[pb.TaskRequest](opWithActor[pb.Outcome](e, "Retry", pb.FrameRetry, serve.DataChange, e.planAction(queues.OpRetry))),
 		onTask[pb.TaskRequest](opWithActor[pb.Outcome](e, "DeleteTask", pb.FrameDeleteTask, serve.DataChange, e.planAction(queues.OpDeleteTask))),
-		onTask[pb.UpdateTaskRequest](opWithActor[pb.Outcome](e, "UpdateTask", pb.FrameUpdateTask, serve.DataChange, e.planUpdate)).Since(queues.FairLevel),
-		onTask[pb.ProgressRequest](serve.Planned("ReportProgress", pb.FrameProgress, serve.Write, serve.Traffic, e.planProgress)).Since(queues.FairLevel),
-		onTask[pb.AwaitTaskRequest](serve.Handled("AwaitTask", 0, serve.Read, serve.DataRead, e.awaitTask)).Since(queues.FairLevel),
+		onTask[pb.UpdateTaskRequest](opWithActor[pb.Outcome](e, "UpdateTask", pb.FrameUpdateTask, serve.DataChange, e.planUpdate)).Since(queues.FairnessLevel),
+		onTask[pb.ProgressRequest](serve.Planned("ReportProgress", pb.FrameProgress, serve.Write, serve.Traffic, e.planProgress)).Since(queues.FairnessLevel),
+		onTask[pb.AwaitTaskRequest](serve.Handled("AwaitTask", 0, serve.Read, serve.DataRead, e.awaitTask)).Since(queues.FairnessLevel),
 		onTask[pb.TaskRequest](serve.Planned("GetTask", 0, serve.Read, serve.DataRead, e.planGetTask)), // the response to a frame of these could be huge
 	}
 }
@@ -56,10 +56,10 @@ type messageOf[T any] interface {
 // opWithActor returns the operation for a command that records its client in the task's timeline. plan receives the client's name,
 // or anonymousActor if the request arrives in a frame.
 func opWithActor[R, Q any, PR messageOf[R], PQ messageOf[Q]](
-	e *Engine, method string, number uint8, class serve.AuditClass, plan func(req PQ, w serve.Who, by string) (serve.Step, error),
+	e *Engine, method string, number uint8, class serve.AuditClass, plan func(req PQ, w serve.RequestIdentity, by string) (serve.Step, error),
 ) serve.Op {
 	plain := serve.Handled(method, 0, serve.Write, class, func(ctx context.Context, req PQ) (PR, error) {
-		s, err := plan(req, serve.WhoOf(ctx), actor(ctx))
+		s, err := plan(req, serve.IdentityOf(ctx), actor(ctx))
 		if err != nil {
 			return nil, err
 		}
@@ -68,10 +68,10 @@ func opWithActor[R, Q any, PR messageOf[R], PQ messageOf[Q]](
 		r, _ := m.(PR)
 		return r, err
 	})
-	return serve.InFrames(plain, number, func(req PQ, w serve.Who) (serve.Step, error) { return plan(req, w, anonymousActor) })
+	return serve.InFrames(plain, number, func(req PQ, w serve.RequestIdentity) (serve.Step, error) { return plan(req, w, anonymousActor) })
 }
 
-func (e *Engine) planComplete(req *pb.CompleteRequest, w serve.Who) (serve.Step, error) {
+func (e *Engine) planComplete(req *pb.CompleteRequest, w serve.RequestIdentity) (serve.Step, error) {
 	var c checker
 	c.AtMost("result", len(req.Result), maxPayload, "bytes")
 	command := &state.Complete{Result: req.Result, FollowUps: c.followUps(req), Token: c.token(w, req.TaskId, req.Queue, req.LeaseToken)}
@@ -88,7 +88,7 @@ func (e *Engine) planComplete(req *pb.CompleteRequest, w serve.Who) (serve.Step,
 	return e.checkParentsFirst(s, w, req, command, command.FollowUps), err
 }
 
-func (e *Engine) planFail(req *pb.FailRequest, w serve.Who) (serve.Step, error) {
+func (e *Engine) planFail(req *pb.FailRequest, w serve.RequestIdentity) (serve.Step, error) {
 	var c checker
 	command := &state.Fail{
 		Error: strings.ToValidUTF8(req.Error[:min(len(req.Error), maxError)], ""), Permanent: req.Permanent, Random: rand.Uint32(),
@@ -101,7 +101,7 @@ func (e *Engine) planFail(req *pb.FailRequest, w serve.Who) (serve.Step, error) 
 	return e.outcomeStep(command.Token.Id, queues.OpFail, command)
 }
 
-func (e *Engine) planRelease(req *pb.ReleaseRequest, w serve.Who) (serve.Step, error) {
+func (e *Engine) planRelease(req *pb.ReleaseRequest, w serve.RequestIdentity) (serve.Step, error) {
 	var c checker
 	command := &state.Release{DelayMs: c.Millis("delay", req.Delay, 0, century), Token: c.token(w, req.TaskId, req.Queue, req.LeaseToken)}
 	if c.Err != nil {
@@ -110,19 +110,19 @@ func (e *Engine) planRelease(req *pb.ReleaseRequest, w serve.Who) (serve.Step, e
 	return e.outcomeStep(command.Token.Id, queues.OpRelease, command)
 }
 
-func planExtend(req *pb.ExtendRequest, w serve.Who) (serve.Step, error) {
+func planExtend(req *pb.ExtendRequest, w serve.RequestIdentity) (serve.Step, error) {
 	var c checker
 	command := &state.Extend{LeaseMs: c.positiveMillis("lease_seconds", req.LeaseSeconds, 1, day), Token: c.token(w, req.TaskId, req.Queue, req.LeaseToken)}
 	if c.Err != nil {
 		return serve.Step{}, c.Err
 	}
 
-	return stepTo(pb.ID(command.Token.Id).Slot(), queues.OpExtend, command, func(r *state.Extended, _ serve.Done) proto.Message {
+	return stepTo(pb.ID(command.Token.Id).Slot(), queues.OpExtend, command, func(r *state.Extended, _ serve.StepResult) proto.Message {
 		return &pb.ExtendResponse{LeaseExpiresAt: timestamp(r.ExpiresAt), LeaseSeconds: seconds(r.ExpiresAt - r.Now), Cancelled: r.Cancelled}
 	})
 }
 
-func (e *Engine) planProgress(req *pb.ProgressRequest, w serve.Who) (serve.Step, error) {
+func (e *Engine) planProgress(req *pb.ProgressRequest, w serve.RequestIdentity) (serve.Step, error) {
 	var c checker
 	c.Between("percent", req.GetPercent(), 0, 100)
 	command := &state.ReportProgress{Percent: req.Percent, Note: c.Text("note", req.Note), Token: c.token(w, req.TaskId, req.Queue, req.LeaseToken)}
@@ -132,7 +132,7 @@ func (e *Engine) planProgress(req *pb.ProgressRequest, w serve.Who) (serve.Step,
 	return e.outcomeStep(command.Token.Id, queues.OpProgress, command)
 }
 
-func (e *Engine) planUpdate(req *pb.UpdateTaskRequest, w serve.Who, by string) (serve.Step, error) {
+func (e *Engine) planUpdate(req *pb.UpdateTaskRequest, w serve.RequestIdentity, by string) (serve.Step, error) {
 	ref, err := taskRef(&pb.TaskRequest{TaskId: req.TaskId, Queue: req.Queue}, by, within(w.Principal, serve.Write))
 	var c checker
 	c.Add(err)
@@ -142,7 +142,7 @@ func (e *Engine) planUpdate(req *pb.UpdateTaskRequest, w serve.Who, by string) (
 		command.Priority = new(c.priority(*req.Priority))
 	}
 	if req.RunAt != nil {
-		command.RunAt = new(c.TimeUp("run_at", req.RunAt))
+		command.RunAt = new(c.TimeCeil("run_at", req.RunAt))
 	}
 
 	switch {
@@ -165,8 +165,8 @@ func taskRef(req *pb.TaskRequest, by string, within []string) (*state.TaskRef, e
 }
 
 // planAction returns the plan for a command that needs no lease.
-func (e *Engine) planAction(op uint8) func(*pb.TaskRequest, serve.Who, string) (serve.Step, error) {
-	return func(req *pb.TaskRequest, w serve.Who, by string) (serve.Step, error) {
+func (e *Engine) planAction(op uint8) func(*pb.TaskRequest, serve.RequestIdentity, string) (serve.Step, error) {
+	return func(req *pb.TaskRequest, w serve.RequestIdentity, by string) (serve.Step, error) {
 		role := serve.Write
 		if req.Force {
 			role = serve.Admin
@@ -191,7 +191,7 @@ func (e *Engine) planAction(op uint8) func(*pb.TaskRequest, serve.Who, string) (
 // lost-lease error here, because the command itself succeeds in order to store its effect.
 func (e *Engine) outcomeStep(id uint64, op uint8, command proto.Message) (serve.Step, error) {
 	s, err := step(pb.ID(id).Slot(), op, command)
-	s.Finish = func(d serve.Done) (proto.Message, error) {
+	s.FastPath = func(d serve.StepResult) (proto.Message, error) {
 		r := new(state.Outcome)
 		if err := decode(d, r); err != nil {
 			return nil, err
@@ -213,19 +213,21 @@ func (e *Engine) outcomeStep(id uint64, op uint8, command proto.Message) (serve.
 // childrenTimeout is how long GetTask waits for the shards of other tasks.
 const childrenTimeout = 300 * time.Millisecond
 
-func (e *Engine) planGetTask(req *pb.TaskRequest, w serve.Who) (serve.Step, error) {
+func (e *Engine) planGetTask(req *pb.TaskRequest, w serve.RequestIdentity) (serve.Step, error) {
 	ref, err := taskRef(req, "", within(w.Principal, serve.Read))
 	if err != nil {
 		return serve.Step{}, err
 	}
 
-	s, err := stepTo(pb.ID(ref.Id).Slot(), queues.OpGetTask, ref, func(r *state.TaskInfo, _ serve.Done) proto.Message { return taskForRead(r, r.Now, req.OmitPayload) })
+	s, err := stepTo(pb.ID(ref.Id).Slot(), queues.OpGetTask, ref, func(r *state.TaskInfo, _ serve.StepResult) proto.Message {
+		return taskForRead(r, r.Now, req.OmitPayload)
+	})
 	info := &state.TaskInfo{}
-	s.Unfinished = func(d serve.Done) bool {
+	s.NeedsSlowPath = func(d serve.StepResult) bool {
 		return decode(d, info) == nil && (e.overdue(info.Task.Queue, info) || (len(ref.Within) > 0 && len(info.Children) > 0))
 	}
 
-	s.Complete = func(ctx context.Context, _ serve.Done) (proto.Message, error) {
+	s.SlowPath = func(ctx context.Context, _ serve.StepResult) (proto.Message, error) {
 		if err := e.read(ctx, info.Task.Queue, queues.OpGetTask, ref, info); err != nil {
 			return nil, err
 		}

@@ -16,8 +16,8 @@ const (
 	tokenBytes  = 8 + 4 + secretBytes
 )
 
-// Secret returns a new secret for a lease.
-func Secret() []byte {
+// NewLeaseSecret returns a new secret for a lease.
+func NewLeaseSecret() []byte {
 	secret := make([]byte, secretBytes)
 	_, _ = rand.Read(secret) // never fails
 	return secret
@@ -29,7 +29,7 @@ func tokenOf(g *state.Grant, secret []byte) string {
 	return base64.RawURLEncoding.EncodeToString(append(b, secret...))
 }
 
-func (c *checker) token(w serve.Who, taskID, queue, text string) *state.Token {
+func (c *checker) token(w serve.RequestIdentity, taskID, queue, text string) *state.Token {
 	t := &state.Token{Id: c.id("task_id", taskID), Queue: c.name("queue", queue), Within: within(w.Principal, serve.Write)}
 	switch parsed := ParseToken(text); {
 	case text == "":

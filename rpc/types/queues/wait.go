@@ -154,7 +154,7 @@ func (e *Engine) askLeader(ctx context.Context, shard uint32, req *state.Poll) (
 		return nil, err
 	}
 
-	body, err := e.node.AskLeader(ctx, shard, topicReady, request, req.Block)
+	body, err := e.node.CallLeader(ctx, shard, topicReady, request, req.Block)
 	if errors.Is(err, fsm.ErrOutcomeUnknown) { // a poll has no effect
 		err = serve.Errorf(serve.Unavailable, "shard %d cannot look for tasks", shard)
 	}

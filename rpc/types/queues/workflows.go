@@ -167,7 +167,7 @@ func (e *Engine) listWorkflows(ctx context.Context, req *pb.ListWorkflowsRequest
 	c.Add(err)
 
 	after, err := base64.RawURLEncoding.DecodeString(req.PageToken)
-	if err != nil || len(after) > serve.MaxField {
+	if err != nil || len(after) > serve.MaxFieldBytes {
 		c.Add(serve.ErrPageToken)
 	}
 	if !slices.Contains([]string{"", "running", "completed", "failed", "cancelled"}, req.State) {

@@ -34,7 +34,7 @@ func withFlowCluster(t *testing.T, test func(f *flowCluster)) {
 
 		names := map[uint32]string{}
 		for i := 0; len(names) < 3; i++ {
-			names[c.Of(fmt.Sprint("q", i)).ID] = fmt.Sprint("q", i)
+			names[c.ShardForKey(fmt.Sprint("q", i)).ID] = fmt.Sprint("q", i)
 		}
 
 		time.Sleep(2 * time.Second) // until the node has noticed that it leads
@@ -211,11 +211,11 @@ func TestWorkflowTasksStartOnlyAfterAllAreCreated(t *testing.T) {
 			f.ok(pb.NewQueuesClient(f.Conn).Configure(f.t.Context(), &pb.ConfigureRequest{Queue: queue, Retention: new(0.0)}))
 		}
 
-		f.Of(f.c).Silent.Store(true)
+		f.ShardForKey(f.c).Leaderless.Store(true)
 		_, err := f.Submit(f.t.Context(), &pb.SubmitRequest{WorkflowId: f.a, Tasks: []*pb.NewTask{member("x", f.b), member("y", f.c, "x")}})
 		f.wantContains(err, "repeat it")
 		f.leaseAll(f.b, 0)
-		f.Of(f.c).Silent.Store(false)
+		f.ShardForKey(f.c).Leaderless.Store(false)
 		time.Sleep(time.Minute)
 		f.complete(f.leaseAll(f.b, 1)[0], "kept")
 		time.Sleep(time.Minute)
@@ -230,11 +230,11 @@ func TestWorkflowTasksStartOnlyAfterAllAreCreated(t *testing.T) {
 
 func TestTwoWorkflowsDoNotBlockEachOthersGroups(t *testing.T) {
 	withFlowCluster(t, func(f *flowCluster) {
-		f.Of(f.b).Silent.Store(true)
+		f.ShardForKey(f.b).Leaderless.Store(true)
 		_, err := f.Submit(f.t.Context(), &pb.SubmitRequest{WorkflowId: f.c, Tasks: []*pb.NewTask{inGroup(member("x", f.b)), inGroup(member("y", f.c, "x"))}})
 		f.wantContains(err, "repeat it")
 		time.Sleep(time.Second) // the next attempt to deliver x hangs, so the second workflow overtakes it
-		f.Of(f.b).Silent.Store(false)
+		f.ShardForKey(f.b).Leaderless.Store(false)
 		f.submit(inGroup(member("x", f.c)), inGroup(member("y", f.b, "x")))
 		time.Sleep(time.Minute)
 
@@ -251,7 +251,7 @@ func TestCancellingWorkflowStartsNoTask(t *testing.T) {
 		f.submit(member("x", f.a), member("y", f.b, "x"), cleanup)
 		f.complete(f.leaseAll(f.a, 1)[0], "")
 		f.leaseAll(f.b, 1)
-		f.Of(f.c).FailNext(servetest.Rejected) // the notice about y overtakes the cancellation of z
+		f.ShardForKey(f.c).FailNext(servetest.Rejected) // the notice about y overtakes the cancellation of z
 		f.ok(f.CancelWorkflow(f.t.Context(), &pb.WorkflowRequest{WorkflowId: f.a}))
 		f.wantStates("cancelled: completed cancelled cancelled")
 		z := f.get(f.submit(member("x", f.a), member("y", f.b, "x"), cleanup).Tasks[2].TaskId)
@@ -299,10 +299,10 @@ func TestDependencyOnFutureTaskIDCannotCreateCycle(t *testing.T) {
 
 		f.equal("task that depends on itself", f.get(f.add(member("", f.a, next(f.a)))).State, "failed")
 		guess := next(f.b)
-		f.Of(f.b).Silent.Store(true) // a subscription would arrive after the task
+		f.ShardForKey(f.b).Leaderless.Store(true) // a subscription would arrive after the task
 
 		x := f.add(member("", f.a, guess))
-		f.Of(f.b).Silent.Store(false)
+		f.ShardForKey(f.b).Leaderless.Store(false)
 		f.equal("guessed id", f.add(member("", f.b, x)), guess)
 		time.Sleep(time.Minute)
 		f.equal("states", f.get(x).State+" "+f.get(guess).State, "failed failed")
@@ -316,7 +316,7 @@ func TestRepeatedFrameEnqueuesDependentTaskOnce(t *testing.T) {
 
 		for range 2 {
 			responses := f.Frames(&corepb.PackedFrame{
-				Client: []byte("0123456789abcdef"), Shard: f.Of(f.b).ID, Seq: 1, DeadlineMs: int64(servetest.Now()) + 5000,
+				Client: []byte("0123456789abcdef"), Shard: f.ShardForKey(f.b).ID, Seq: 1, DeadlineMs: int64(servetest.Now()) + 5000,
 				Ops: servetest.Packed(&corepb.Op{Type: pb.TypeID, Method: pb.FrameEnqueue, Request: request}),
 			})
 			f.wantContains(responses, "waiting")
@@ -364,7 +364,7 @@ func TestFollowUpsAreEnqueuedOnceAndInOrder(t *testing.T) {
 			}
 
 			task := f.leaseAll(f.a, 1)[0]
-			f.Of(f.b).FailNext(fault)
+			f.ShardForKey(f.b).FailNext(fault)
 			f.complete(task, "done", followUps...)
 			f.complete(task, "done", followUps...)
 			time.Sleep(time.Second)
@@ -381,15 +381,15 @@ func TestLeaderlessShardDoesNotDelayDeliveriesToOtherShards(t *testing.T) {
 	withFlowCluster(t, func(f *flowCluster) {
 		var followUps []*pb.NewTask
 		for i := 0; len(followUps) < 200; i++ {
-			if queue := fmt.Sprint("down", i); f.Of(queue) == f.Of(f.b) {
+			if queue := fmt.Sprint("down", i); f.ShardForKey(queue) == f.ShardForKey(f.b) {
 				followUps = append(followUps, &pb.NewTask{Queue: queue})
 			}
 		}
 
 		f.add(&pb.NewTask{Queue: f.a})
-		f.Of(f.b).Silent.Store(true)
+		f.ShardForKey(f.b).Leaderless.Store(true)
 		f.complete(f.leaseAll(f.a, 1)[0], "", append(followUps, &pb.NewTask{Queue: f.c})...)
-		f.equal("deliveries to the shard without a leader", f.Of(f.b).Done(outbox.OpDeliver), 0)
+		f.equal("deliveries to the shard without a leader", f.ShardForKey(f.b).CommandCount(outbox.OpDeliver), 0)
 		f.leaseAll(f.c, 1)
 	})
 }

@@ -103,7 +103,7 @@ func (batcher *activityBatcher) recordUse(info *sessions.Info, now fsm.Time) {
 
 // extend queues a reset of the session's idle timeout, unless its stored last use is recent enough.
 func (batcher *activityBatcher) extend(info *sessions.Info, now fsm.Time) {
-	if info.Idle == 0 || now < info.Seen+fsm.Time(allowedLag(info.Idle)) {
+	if info.IdleTimeout == 0 || now < info.LastSeen+fsm.Time(allowedLag(info.IdleTimeout)) {
 		return
 	}
 
@@ -221,7 +221,7 @@ func (batcher *activityBatcher) touch(ctx context.Context, shard uint32, list []
 		if err != nil {
 			return err
 		}
-		if _, err := serve.Only(out); err != nil {
+		if _, err := serve.SingleResult(out); err != nil {
 			return err
 		}
 	}

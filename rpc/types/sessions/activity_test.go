@@ -106,7 +106,7 @@ func TestShardWithoutLeaderDoesNotDelayOthers(t *testing.T) {
 			tokens = append(tokens, c.login(user, withIdleTimeout(time.Minute)).Token)
 		}
 
-		c.Shards[1].Silent.Store(true)
+		c.Shards[1].Leaderless.Store(true)
 		time.Sleep(10 * time.Second)
 
 		for _, token := range tokens {
@@ -115,12 +115,12 @@ func TestShardWithoutLeaderDoesNotDelayOthers(t *testing.T) {
 
 		time.Sleep(time.Second)
 		for id, s := range c.Shards {
-			if n := s.Done(sessions.OpTouch); (n == 0) != (id == 1) {
+			if n := s.CommandCount(sessions.OpTouch); (n == 0) != (id == 1) {
 				t.Errorf("shard %d: got %d OpTouch commands while shard 1 has no leader", id, n)
 			}
 		}
 
-		c.Shards[1].Silent.Store(false)
+		c.Shards[1].Leaderless.Store(false)
 		time.Sleep(serve.RequestTimeout)
 
 		for _, token := range tokens { // records the lost uses again
@@ -128,7 +128,7 @@ func TestShardWithoutLeaderDoesNotDelayOthers(t *testing.T) {
 		}
 
 		time.Sleep(time.Second)
-		if n := c.Shards[1].Done(sessions.OpTouch); n == 0 {
+		if n := c.Shards[1].CommandCount(sessions.OpTouch); n == 0 {
 			t.Error("shard 1 got no uses after it has a leader again")
 		}
 	})
@@ -153,8 +153,8 @@ func TestStrongestRiskActionWins(t *testing.T) {
 			}
 
 			time.Sleep(time.Second)
-			if got := c.get(m.SessionId).Ended; got != "suspicious" || c.Of("alice").Done(sessions.OpMark) != 1 {
-				t.Errorf("%v: got end reason %q after %d marks, want suspicious after 1", order, got, c.Of("alice").Done(sessions.OpMark))
+			if got := c.get(m.SessionId).Ended; got != "suspicious" || c.ShardForKey("alice").CommandCount(sessions.OpMark) != 1 {
+				t.Errorf("%v: got end reason %q after %d marks, want suspicious after 1", order, got, c.ShardForKey("alice").CommandCount(sessions.OpMark))
 			}
 		})
 	}
@@ -179,8 +179,8 @@ func TestBurstIsReportedOncePerWindow(t *testing.T) {
 		}
 
 		time.Sleep(time.Second)
-		if got := c.invalidReason(m.Token); got != "step_up_required" || (c.invalidReason(otherSession.Token) != "step_up_required" && c.Of("alice").Done(sessions.OpMark) != 1) {
-			t.Errorf("got reason %q after %d marks, want step_up_required after 1", got, c.Of("alice").Done(sessions.OpMark))
+		if got := c.invalidReason(m.Token); got != "step_up_required" || (c.invalidReason(otherSession.Token) != "step_up_required" && c.ShardForKey("alice").CommandCount(sessions.OpMark) != 1) {
+			t.Errorf("got reason %q after %d marks, want step_up_required after 1", got, c.ShardForKey("alice").CommandCount(sessions.OpMark))
 		}
 	})
 }
@@ -202,7 +202,7 @@ func TestCloseStopsSenders(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newTestCluster(t, nil)
 		token := c.login("alice", withIdleTimeout(time.Minute)).Token
-		c.Of("alice").Silent.Store(true)
+		c.ShardForKey("alice").Leaderless.Store(true)
 		time.Sleep(10 * time.Second)
 		c.invalidReason(token)
 		time.Sleep(time.Second) // the sender waits for the shard
@@ -210,7 +210,7 @@ func TestCloseStopsSenders(t *testing.T) {
 		c.invalidReason(token)
 		synctest.Wait()
 
-		if n := c.Of("alice").Done(sessions.OpTouch); n != 0 {
+		if n := c.ShardForKey("alice").CommandCount(sessions.OpTouch); n != 0 {
 			t.Errorf("got %d OpTouch commands, want 0", n)
 		}
 	})

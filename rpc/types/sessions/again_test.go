@@ -19,7 +19,7 @@ func TestRetriedFrameChangesAttributesOnce(t *testing.T) {
 	c := newTestCluster(t, nil)
 	defer c.Close()
 
-	shard := c.Of("ada")
+	shard := c.ShardForKey("ada")
 	created, err := c.Create(t.Context(), &pb.CreateSessionRequest{UserId: "ada"})
 	if err != nil {
 		t.Fatal(err)
@@ -31,7 +31,7 @@ func TestRetriedFrameChangesAttributesOnce(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		return c.sessions.SetAttributes(serve.WithWho(servetest.Context(t), serve.Who{Frame: frame}), &pb.SetAttributesRequest{SessionId: created.SessionId, Set: set, Version: version})
+		return c.sessions.SetAttributes(serve.WithIdentity(servetest.Context(t), serve.RequestIdentity{Frame: frame}), &pb.SetAttributesRequest{SessionId: created.SessionId, Set: set, Version: version})
 	}
 
 	expect := func(what string, m *pb.SetAttributesResponse, err error, version uint32, value any) {
@@ -81,7 +81,7 @@ func TestRetriedLogoutReturnsFirstResult(t *testing.T) {
 	c := newTestCluster(t, nil)
 	defer c.Close()
 
-	shard := c.Of("ada")
+	shard := c.ShardForKey("ada")
 	created, err := c.Create(t.Context(), &pb.CreateSessionRequest{UserId: "ada"})
 	if err != nil {
 		t.Fatal(err)
@@ -92,7 +92,7 @@ func TestRetriedLogoutReturnsFirstResult(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	step, err := c.sessions.planLogout(&pb.LogoutRequest{Token: rotated.Token}, serve.WhoOf(servetest.Context(t)))
+	step, err := c.sessions.planLogout(&pb.LogoutRequest{Token: rotated.Token}, serve.IdentityOf(servetest.Context(t)))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -103,7 +103,7 @@ func TestRetriedLogoutReturnsFirstResult(t *testing.T) {
 			t.Fatalf("try %d: got %+v, error %v", try, out, err)
 		}
 
-		m, err := step.Finish(serve.Done{Result: out.Results[0], At: out.Time})
+		m, err := step.FastPath(serve.StepResult{Result: out.Results[0], ExecutedAt: out.Time})
 		if err != nil || m.(*pb.RevokedSessions).Revoked != 1 {
 			t.Errorf("try %d: got %v, error %v; want 1 ended session", try, m, err)
 		}
@@ -123,8 +123,8 @@ func TestFailedReissueHasUnknownOutcome(t *testing.T) {
 	c := newTestCluster(t, nil)
 	defer c.Close()
 
-	shard := c.Of("ada")
-	step, err := c.sessions.planCreate(&pb.CreateSessionRequest{UserId: "ada"}, serve.WhoOf(servetest.Context(t)))
+	shard := c.ShardForKey("ada")
+	step, err := c.sessions.planCreate(&pb.CreateSessionRequest{UserId: "ada"}, serve.IdentityOf(servetest.Context(t)))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -135,7 +135,7 @@ func TestFailedReissueHasUnknownOutcome(t *testing.T) {
 	}
 
 	shard.Fault = servetest.Rejected
-	if _, err := step.Complete(t.Context(), serve.Done{Result: out.Results[0], At: out.Time, Replayed: true}); !errors.Is(err, fsm.ErrOutcomeUnknown) {
+	if _, err := step.SlowPath(t.Context(), serve.StepResult{Result: out.Results[0], ExecutedAt: out.Time, Replayed: true}); !errors.Is(err, fsm.ErrOutcomeUnknown) {
 		t.Errorf("overloaded shard: got error %v, want ErrOutcomeUnknown", err)
 	}
 
@@ -148,7 +148,7 @@ func TestFailedReissueHasUnknownOutcome(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	m, err := step.Complete(t.Context(), serve.Done{Result: out.Results[0], At: out.Time, Replayed: true})
+	m, err := step.SlowPath(t.Context(), serve.StepResult{Result: out.Results[0], ExecutedAt: out.Time, Replayed: true})
 	if err != nil {
 		t.Fatalf("after the session ended: %v", err)
 	}

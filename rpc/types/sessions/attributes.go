@@ -121,7 +121,7 @@ func (s *service) tryAttributes(ctx context.Context, k sessions.Key, req *pb.Set
 	if err := checkAttributes(after); err != nil {
 		return nil, err
 	}
-	if change.Sealed, err = s.encrypt(after, k.User, attributesPart); err != nil {
+	if change.Ciphertext, err = s.encrypt(after, k.User, attributesPart); err != nil {
 		return nil, err
 	}
 
@@ -130,7 +130,7 @@ func (s *service) tryAttributes(ctx context.Context, k sessions.Key, req *pb.Set
 		return nil, err
 	}
 
-	body, err := serve.Only(out)
+	body, err := serve.SingleResult(out)
 	if err != nil {
 		return nil, err
 	}

@@ -166,7 +166,7 @@ func TestRepeatedRiskSignalWritesAreThrottled(t *testing.T) {
 			time.Sleep(100 * time.Millisecond)
 		}
 
-		if n := c.Of("alice").Done(sessions.OpMark); n < 1 || n > 5 {
+		if n := c.ShardForKey("alice").CommandCount(sessions.OpMark); n < 1 || n > 5 {
 			t.Errorf("got %d marks in 100 s, want 1 to 5", n)
 		}
 	})

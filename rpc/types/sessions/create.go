@@ -60,7 +60,7 @@ const (
 )
 
 // planCreate validates a create request and plans its command.
-func (s *service) planCreate(req *pb.CreateSessionRequest, who serve.Who) (serve.Step, error) {
+func (s *service) planCreate(req *pb.CreateSessionRequest, who serve.RequestIdentity) (serve.Step, error) {
 	kind := sessions.Web
 	if req.Type != "" {
 		if kind = kindNamed(req.Type); kind == 0 {
@@ -74,16 +74,16 @@ func (s *service) planCreate(req *pb.CreateSessionRequest, who serve.Who) (serve
 	}
 
 	cmd := sessions.CreateRequest{
-		User: userKey(req.UserId), Kind: kind, Sessions: policy.Sessions, Devices: policy.Devices,
+		User: userKey(req.UserId), Kind: kind, MaxSessions: policy.Sessions, MaxDevices: policy.Devices,
 		Device: deviceHash(req.Device), Login: nameHash(req.Login), Evict: policy.OnLimit == onLimitEvict,
 	}
 
 	var err error
-	if cmd.Idle, err = timeoutMillis("idle_timeout", req.IdleTimeout, policy.Idle, true); err != nil {
+	if cmd.IdleTimeout, err = timeoutMillis("idle_timeout", req.IdleTimeout, policy.Idle, true); err != nil {
 		return serve.Step{}, err
 	}
 
-	if cmd.Life, err = timeoutMillis("absolute_timeout", req.AbsoluteTimeout, policy.Absolute, false); err != nil {
+	if cmd.AccessTTL, err = timeoutMillis("absolute_timeout", req.AbsoluteTimeout, policy.Absolute, false); err != nil {
 		return serve.Step{}, err
 	}
 
@@ -95,31 +95,31 @@ func (s *service) planCreate(req *pb.CreateSessionRequest, who serve.Who) (serve
 	}
 
 	if req.MaxSessions != nil {
-		cmd.Sessions = *req.MaxSessions
+		cmd.MaxSessions = *req.MaxSessions
 	}
-	if cmd.Sessions > sessions.MaxSessions {
+	if cmd.MaxSessions > sessions.MaxSessions {
 		return serve.Step{}, errMaxSessions
 	}
 	if req.MaxDevices != nil {
-		cmd.Devices = *req.MaxDevices
+		cmd.MaxDevices = *req.MaxDevices
 	}
 
 	// A policy's limits count only sessions of its kind, whereas limits in the request count all of the user's sessions.
 	if serve.AllHaveLevel(s.node, fsm.RulesLevel) {
-		cmd.SessionsOfKind = req.MaxSessions == nil && cmd.Sessions > 0
-		cmd.DevicesOfKind = req.MaxDevices == nil && cmd.Devices > 0
-		cmd.Guest = req.Impersonator != ""
+		cmd.SessionsOfKind = req.MaxSessions == nil && cmd.MaxSessions > 0
+		cmd.DevicesOfKind = req.MaxDevices == nil && cmd.MaxDevices > 0
+		cmd.Impersonated = req.Impersonator != ""
 	}
 
 	// An impersonated session is exempt from the limits, and must not evict the user's own sessions.
 	if req.Impersonator != "" {
-		cmd.Sessions = 0
-		cmd.Devices = 0
+		cmd.MaxSessions = 0
+		cmd.MaxDevices = 0
 		cmd.Evict = false
 	}
 
-	if cmd.Devices > 0 && cmd.Device == 0 {
-		return serve.Step{}, serve.Invalidf("the device is missing: it is required because users of %s sessions can have at most %d devices", policy.Type, cmd.Devices)
+	if cmd.MaxDevices > 0 && cmd.Device == 0 {
+		return serve.Step{}, serve.Invalidf("the device is missing: it is required because users of %s sessions can have at most %d devices", policy.Type, cmd.MaxDevices)
 	}
 
 	profile, err := profileOf(req, policy)
@@ -147,7 +147,7 @@ func (s *service) planCreate(req *pb.CreateSessionRequest, who serve.Who) (serve
 	cmd.Access = t.access.Hash()
 
 	if req.RememberMe {
-		if cmd.RefreshLife, err = timeoutMillis("refresh_timeout", req.RefreshTimeout, policy.Refresh, false); err != nil {
+		if cmd.RefreshTTL, err = timeoutMillis("refresh_timeout", req.RefreshTimeout, policy.Refresh, false); err != nil {
 			return serve.Step{}, err
 		}
 		t.refresh, t.family, t.hasRefresh = secret(), s.familyOf(who, cmd.User), true
@@ -156,7 +156,7 @@ func (s *service) planCreate(req *pb.CreateSessionRequest, who serve.Who) (serve
 		return serve.Step{}, serve.Invalidf("refresh_timeout is only for sessions with remember_me")
 	}
 
-	finish := func(r serve.Done, t tokens) (proto.Message, error) {
+	finish := func(r serve.StepResult, t tokens) (proto.Message, error) {
 		if err := r.Err(); err != nil {
 			return nil, err
 		}
@@ -173,8 +173,8 @@ func (s *service) planCreate(req *pb.CreateSessionRequest, who serve.Who) (serve
 
 	return serve.Step{
 		Slot: cmd.User.Slot(), Call: call(sessions.OpCreate, &cmd),
-		Finish: func(r serve.Done) (proto.Message, error) { return finish(r, t) },
-		Complete: func(ctx context.Context, r serve.Done) (proto.Message, error) {
+		FastPath: func(r serve.StepResult) (proto.Message, error) { return finish(r, t) },
+		SlowPath: func(ctx context.Context, r serve.StepResult) (proto.Message, error) {
 			var created sessions.CreateResult
 			if r.Code == fsm.OK {
 				if err := created.Decode(r.Body); err != nil {
@@ -183,7 +183,7 @@ func (s *service) planCreate(req *pb.CreateSessionRequest, who serve.Who) (serve
 				if created.Session.User != cmd.User { // the request fingerprint in an idempotency record can be forged
 					return nil, fsm.Errorf(fsm.Conflict, "the stored result is that of a different request")
 				}
-				if err := s.reissueTokens(ctx, created.Session, t.reissue(created.Session, r.At)); err != nil {
+				if err := s.reissueTokens(ctx, created.Session, t.reissue(created.Session, r.ExecutedAt)); err != nil {
 					return nil, err
 				}
 			}

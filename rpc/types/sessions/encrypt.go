@@ -41,9 +41,9 @@ func (s *service) decryptInto(ciphertext []byte, user sessions.UserKey, part str
 	return codec.Unmarshal(text, m)
 }
 
-// EachSealed calls f with the ciphertext and its encryption context if a stored row holds a live session's profile or a saved
+// EachCiphertext calls f with the ciphertext and its encryption context if a stored row holds a live session's profile or a saved
 // session.
-func EachSealed(key, value []byte, f func(ciphertext, place []byte)) {
+func EachCiphertext(key, value []byte, f func(ciphertext, place []byte)) {
 	if user, ciphertext := sessions.StoredProfile(key, value); ciphertext != nil {
 		f(ciphertext, append(user[:], profilePart...))
 	}

@@ -79,8 +79,8 @@ func tokenReason(err error) string {
 }
 
 var verdictReasons = [...]string{
-	sessions.UnknownToken: "unknown", sessions.Ended: "ended", sessions.IdleTooLong: "idle", sessions.TimeOver: "expired",
-	sessions.RotatedAway: "rotated", sessions.StepUp: "step_up_required", sessions.ReusedToken: "refresh_reuse",
+	sessions.UnknownToken: "unknown", sessions.Ended: "ended", sessions.IdleExpired: "idle", sessions.LifetimeExpired: "expired",
+	sessions.Superseded: "rotated", sessions.StepUp: "step_up_required", sessions.ReusedToken: "refresh_reuse",
 }
 
 // rejectToken returns the error for a token that is not valid.
@@ -89,7 +89,7 @@ func rejectToken(reason string) error {
 }
 
 // planRefresh plans the exchange of a refresh token.
-func (s *service) planRefresh(req *pb.RefreshSessionRequest, who serve.Who) (serve.Step, error) {
+func (s *service) planRefresh(req *pb.RefreshSessionRequest, who serve.RequestIdentity) (serve.Step, error) {
 	old, err := sessiontoken.Parse(req.RefreshToken, sessiontoken.Refresh, s.acceptedTag())
 	if err != nil {
 		return serve.Step{}, rejectToken(tokenReason(err))
@@ -104,12 +104,12 @@ func (s *service) planRefresh(req *pb.RefreshSessionRequest, who serve.Who) (ser
 	return s.planExchange(req, who, token, p, false, func(k sessions.Key, _ []byte) serve.Step {
 		t := tokens{cluster: old.Cluster, access: secret(), refresh: secret(), family: old.Family, hasRefresh: true}
 		cmd := sessions.RefreshRequest{
-			Session: k, Family: old.Family.Hash(), Token: old.Secret.Hash(), Access: t.access.Hash(), Next: t.refresh.Hash(),
+			Session: k, Family: old.Family.Hash(), Token: old.Secret.Hash(), Access: t.access.Hash(), NextRefresh: t.refresh.Hash(),
 		}
 		cmd.Grace = s.policies.gracePeriods()
 
 		retryCall := func(_ *tokens, _ sessions.Key, at fsm.Time) fsm.Call {
-			cmd.Again = at
+			cmd.FirstAttemptAt = at
 			return call(sessions.OpRefresh, &cmd)
 		}
 		return s.exchange(cmd.Session, call(sessions.OpRefresh, &cmd), t, retryCall)
@@ -117,7 +117,7 @@ func (s *service) planRefresh(req *pb.RefreshSessionRequest, who serve.Who) (ser
 }
 
 // planRotate plans the exchange of an access token.
-func (s *service) planRotate(req *pb.RotateSessionRequest, who serve.Who) (serve.Step, error) {
+func (s *service) planRotate(req *pb.RotateSessionRequest, who serve.RequestIdentity) (serve.Step, error) {
 	old, err := sessiontoken.Parse(req.Token, sessiontoken.Access, s.acceptedTag())
 	if err != nil {
 		return serve.Step{}, rejectToken(tokenReason(err))
@@ -131,7 +131,7 @@ func (s *service) planRotate(req *pb.RotateSessionRequest, who serve.Who) (serve
 	token := sessions.ValidateRequest{Session: keyOf(old.Session), Token: old.Secret.Hash()}
 	return s.planExchange(req, who, token, p, req.StepUpDone, func(k sessions.Key, newProfile []byte) serve.Step {
 		t := tokens{cluster: old.Cluster, access: secret()}
-		cmd := sessions.RotateRequest{Session: k, Token: old.Secret.Hash(), Access: t.access.Hash(), Proved: req.StepUpDone}
+		cmd := sessions.RotateRequest{Session: k, Token: old.Secret.Hash(), Access: t.access.Hash(), StepUpDone: req.StepUpDone}
 		if serve.AllHaveLevel(s.node, fsm.RulesLevel) {
 			t.refresh, t.family, t.hasRefresh = secret(), s.familyOf(who, k.User), true
 			cmd.Refresh, cmd.Family = t.refresh.Hash(), t.family.Hash()
@@ -148,14 +148,14 @@ func (s *service) planRotate(req *pb.RotateSessionRequest, who serve.Who) (serve
 // planExchange plans a token exchange. It first checks the client's address and device p against the session's bindings and risk
 // policy; if p is empty, it just calls planWrite. If stepUpDone is set, the user has reauthenticated, and plan receives the
 // encrypted profile updated with p.
-func (s *service) planExchange(req proto.Message, who serve.Who, token sessions.ValidateRequest, p *presentation, stepUpDone bool,
+func (s *service) planExchange(req proto.Message, who serve.RequestIdentity, token sessions.ValidateRequest, p *presentation, stepUpDone bool,
 	plan func(k sessions.Key, newProfile []byte) serve.Step,
 ) serve.Step {
 	if !p.ip.IsValid() && p.hash == 0 {
 		return s.planWrite(req, who, token.Session, func(k sessions.Key) serve.Step { return plan(k, nil) })
 	}
 
-	return serve.Step{Slot: token.Session.User.Slot(), Complete: func(ctx context.Context, _ serve.Done) (_ proto.Message, err error) {
+	return serve.Step{Slot: token.Session.User.Slot(), SlowPath: func(ctx context.Context, _ serve.StepResult) (_ proto.Message, err error) {
 		mayBeRetry := who.Frame != nil || who.Key != ""
 		if token.Session, err = s.authorizeWrite(ctx, token.Session, mayBeRetry); err != nil {
 			return nil, err
@@ -169,7 +169,7 @@ func (s *service) planExchange(req proto.Message, who serve.Who, token sessions.
 			return nil, err
 		}
 		if who.Frame != nil {
-			ctx = serve.WithWho(ctx, who)
+			ctx = serve.WithIdentity(ctx, who)
 		}
 
 		return serve.Run(ctx, s.node, req, plan(token.Session, newProfile), sessions.TypeID)
@@ -221,7 +221,7 @@ func (s *service) checkPresentation(ctx context.Context, token *sessions.Validat
 // exchange returns the step that exchanges a session's tokens for t. If the request is a retry after a lost response, retryCall
 // supplies the command that issues t in place of the lost tokens.
 func (s *service) exchange(k sessions.Key, call fsm.Call, t tokens, retryCall func(*tokens, sessions.Key, fsm.Time) fsm.Call) serve.Step {
-	decode := func(r serve.Done) (*sessions.RefreshResult, error) {
+	decode := func(r serve.StepResult) (*sessions.RefreshResult, error) {
 		if err := r.Err(); err != nil {
 			return nil, err
 		}
@@ -240,20 +240,20 @@ func (s *service) exchange(k sessions.Key, call fsm.Call, t tokens, retryCall fu
 
 	return serve.Step{
 		Slot: k.User.Slot(), Call: call,
-		Finish: func(r serve.Done) (proto.Message, error) {
+		FastPath: func(r serve.StepResult) (proto.Message, error) {
 			result, err := decode(r)
 			if err != nil {
 				return nil, err
 			}
 			return t.message(k, result.Until, result.RefreshUntil), nil
 		},
-		Complete: func(ctx context.Context, r serve.Done) (proto.Message, error) {
+		SlowPath: func(ctx context.Context, r serve.StepResult) (proto.Message, error) {
 			result, err := decode(r)
 			if err != nil {
 				return nil, err
 			}
 
-			if err := s.reissueTokens(ctx, k, retryCall(&t, k, r.At)); err != nil {
+			if err := s.reissueTokens(ctx, k, retryCall(&t, k, r.ExecutedAt)); err != nil {
 				return nil, err
 			}
 			return t.message(k, result.Until, result.RefreshUntil), nil
@@ -263,7 +263,7 @@ func (s *service) exchange(k sessions.Key, call fsm.Call, t tokens, retryCall fu
 
 // familyOf derives the family secret that all refresh tokens of a session share. A retry derives the same secret. The derivation
 // is keyed with a cluster secret, because clients choose their own request identities.
-func (s *service) familyOf(who serve.Who, user sessions.UserKey) sessiontoken.Secret {
+func (s *service) familyOf(who serve.RequestIdentity, user sessions.UserKey) sessiontoken.Secret {
 	identity := identityOf(who)
 	if !serve.AllHaveLevel(s.node, fsm.RulesLevel) { // the retry may reach a node that runs an older binary
 		return identity
@@ -276,7 +276,7 @@ func (s *service) familyOf(who serve.Who, user sessions.UserKey) sessiontoken.Se
 
 // identityOf returns a hash that is the same for a request and its retries, or random bytes if the request has no idempotency key
 // or frame identity.
-func identityOf(who serve.Who) (s sessiontoken.Secret) {
+func identityOf(who serve.RequestIdentity) (s sessiontoken.Secret) {
 	switch {
 	case who.Frame != nil:
 		h := sha256.New()

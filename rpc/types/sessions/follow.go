@@ -105,7 +105,7 @@ var errSplit = fmt.Errorf("%w: the shard has split: fetch the cluster map and fo
 // function fails once the shard's slots or its term have changed.
 func (s *service) newReadBarrier(ctx context.Context, replica serve.Replica, req *pb.FollowRequest) (func() error, error) {
 	_, term, _ := s.node.Leader(req.Shard)
-	half := replica.Applied().Half
+	half := replica.Applied().LastSplit
 	if known, ok := serve.SlotsOf(s.node, req.Shard); !ok || !half.Slots().Covers(known) { // uncacheMoved needs a topology that includes the split
 		ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 		defer cancel()
@@ -126,7 +126,7 @@ func (s *service) newReadBarrier(ctx context.Context, replica serve.Replica, req
 		switch _, currentTerm, _ := s.node.Leader(req.Shard); {
 		case err != nil:
 			return err
-		case applied.Half != half:
+		case applied.LastSplit != half:
 			return errSplit
 		case currentTerm != term:
 			return errBehind
@@ -170,10 +170,10 @@ func (f *follower) applied(index uint64, at fsm.Time, events []fsm.Event) {
 	defer f.mu.Unlock()
 
 	for _, e := range events {
-		if inject.On(inject.MissEnds) && e.Body[0] == byte(sessions.EventEnded) {
+		if inject.On(inject.MissSessionEnd) && e.Body[0] == byte(sessions.EventEnded) {
 			continue
 		}
-		if inject.On(inject.MissBegins) && e.Body[0] == byte(sessions.EventCreated) && index%8 == 0 {
+		if inject.On(inject.MissSessionStart) && e.Body[0] == byte(sessions.EventCreated) && index%8 == 0 {
 			continue
 		}
 		if e.Type == sessions.TypeID && len(f.events) <= maxEvents {
@@ -213,7 +213,7 @@ func (f *follower) message(body []byte, index uint64, at fsm.Time) (*pb.SessionE
 	case sessions.EventEnded:
 		m.Reason = e.Reason.String()
 	case sessions.EventMarked:
-		m.Reason = signalNames[e.Mark]
+		m.Reason = signalNames[e.Signal]
 	}
 	return m, nil
 }

@@ -97,7 +97,7 @@ func TestFollowerGetsAllEventsInOrder(t *testing.T) {
 		c := newTestCluster(t, nil)
 		defer c.Close()
 
-		s := c.Of("alice")
+		s := c.ShardForKey("alice")
 		c.login("alice") // before the follower starts, so it does not get this event
 
 		w := c.follow(servetest.Context(t), s.ID)
@@ -139,7 +139,7 @@ func TestFollowerGetsAllEventsInOrder(t *testing.T) {
 
 func TestStreamEndsIfEventsAreMissed(t *testing.T) {
 	for name, disrupt := range map[string]func(c *testCluster, s *servetest.Shard, w *watcher){
-		"a gap": func(_ *testCluster, s *servetest.Shard, _ *watcher) { s.Gap() },
+		"a gap": func(_ *testCluster, s *servetest.Shard, _ *watcher) { s.ReportWatchGap() },
 		"a slow follower": func(c *testCluster, _ *servetest.Shard, w *watcher) {
 			c.login("alice")
 			synctest.Wait() // the stream now waits until this event is read
@@ -154,7 +154,7 @@ func TestStreamEndsIfEventsAreMissed(t *testing.T) {
 			}()
 		},
 		"another leader": func(_ *testCluster, s *servetest.Shard, w *watcher) {
-			s.Depose()
+			s.StepDown()
 			synctest.Wait()
 			w.pings <- &pb.FollowRequest{Ping: 2}
 		},
@@ -166,7 +166,7 @@ func TestStreamEndsIfEventsAreMissed(t *testing.T) {
 				defer c.Close()
 			}
 
-			s := c.Of("alice")
+			s := c.ShardForKey("alice")
 			w := c.follow(servetest.Context(t), s.ID)
 			w.readUntilPong(1)
 
@@ -203,7 +203,7 @@ func TestFollowSendsOnlyEventsOfTenantUsers(t *testing.T) {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
 
-		w := c.follow(ctx, c.Of("shop/ann").ID)
+		w := c.follow(ctx, c.ShardForKey("shop/ann").ID)
 		w.readUntilPong(1)
 
 		for _, user := range append(users(20), "shop/ann") {

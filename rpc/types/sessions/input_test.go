@@ -80,7 +80,7 @@ func TestInvalidLoginsAreRejected(t *testing.T) {
 		"devices of none":    {func(req *login) { req.MaxDevices = proto.Uint32(1) }, "device"},
 		"too many sessions":  {func(req *login) { req.MaxSessions = proto.Uint32(sessions.MaxSessions + 1) }, "max_sessions"},
 		"another limit":      {func(req *login) { req.OnLimit = "drop" }, "on_limit"},
-		"a long login":       {func(req *login) { req.Login = strings.Repeat("x", serve.MaxField+1) }, "login"},
+		"a long login":       {func(req *login) { req.Login = strings.Repeat("x", serve.MaxFieldBytes+1) }, "login"},
 		"NUL in the service": {func(req *login) { req.Service = "\x00" }, "service"},
 		"no impersonator":    {func(req *login) { req.Impersonator = "\xff" }, "impersonator"},
 		"refresh of nothing": {func(req *login) { req.RefreshTimeout = proto.Float64(60) }, "refresh_timeout"},
@@ -213,11 +213,11 @@ func TestEveryValidationQueriesOneShard(t *testing.T) {
 	defer c.Close()
 
 	for token, reason := range badTokens(t, c) {
-		before := c.Asked.Load()
+		before := c.QueryCount.Load()
 		if m, err := c.Validate(t.Context(), &pb.ValidateSessionRequest{Token: token}); err != nil || m.Reason != reason {
 			t.Errorf("%.50s: got %v, error %v; want reason %s", token, m, err, reason)
 		}
-		if n := c.Asked.Load() - before; n != 1 {
+		if n := c.QueryCount.Load() - before; n != 1 {
 			t.Errorf("%.50s (%s): got %d queries, want 1", token, reason, n)
 		}
 	}
@@ -290,7 +290,7 @@ func (paddingAEAD) Decrypt(text, _ []byte) ([]byte, error) {
 func TestLargestSessionIsAccepted(t *testing.T) {
 	for name, c := range map[string]*testCluster{"plain": newTestCluster(t, nil), "encrypted": newTestCluster(t, paddingAEAD{})} {
 		defer c.Close()
-		text := strings.Repeat("x", serve.MaxField)
+		text := strings.Repeat("x", serve.MaxFieldBytes)
 		ip := "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff"
 
 		large := func(size int) *structpb.Struct {
@@ -311,7 +311,7 @@ func TestLargestSessionIsAccepted(t *testing.T) {
 
 		m, err := c.Create(t.Context(), req)
 		if serve.KindOf(err) == serve.Invalid && strings.Contains(err.Error(), "bytes") { // the maximum of all fields together is too large, so make one smaller
-			for n := serve.MaxField; serve.KindOf(err) == serve.Invalid && n > 0; n-- {
+			for n := serve.MaxFieldBytes; serve.KindOf(err) == serve.Invalid && n > 0; n-- {
 				req.Service = text[:n]
 				m, err = c.Create(t.Context(), req)
 			}

@@ -21,7 +21,7 @@ var errNoSession error = fsm.Errorf(fsm.NotFound, "there is no such session, or 
 
 // searchNames returns the names to authorize for a search. A search without a user id needs a grant for the whole area, because
 // its page tokens and totals cover all sessions.
-func searchNames(req *pb.SearchSessionsRequest) []string { return tenant.Given(req.UserId) }
+func searchNames(req *pb.SearchSessionsRequest) []string { return tenant.NonEmpty(req.UserId) }
 
 // owns reports whether principal p has the given role for the session's user.
 func (s *service) owns(p *access.Principal, role access.Role, info *sessions.Info) (bool, error) {
@@ -60,15 +60,15 @@ func (s *service) authorizeWrite(ctx context.Context, k sessions.Key, mayBeRetry
 
 // planWrite authorizes and plans a command on one session. For a tenant, the command runs outside its frame and is planned only
 // after authorizeWrite has checked ownership. A retry follows the same path as its first attempt, which may have had different grants.
-func (s *service) planWrite(req proto.Message, who serve.Who, k sessions.Key, plan func(sessions.Key) serve.Step) serve.Step {
+func (s *service) planWrite(req proto.Message, who serve.RequestIdentity, k sessions.Key, plan func(sessions.Key) serve.Step) serve.Step {
 	var step serve.Step
 	if tenant.Of(who.Principal, access.Write, access.Sessions).All() {
 		step = plan(k)
 	}
 
-	finish := step.Finish
-	complete := step.Complete
-	step.Complete = func(ctx context.Context, d serve.Done) (proto.Message, error) {
+	finish := step.FastPath
+	complete := step.SlowPath
+	step.SlowPath = func(ctx context.Context, d serve.StepResult) (proto.Message, error) {
 		switch {
 		case !d.Executed():
 		case complete != nil:
@@ -84,7 +84,7 @@ func (s *service) planWrite(req proto.Message, who serve.Who, k sessions.Key, pl
 			return nil, err
 		}
 		if who.Frame != nil {
-			ctx = serve.WithWho(ctx, who)
+			ctx = serve.WithIdentity(ctx, who)
 		}
 		return serve.Run(ctx, s.node, req, plan(k), sessions.TypeID)
 	}

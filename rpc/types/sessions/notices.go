@@ -20,7 +20,7 @@ func (s *service) withNotices(env serve.Env) (*serve.Service, error) {
 	combined.Ops, combined.Metrics = append(combined.Ops, logout.Ops...), append(combined.Metrics, logout.Metrics...)
 	combined.Caps = logout.Caps
 	combined.Effects = logout.Effects
-	combined.HeldWork = logout.HeldWork
+	combined.PausedWork = logout.PausedWork
 
 	combined.Close = func() {
 		logout.Close()

@@ -206,7 +206,7 @@ func TestUnavailableReceiverCatchesUpWithoutDelayingOthers(t *testing.T) {
 
 		w := httptest.NewRecorder()
 		h.Server.HTTP.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
-		if want := fmt.Sprintf(`holdfast_logout_notices_backlog{receiver="down",shard="%d"} 40`, h.Of("ann").ID); !strings.Contains(w.Body.String(), want) {
+		if want := fmt.Sprintf(`holdfast_logout_notices_backlog{receiver="down",shard="%d"} 40`, h.ShardForKey("ann").ID); !strings.Contains(w.Body.String(), want) {
 			t.Errorf("the metrics lack %s", want)
 		}
 
@@ -242,7 +242,7 @@ func TestLogoutIsRedeliveredIfDeliveryWasNotRecorded(t *testing.T) {
 	var shard *servetest.Shard
 	lose := sync.OnceFunc(func() { shard.Fault = servetest.Lost })
 	withWebhooks(t, func(string, notices.Ended) int { lose(); return http.StatusOK }, func(_ *testing.T, h *hooks) {
-		shard = h.Of("ann")
+		shard = h.ShardForKey("ann")
 		h.put("chat", "")
 		h.logInAndOut("ann")
 		h.expect(time.Minute, "chat ann logged_out", "chat ann logged_out")
@@ -252,12 +252,12 @@ func TestLogoutIsRedeliveredIfDeliveryWasNotRecorded(t *testing.T) {
 func TestGeneratedSecretIsReturnedIfShardFails(t *testing.T) {
 	withWebhooks(t, acceptAll, func(t *testing.T, h *hooks) {
 		const path, body = "logout-receivers/chat", `{"url":"http://chat/"}`
-		h.Of("ann").Fault = servetest.Lost
+		h.ShardForKey("ann").Fault = servetest.Lost
 		if r := h.must("PUT", path, body); !strings.HasPrefix(fmt.Sprint(r["secret"]), "whsec_") || fmt.Sprint(r["missing_shards"]) != "1" {
 			t.Errorf("got %v, want a secret and 1 missing shard", r)
 		}
 
-		h.Of("ann").Fault = servetest.Lost
+		h.ShardForKey("ann").Fault = servetest.Lost
 		if status, r := h.REST("PUT", "/api/v1/"+path, body); status == http.StatusOK {
 			t.Errorf("without a new secret: got %v, want an error", r)
 		}
@@ -306,7 +306,7 @@ func TestInvalidReceiversAreRejected(t *testing.T) {
 
 func TestSetLogoutKeySucceedsWithMaxSizeReceivers(t *testing.T) {
 	withWebhooks(t, acceptAll, func(_ *testing.T, h *hooks) {
-		long := strings.Repeat("<", serve.MaxField) // JSON needs 6 bytes for each
+		long := strings.Repeat("<", serve.MaxFieldBytes) // JSON needs 6 bytes for each
 		body := fmt.Sprintf(`{"url":"http://a/%01015d","protocol":"oidc","issuer":%[2]q,"audience":%[2]q,"service":%[2]q}`, 0, long)
 		for i := range 32 {
 			h.must("PUT", fmt.Sprintf("logout-receivers/%064d", i), body)

@@ -32,8 +32,8 @@ func (s *service) CreateOwn(ctx context.Context, profile []byte, idle, life time
 
 	unused := secret()
 	_, err = s.do(ctx, internalUser.Slot(), call(sessions.OpCreate, &sessions.CreateRequest{
-		User: internalUser, Kind: sessions.Web, Idle: millis(idle), Life: millis(life), Access: unused.Hash(), Profile: ciphertext,
-		Sessions: sessions.MaxSessions, Evict: true,
+		User: internalUser, Kind: sessions.Web, IdleTimeout: millis(idle), AccessTTL: millis(life), Access: unused.Hash(), Profile: ciphertext,
+		MaxSessions: sessions.MaxSessions, Evict: true,
 	}))
 	return err
 }
@@ -46,7 +46,7 @@ func (s *service) ListOwn(ctx context.Context) ([]*pb.HeldSession, error) {
 
 // TouchOwn asynchronously resets the idle timeout of a session returned by ListOwn.
 func (s *service) TouchOwn(h *pb.HeldSession) {
-	i := sessions.Info{Session: sessions.DecodeKey(h.SessionId), Idle: h.IdleTimeoutMs, Seen: fsm.Time(h.LastSeenAtMs)}
+	i := sessions.Info{Session: sessions.DecodeKey(h.SessionId), IdleTimeout: h.IdleTimeoutMs, LastSeen: fsm.Time(h.LastSeenAtMs)}
 	if shard, err := serve.ShardAt(s.node, internalUser.Slot()); err == nil {
 		s.activity.extend(&i, s.node.Now(shard))
 	}

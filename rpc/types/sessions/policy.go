@@ -215,8 +215,8 @@ func (s *service) changedPolicy(req *pb.PutSessionPolicyRequest) (p catalog.Sess
 
 	if req.RefreshGrace != nil {
 		ms := math.Round(*req.RefreshGrace * 1000)
-		if !(ms >= float64(sessions.Grace) && ms <= float64(sessions.MaxGrace)) {
-			return p, serve.Invalidf("refresh_grace must be %d to %d seconds", sessions.Grace/1000, sessions.MaxGrace/1000)
+		if !(ms >= float64(sessions.DefaultGrace) && ms <= float64(sessions.MaxGrace)) {
+			return p, serve.Invalidf("refresh_grace must be %d to %d seconds", sessions.DefaultGrace/1000, sessions.MaxGrace/1000)
 		}
 		p.Grace = fsm.Millis(ms)
 	}
@@ -285,7 +285,7 @@ func checkAction(value string) error {
 func policyMessage(p *catalog.SessionPolicy) *pb.SessionPolicy {
 	m := &pb.SessionPolicy{
 		Type: p.Type, IdleTimeout: serve.Seconds(p.Idle), AbsoluteTimeout: serve.Seconds(p.Absolute), RefreshTimeout: serve.Seconds(p.Refresh),
-		RefreshGrace: serve.Seconds(cmp.Or(p.Grace, sessions.Grace)),
+		RefreshGrace: serve.Seconds(cmp.Or(p.Grace, sessions.DefaultGrace)),
 		MaxSessions:  p.Sessions, MaxDevices: p.Devices, OnLimit: p.OnLimit, IpBinding: p.IPBinding,
 		OnNetworkChange: p.OnNetwork, OnTwoNetworks: p.OnTwoNetworks, OnDeviceChange: p.OnDevice, OnBurst: p.OnBurst, Burst: p.Burst,
 		Revision: p.Revision,

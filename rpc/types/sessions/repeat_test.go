@@ -34,7 +34,7 @@ func TestRetriedLoginReturnsSameSession(t *testing.T) {
 		c := newTestCluster(t, nil)
 		defer c.Close()
 
-		s := c.Of("alice")
+		s := c.ShardForKey("alice")
 		login := &pb.CreateSessionRequest{UserId: "alice", RememberMe: true}
 		var created [3]pb.SessionTokens
 		for i := range created {
@@ -75,7 +75,7 @@ func TestRetriedLoginUnderStricterPolicyHasUnknownOutcome(t *testing.T) {
 		c := newTestCluster(t, nil)
 		defer c.Close()
 
-		s := c.Of("alice")
+		s := c.ShardForKey("alice")
 		login := &pb.CreateSessionRequest{UserId: "alice"}
 		one := uint32(1)
 		if r := c.frame(s.ID, 1, methodCreateSession, login, &pb.SessionTokens{}); r.Code != 0 {
@@ -100,7 +100,7 @@ func TestRejectedLoginMustBeSentInNewFrame(t *testing.T) {
 		c := newTestCluster(t, nil)
 		defer c.Close()
 
-		s := c.Of("alice")
+		s := c.ShardForKey("alice")
 		login := &pb.CreateSessionRequest{UserId: "alice"}
 		for _, tt := range []struct {
 			devices uint32
@@ -125,7 +125,7 @@ func TestRetriedExchangeReturnsValidTokens(t *testing.T) {
 		c := newTestCluster(t, nil)
 		defer c.Close()
 
-		s := c.Of("alice")
+		s := c.ShardForKey("alice")
 		login := c.login("alice", func(req *pb.CreateSessionRequest) { req.RememberMe = true })
 		var first, again, last pb.SessionTokens
 		for _, m := range []*pb.SessionTokens{&first, &again} {
@@ -164,7 +164,7 @@ func TestRetriedFrameHasNoFurtherEffect(t *testing.T) {
 	c := newTestCluster(t, nil)
 	defer c.Close()
 
-	s := c.Of("alice")
+	s := c.ShardForKey("alice")
 	m := c.login("alice")
 	set := func(name string) *pb.SetAttributesRequest {
 		return &pb.SetAttributesRequest{SessionId: m.SessionId, Set: fields("by", name)}
@@ -201,7 +201,7 @@ func TestCallWithIdempotencyKeyIsExecutedOnce(t *testing.T) {
 	c := newTestCluster(t, nil)
 	defer c.Close()
 
-	s := c.Of("alice")
+	s := c.ShardForKey("alice")
 	key := func(name string) context.Context {
 		return metadata.NewIncomingContext(t.Context(), metadata.Pairs(serve.HeaderIdempotency, name))
 	}
@@ -239,7 +239,7 @@ func TestCallWithIdempotencyKeyIsExecutedOnce(t *testing.T) {
 		}
 	}
 
-	if n := s.Done(sessions.OpRefresh); n != 3 { // proposed twice but executed once, and once more to issue tokens for the second response
+	if n := s.CommandCount(sessions.OpRefresh); n != 3 { // proposed twice but executed once, and once more to issue tokens for the second response
 		t.Errorf("got %d refresh commands, want 3", n)
 	}
 	if m, err := c.Create(key("one"), login); err != nil || c.invalidReason(m.Token) == "" {
@@ -271,7 +271,7 @@ func TestLostResponseHasUnknownOutcome(t *testing.T) {
 	defer c.Close()
 
 	for what, want := range map[servetest.Fault]serve.Kind{servetest.Rejected: serve.Overloaded, servetest.Lost: serve.OutcomeUnknown, servetest.ResponseLost: serve.OutcomeUnknown} {
-		c.Of("alice").Fault = what
+		c.ShardForKey("alice").Fault = what
 		if _, err := c.Create(t.Context(), &pb.CreateSessionRequest{UserId: "alice"}); serve.KindOf(err) != want {
 			t.Errorf("fault %d: got error %v, want %v", what, err, want)
 		}

@@ -113,7 +113,7 @@ func network(a netip.Addr) netip.Prefix {
 // otherwise a session that is used from two places would cause a write on every validation.
 func (s *service) shouldRaise(info *sessions.Info, action sessions.RiskAction, now fsm.Time) bool {
 	alreadyFlagged := info.Flagged && action == sessions.Flag
-	return action != 0 && !(alreadyFlagged && (info.Idle == 0 || now < info.Seen+fsm.Time(allowedLag(info.Idle))))
+	return action != 0 && !(alreadyFlagged && (info.IdleTimeout == 0 || now < info.LastSeen+fsm.Time(allowedLag(info.IdleTimeout))))
 }
 
 // raiseSignal records a risk signal. It returns the reason for rejecting the token, or "" if the action leaves it valid.

@@ -27,7 +27,7 @@ func savedHash(b []byte) (h sessions.Hash, slot uint16, err error) {
 // savedContext returns the encryption context of a saved session.
 func savedContext(h *sessions.Hash) []byte { return append(h[:len(h):len(h)], savedPart...) }
 
-func (s *service) planSave(req *pb.SavedSession, _ serve.Who) (serve.Step, error) {
+func (s *service) planSave(req *pb.SavedSession, _ serve.RequestIdentity) (serve.Step, error) {
 	h, slot, err := savedHash(req.TokenHash)
 	if err != nil {
 		return serve.Step{}, err
@@ -40,33 +40,33 @@ func (s *service) planSave(req *pb.SavedSession, _ serve.Who) (serve.Step, error
 	}
 
 	cmd := sessions.SaveRequest{Token: h, Until: fsm.Time(req.ExpiresAtMs)}
-	if cmd.Sealed, err = s.cipher.Encrypt(req.Data, savedContext(&h)); err != nil {
+	if cmd.Ciphertext, err = s.cipher.Encrypt(req.Data, savedContext(&h)); err != nil {
 		return serve.Step{}, err
 	}
-	return serve.Step{Slot: slot, Call: call(sessions.OpSave, &cmd), Finish: finishSaved}, nil
+	return serve.Step{Slot: slot, Call: call(sessions.OpSave, &cmd), FastPath: finishSaved}, nil
 }
 
-func planDrop(req *pb.SavedSession, _ serve.Who) (serve.Step, error) {
+func planDrop(req *pb.SavedSession, _ serve.RequestIdentity) (serve.Step, error) {
 	h, slot, err := savedHash(req.TokenHash)
 	if err != nil {
 		return serve.Step{}, err
 	}
-	return serve.Step{Slot: slot, Call: call(sessions.OpDrop, &sessions.DropRequest{Token: h}), Finish: finishSaved}, nil
+	return serve.Step{Slot: slot, Call: call(sessions.OpDrop, &sessions.DropRequest{Token: h}), FastPath: finishSaved}, nil
 }
 
-func finishSaved(r serve.Done) (proto.Message, error) {
+func finishSaved(r serve.StepResult) (proto.Message, error) {
 	if err := r.Err(); err != nil {
 		return nil, err
 	}
 
-	var d sessions.Done
+	var d sessions.FoundResult
 	if err := d.Decode(r.Body); err != nil {
 		return nil, err
 	}
 	return &pb.SavedSession{Found: d.Found}, nil
 }
 
-func (s *service) planFindSaved(req *pb.SavedSession, _ serve.Who) (serve.Step, error) {
+func (s *service) planFindSaved(req *pb.SavedSession, _ serve.RequestIdentity) (serve.Step, error) {
 	h, slot, err := savedHash(req.TokenHash)
 	if err != nil {
 		return serve.Step{}, err
@@ -74,7 +74,7 @@ func (s *service) planFindSaved(req *pb.SavedSession, _ serve.Who) (serve.Step, 
 
 	return serve.Step{
 		Slot: slot, Call: call(sessions.OpFindSaved, &sessions.DropRequest{Token: h}),
-		Finish: func(r serve.Done) (proto.Message, error) {
+		FastPath: func(r serve.StepResult) (proto.Message, error) {
 			if err := r.Err(); err != nil {
 				return nil, err
 			}
@@ -92,7 +92,7 @@ func (s *service) planFindSaved(req *pb.SavedSession, _ serve.Who) (serve.Step, 
 }
 
 func (s *service) savedMessage(v *sessions.Saved) (*pb.SavedSession, error) {
-	data, err := s.cipher.Decrypt(v.Sealed, savedContext(&v.Token))
+	data, err := s.cipher.Decrypt(v.Ciphertext, savedContext(&v.Token))
 	if err != nil {
 		return nil, err
 	}
@@ -102,7 +102,7 @@ func (s *service) savedMessage(v *sessions.Saved) (*pb.SavedSession, error) {
 // scanPage is the maximum number of saved sessions in a response.
 const scanPage = 500
 
-func (s *service) planScanSaved(req *pb.ScanSavedRequest, w serve.Who) (serve.Step, error) {
+func (s *service) planScanSaved(req *pb.ScanSavedRequest, w serve.RequestIdentity) (serve.Step, error) {
 	cmd := sessions.ScanSavedRequest{Limit: scanPage}
 	if len(req.After) > 0 {
 		var err error
@@ -121,7 +121,7 @@ func (s *service) planScanSaved(req *pb.ScanSavedRequest, w serve.Who) (serve.St
 	}
 
 	end := cmp.Or(req.EndSlot, uint32(slots.Last)+1)
-	return serve.Step{Complete: func(ctx context.Context, _ serve.Done) (proto.Message, error) {
+	return serve.Step{SlowPath: func(ctx context.Context, _ serve.StepResult) (proto.Message, error) {
 		return s.scanSaved(ctx, &cmd, uint32(max(slots.First, cmd.After.Slot())), end)
 	}}, nil
 }

@@ -34,7 +34,7 @@ func onNamespace[Q any, P interface {
 	*Q
 	savedRequest
 }](o serve.Op) serve.Op {
-	return serve.OnAll(o, func(req *Q) []string { return tenant.Given(P(req).GetNamespace()) }).Since(sessions.TouchSavedLevel)
+	return serve.OnAll(o, func(req *Q) []string { return tenant.NonEmpty(P(req).GetNamespace()) }).Since(sessions.TouchSavedLevel)
 }
 
 func (s *service) savedOps() []serve.Op {
@@ -69,7 +69,7 @@ func (s *service) expiryOf(c *check.Fields, h sessions.Hash, seconds float64) fs
 	return s.node.Now(shard) + fsm.Time(c.Millis("expires_in", seconds, minSeconds, maxSeconds))
 }
 
-func (s *service) planSaveSession(req *pb.SaveSessionRequest, w serve.Who) (serve.Step, error) {
+func (s *service) planSaveSession(req *pb.SaveSessionRequest, w serve.RequestIdentity) (serve.Step, error) {
 	var c check.Fields
 	h := hashOf(&c, req)
 	until := s.expiryOf(&c, h, req.ExpiresIn)
@@ -84,37 +84,37 @@ func (s *service) planSaveSession(req *pb.SaveSessionRequest, w serve.Who) (serv
 
 	sp := space.New(req.Framework, req.Namespace)
 	step, err := s.planSave(&pb.SavedSession{TokenHash: h[:], Data: sp.Pack(req.Data), ExpiresAtMs: int64(until)}, w)
-	step.Finish = savedResult
+	step.FastPath = savedResult
 	return step, err
 }
 
-func (s *service) planTouchSession(req *pb.TouchSessionRequest, _ serve.Who) (serve.Step, error) {
+func (s *service) planTouchSession(req *pb.TouchSessionRequest, _ serve.RequestIdentity) (serve.Step, error) {
 	var c check.Fields
 	h := hashOf(&c, req)
 	command := &sessions.SaveRequest{Token: h, Until: s.expiryOf(&c, h, req.ExpiresIn)}
-	return serve.Step{Slot: h.Slot(), Call: call(sessions.OpTouchSaved, command), Finish: savedResult}, c.Err
+	return serve.Step{Slot: h.Slot(), Call: call(sessions.OpTouchSaved, command), FastPath: savedResult}, c.Err
 }
 
-func planDropSession(req *pb.SavedSessionRequest, _ serve.Who) (serve.Step, error) {
+func planDropSession(req *pb.SavedSessionRequest, _ serve.RequestIdentity) (serve.Step, error) {
 	var c check.Fields
 	h := hashOf(&c, req)
-	return serve.Step{Slot: h.Slot(), Call: call(sessions.OpDrop, &sessions.DropRequest{Token: h}), Finish: savedResult}, c.Err
+	return serve.Step{Slot: h.Slot(), Call: call(sessions.OpDrop, &sessions.DropRequest{Token: h}), FastPath: savedResult}, c.Err
 }
 
-func savedResult(d serve.Done) (proto.Message, error) {
+func savedResult(d serve.StepResult) (proto.Message, error) {
 	resp, err := finishSaved(d)
 	saved, _ := resp.(*pb.SavedSession)
 	return &pb.SavedSessionResult{Found: saved.GetFound()}, err
 }
 
-func (s *service) planFindSession(req *pb.SavedSessionRequest, w serve.Who) (serve.Step, error) {
+func (s *service) planFindSession(req *pb.SavedSessionRequest, w serve.RequestIdentity) (serve.Step, error) {
 	var c check.Fields
 	h := hashOf(&c, req)
 	step, err := s.planFindSaved(&pb.SavedSession{TokenHash: h[:]}, w)
 	c.Add(err)
 
-	read := step.Finish
-	step.Finish = func(d serve.Done) (proto.Message, error) {
+	read := step.FastPath
+	step.FastPath = func(d serve.StepResult) (proto.Message, error) {
 		resp, err := read(d)
 		if saved, _ := resp.(*pb.SavedSession); err == nil && saved.Found {
 			return unpackSaved(saved, req.Namespace)

@@ -55,10 +55,10 @@ func TestTokensDoNotLeak(t *testing.T) {
 			t.Errorf("got %d errors, want at least %d", len(errors), 3*len(secrets))
 		}
 
-		c.Of("alice").Silent.Store(true) // makes the write of the mark fail, which is logged
+		c.ShardForKey("alice").Leaderless.Store(true) // makes the write of the mark fail, which is logged
 		c.sessions.activity.mark(sessions.MarkRequest{Session: keyOfSessionID(t, m.SessionId), Signal: sessions.Burst, Action: sessions.Flag})
 		time.Sleep(time.Minute)
-		c.Of("alice").Silent.Store(false)
+		c.ShardForKey("alice").Leaderless.Store(false)
 
 		w := httptest.NewRecorder()
 		c.Server.HTTP.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
@@ -131,7 +131,7 @@ func sessionsAreCounted(t *testing.T) {
 		}
 	}
 
-	c.Shards[1].Silent.Store(true)
+	c.Shards[1].Leaderless.Store(true)
 	w = httptest.NewRecorder()
 	c.Server.HTTP.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
 

@@ -149,7 +149,7 @@ func (s *service) do(ctx context.Context, slot uint16, call fsm.Call) ([]byte, e
 	if err != nil {
 		return nil, err
 	}
-	return serve.Only(out)
+	return serve.SingleResult(out)
 }
 
 // run executes a step for a gRPC or REST call, unless err, the error from planning it, is not nil. It returns the response in the
@@ -174,7 +174,7 @@ func (s *service) Validate(ctx context.Context, req *pb.ValidateSessionRequest) 
 		return nil, err
 	}
 
-	step, err := s.planValidate(&pb.PresentedToken{Token: req.Token, Ip: req.Ip, Device: device, WithoutAttributes: req.WithoutAttributes}, serve.WhoOf(ctx))
+	step, err := s.planValidate(&pb.PresentedToken{Token: req.Token, Ip: req.Ip, Device: device, WithoutAttributes: req.WithoutAttributes}, serve.IdentityOf(ctx))
 	framed, err := run[*pb.HeldValidation](ctx, s, req, step, err)
 	if err != nil {
 		return nil, err
@@ -186,7 +186,7 @@ func (s *service) Validate(ctx context.Context, req *pb.ValidateSessionRequest) 
 
 // Get implements the service.
 func (s *service) Get(ctx context.Context, req *pb.GetSessionRequest) (*pb.Session, error) {
-	step, err := s.planGet(req, serve.WhoOf(ctx))
+	step, err := s.planGet(req, serve.IdentityOf(ctx))
 	framed, err := run[*pb.HeldSession](ctx, s, req, step, err)
 	if err != nil {
 		return nil, err
@@ -196,13 +196,13 @@ func (s *service) Get(ctx context.Context, req *pb.GetSessionRequest) (*pb.Sessi
 
 // List implements the service.
 func (s *service) List(ctx context.Context, req *pb.ListSessionsRequest) (*pb.ListSessionsResponse, error) {
-	step, err := s.planList(req, serve.WhoOf(ctx))
+	step, err := s.planList(req, serve.IdentityOf(ctx))
 	return s.runList(ctx, req, step, err)
 }
 
 // History implements the service.
 func (s *service) History(ctx context.Context, req *pb.ListSessionsRequest) (*pb.ListSessionsResponse, error) {
-	step, err := s.planHistory(req, serve.WhoOf(ctx))
+	step, err := s.planHistory(req, serve.IdentityOf(ctx))
 	return s.runList(ctx, req, step, err)
 }
 

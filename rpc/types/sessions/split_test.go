@@ -38,7 +38,7 @@ func atEachStep(t *testing.T, split func(*testCluster), prepare func(*testing.T,
 }
 
 // moveAlice moves the user alice to a new shard.
-func (c *testCluster) moveAlice() { c.SplitAt(c.Of("alice").ID, routing.Slot("alice")) }
+func (c *testCluster) moveAlice() { c.SplitAt(c.ShardForKey("alice").ID, routing.Slot("alice")) }
 
 func TestSearchesAndSweepsCoverEachSessionOnceAcrossSplits(t *testing.T) {
 	const n = 30
@@ -51,7 +51,7 @@ func TestSearchesAndSweepsCoverEachSessionOnceAcrossSplits(t *testing.T) {
 		slices.Sort(want)
 		return func() {
 			for req, more := (&pb.SearchSessionsRequest{PageSize: 4}), true; more; more = req.PageToken != "" {
-				c.SetTopology(c.Map)
+				c.SetTopology(c.InitialTopology)
 				page, err := c.Search(t.Context(), req)
 				if err != nil || (req.PageToken == "" && page.GetTotal() != n) {
 					t.Fatalf("got the total %v, %v, want %d", page.GetTotal(), err, n)
@@ -84,7 +84,7 @@ func TestScanSavedContinuesAcrossSplit(t *testing.T) {
 		for i := range uint16(n) {
 			slot := i * (slots.Last / n)
 			req := &sessions.SaveRequest{Token: sessions.Hash{byte(slot >> 8), byte(slot), 1}, Until: math.MaxInt64}
-			req.Sealed, _ = c.sessions.cipher.Encrypt([]byte("data"), savedContext(&req.Token))
+			req.Ciphertext, _ = c.sessions.cipher.Encrypt([]byte("data"), savedContext(&req.Token))
 			if _, err := c.sessions.do(t.Context(), slot, call(sessions.OpSave, req)); err != nil {
 				t.Fatal(err)
 			}
@@ -110,7 +110,7 @@ func TestScanSavedContinuesAcrossSplit(t *testing.T) {
 
 func TestRetriedFramesGetValidTokensAcrossSplit(t *testing.T) {
 	atEachStep(t, (*testCluster).moveAlice, func(t *testing.T, c *testCluster) func() {
-		shard := c.Of("alice").ID
+		shard := c.ShardForKey("alice").ID
 		return func() {
 			var created, refreshed, rotated pb.SessionTokens
 			var changed pb.SetAttributesResponse
@@ -183,7 +183,7 @@ func TestFollowInvalidatesMovedSessionBeforePong(t *testing.T) {
 		c := newTestCluster(t, nil)
 		defer c.Close()
 
-		parent, m := c.Of("alice").ID, c.login("alice")
+		parent, m := c.ShardForKey("alice").ID, c.login("alice")
 		w := c.follow(servetest.Context(t), parent)
 		w.readUntilPong(1)
 

@@ -256,14 +256,14 @@ func (s *service) matchesFilter(f *filter, i *sessions.Info) (bool, error) {
 }
 
 // scanPage returns the next page of sessions, and moves the cursor past them.
-func (s *service) scanPage(ctx context.Context, pos *cursor) (*sessions.Infos, error) {
+func (s *service) scanPage(ctx context.Context, pos *cursor) (*sessions.InfoPage, error) {
 	slot := max(uint16(pos.slot), pos.after.Slot())
 	resp, end, err := s.scanAt(ctx, slot, call(sessions.OpScan, &sessions.ScanRequest{After: pos.after, Limit: matchPage}))
 	if err != nil {
 		return nil, err
 	}
 
-	var page sessions.Infos
+	var page sessions.InfoPage
 	if err := page.Decode(resp); err != nil {
 		return nil, err
 	}

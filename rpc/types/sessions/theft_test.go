@@ -138,7 +138,7 @@ func TestLogoutAppliesScopeOrReturnsError(t *testing.T) {
 			c.login("ann", shared)
 			c.REST(http.MethodDelete, "/api/v1/sessions/"+revoked.SessionId, "")
 			time.Sleep(time.Minute)
-			c.Of("ann").SweepUntil(fsm.Time(time.Now().UnixMilli()))
+			c.ShardForKey("ann").SweepUntil(fsm.Time(time.Now().UnixMilli()))
 
 			logout := func(m *pb.SessionTokens, ended uint32, rejection string) {
 				t.Helper()
@@ -186,7 +186,7 @@ func TestPolicyLimitsIgnoreOtherTypesAndImpersonatedSessions(t *testing.T) {
 
 func TestRefreshFamilyDependsOnUserAndClusterSecret(t *testing.T) {
 	withSynctestCluster(t, func(t *testing.T, c *testCluster) {
-		w := serve.Who{Key: "login-1042"}
+		w := serve.RequestIdentity{Key: "login-1042"}
 		families := map[sessiontoken.Secret]bool{
 			identityOf(w): true, c.sessions.familyOf(w, userKey("ann")): true, c.sessions.familyOf(w, userKey("bob")): true,
 			(&service{node: otherSecretNode{c.Cluster}}).familyOf(w, userKey("ann")): true,

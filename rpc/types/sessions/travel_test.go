@@ -157,7 +157,7 @@ func TestTwoNetworksSignalTriggersPolicyAction(t *testing.T) {
 			c.mustPutPolicy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "ignore", OnTwoNetworks: action})
 			m := c.login("alice", func(req *pb.CreateSessionRequest) { req.Ip = "192.0.2.7" })
 			ctx, cancel := context.WithCancel(servetest.Context(t))
-			w := c.follow(ctx, c.Of("alice").ID)
+			w := c.follow(ctx, c.ShardForKey("alice").ID)
 			w.readUntilPong(1)
 
 			for n, ip := range []string{"192.0.2.8", "203.0.113.9", "2001:db8::1", "203.0.113.9"} {
@@ -182,7 +182,7 @@ func TestTwoNetworksSignalTriggersPolicyAction(t *testing.T) {
 				time.Sleep(time.Second)
 			}
 
-			if marks := c.Of("alice").Done(sessions.OpMark); marks != want.marks {
+			if marks := c.ShardForKey("alice").CommandCount(sessions.OpMark); marks != want.marks {
 				t.Errorf("%s: got %d marks for 44 uses, want %d", action, marks, want.marks)
 			}
 			if session := c.get(m.SessionId); session.Flagged != (action == "flag" || action == "step_up") || session.StepUpRequired != (action == "step_up") || (action == "revoke" && session.Ended != "suspicious") {
@@ -218,7 +218,7 @@ func TestTwoNetworksAreReportedDespiteFlag(t *testing.T) {
 
 		m := c.login("alice", func(req *pb.CreateSessionRequest) { req.Ip = "192.0.2.7" })
 		ctx, cancel := context.WithCancel(servetest.Context(t))
-		w := c.follow(ctx, c.Of("alice").ID)
+		w := c.follow(ctx, c.ShardForKey("alice").ID)
 		w.readUntilPong(1)
 
 		use := func(n int) {
@@ -242,7 +242,7 @@ func TestTwoNetworksAreReportedDespiteFlag(t *testing.T) {
 			use(n)
 		}
 
-		if n := c.Of("alice").Done(sessions.OpMark); n < 4 || n > 12 {
+		if n := c.ShardForKey("alice").CommandCount(sessions.OpMark); n < 4 || n > 12 {
 			t.Errorf("got %d marks in five minutes, want 4 to 12", n)
 		}
 	})
@@ -274,7 +274,7 @@ func TestTwoNetworksAreReportedAgainAfterStepUp(t *testing.T) {
 			}
 		}
 
-		if n := c.Of("alice").Done(sessions.OpMark); n != 5 || rejected < 90 {
+		if n := c.ShardForKey("alice").CommandCount(sessions.OpMark); n != 5 || rejected < 90 {
 			t.Errorf("got %d marks and %d rejected uses with 4 step-ups, want 5 and at least 90", n, rejected)
 		}
 	})

@@ -24,7 +24,7 @@ var errSessionID = serve.Invalidf("session_id is not the id of a session")
 // planValidate plans the query for a validation. If the token cannot be valid in this cluster, a request in a frame is rejected
 // without a query. A gRPC or REST call still queries the shard, for a decoy session, so that response times do not reveal what is
 // wrong with the token.
-func (s *service) planValidate(req *pb.PresentedToken, w serve.Who) (serve.Step, error) {
+func (s *service) planValidate(req *pb.PresentedToken, w serve.RequestIdentity) (serve.Step, error) {
 	var device *structpb.Struct
 	if len(req.Device) > 0 {
 		device = &structpb.Struct{}
@@ -43,7 +43,7 @@ func (s *service) planValidate(req *pb.PresentedToken, w serve.Who) (serve.Step,
 	if err != nil {
 		rejection = &pb.HeldValidation{Reason: tokenReason(err)}
 		if w.Frame != nil {
-			return serve.Step{Finish: func(serve.Done) (proto.Message, error) { return rejection, nil }}, nil
+			return serve.Step{FastPath: func(serve.StepResult) (proto.Message, error) { return rejection, nil }}, nil
 		}
 		token = decoyToken(req.Token)
 	}
@@ -56,7 +56,7 @@ func (s *service) planValidate(req *pb.PresentedToken, w serve.Who) (serve.Step,
 	c := sessions.ValidateRequest{Session: k, Token: token.Secret.Hash(), Attributes: !req.WithoutAttributes}
 	return serve.Step{
 		Slot: k.User.Slot(), Call: call(sessions.OpValidate, &c),
-		Finish: func(r serve.Done) (proto.Message, error) {
+		FastPath: func(r serve.StepResult) (proto.Message, error) {
 			if err := r.Err(); err != nil {
 				return nil, err
 			}
@@ -69,10 +69,10 @@ func (s *service) planValidate(req *pb.PresentedToken, w serve.Who) (serve.Step,
 				return nil, err
 			}
 
-			if allowed, err := s.owns(w.Principal, access.Read, &info); !allowed && info.Verdict != sessions.RotatedAway { // RotatedAway carries no profile to authorize
+			if allowed, err := s.owns(w.Principal, access.Read, &info); !allowed && info.Verdict != sessions.Superseded { // RotatedAway carries no profile to authorize
 				return &pb.HeldValidation{Reason: verdictReasons[sessions.UnknownToken]}, err
 			}
-			return s.validationResponse(&info, p, r.At)
+			return s.validationResponse(&info, p, r.ExecutedAt)
 		},
 	}, nil
 }
@@ -125,7 +125,7 @@ func (s *service) validationResponse(info *sessions.Info, p *presentation, now f
 
 	m := &buf.resp
 	profile := &buf.profile
-	if info.Verdict == sessions.UnknownToken || info.Verdict == sessions.RotatedAway {
+	if info.Verdict == sessions.UnknownToken || info.Verdict == sessions.Superseded {
 		m.Reason = verdictReasons[info.Verdict]
 		return m, nil // without a current token, the client must not see the session
 	}
@@ -165,10 +165,10 @@ func (s *service) fillFramed(m *pb.HeldSession, info *sessions.Info) error {
 	m.SessionId = info.Session.Append(make([]byte, 0, sessions.KeyBytes))
 	m.Type = kinds[info.Kind].name
 	m.CreatedAtMs = int64(info.Created)
-	m.LastSeenAtMs = int64(info.Seen)
+	m.LastSeenAtMs = int64(info.LastSeen)
 	m.ExpiresAtMs = int64(info.Until)
 	m.RefreshExpiresAtMs = int64(info.RefreshUntil)
-	m.IdleTimeoutMs = info.Idle
+	m.IdleTimeoutMs = info.IdleTimeout
 	m.Flagged = info.Flagged
 	m.StepUpRequired = info.StepUp
 	m.AttributesVersion = uint32(info.Version)
@@ -237,7 +237,7 @@ func apiSessions(h *pb.HeldSessions) (*pb.ListSessionsResponse, error) {
 }
 
 // planGet plans the query for a session.
-func (s *service) planGet(req *pb.GetSessionRequest, w serve.Who) (serve.Step, error) {
+func (s *service) planGet(req *pb.GetSessionRequest, w serve.RequestIdentity) (serve.Step, error) {
 	id, err := sessiontoken.ParseID(req.SessionId)
 	if err != nil {
 		return serve.Step{}, errSessionID
@@ -245,7 +245,7 @@ func (s *service) planGet(req *pb.GetSessionRequest, w serve.Who) (serve.Step, e
 
 	return serve.Step{
 		Slot: id.Slot(), Call: call(sessions.OpGet, &sessions.GetRequest{Session: keyOf(id)}),
-		Finish: func(r serve.Done) (proto.Message, error) {
+		FastPath: func(r serve.StepResult) (proto.Message, error) {
 			if err := r.Err(); err != nil {
 				return nil, err
 			}
@@ -264,12 +264,12 @@ func (s *service) planGet(req *pb.GetSessionRequest, w serve.Who) (serve.Step, e
 }
 
 // planList plans the query for the active sessions of a user.
-func (s *service) planList(req *pb.ListSessionsRequest, _ serve.Who) (serve.Step, error) {
+func (s *service) planList(req *pb.ListSessionsRequest, _ serve.RequestIdentity) (serve.Step, error) {
 	return s.list(req, sessions.OpList)
 }
 
 // planHistory plans the query for the ended sessions of a user.
-func (s *service) planHistory(req *pb.ListSessionsRequest, _ serve.Who) (serve.Step, error) {
+func (s *service) planHistory(req *pb.ListSessionsRequest, _ serve.RequestIdentity) (serve.Step, error) {
 	return s.list(req, sessions.OpHistory)
 }
 
@@ -283,12 +283,12 @@ func (s *service) list(req *pb.ListSessionsRequest, op uint8) (serve.Step, error
 func (s *service) listStep(user sessions.UserKey, op uint8) serve.Step {
 	return serve.Step{
 		Slot: user.Slot(), Call: call(op, &sessions.ListRequest{User: user}),
-		Finish: func(r serve.Done) (proto.Message, error) {
+		FastPath: func(r serve.StepResult) (proto.Message, error) {
 			if err := r.Err(); err != nil {
 				return nil, err
 			}
 
-			var list sessions.Infos
+			var list sessions.InfoPage
 			if err := list.Decode(r.Body); err != nil {
 				return nil, err
 			}
@@ -315,7 +315,7 @@ func (s *service) listStep(user sessions.UserKey, op uint8) serve.Step {
 
 // revokeStep returns a step for a command that ends sessions.
 func revokeStep(slot uint16, call fsm.Call) serve.Step {
-	return serve.Step{Slot: slot, Call: call, Finish: func(r serve.Done) (proto.Message, error) {
+	return serve.Step{Slot: slot, Call: call, FastPath: func(r serve.StepResult) (proto.Message, error) {
 		if err := r.Err(); err != nil {
 			return nil, err
 		}
@@ -328,7 +328,7 @@ func revokeStep(slot uint16, call fsm.Call) serve.Step {
 	}}
 }
 
-func (s *service) planRevoke(req *pb.RevokeSessionRequest, w serve.Who) (serve.Step, error) {
+func (s *service) planRevoke(req *pb.RevokeSessionRequest, w serve.RequestIdentity) (serve.Step, error) {
 	id, err := sessiontoken.ParseID(req.SessionId)
 	if err != nil {
 		return serve.Step{}, errSessionID
@@ -340,7 +340,7 @@ func (s *service) planRevoke(req *pb.RevokeSessionRequest, w serve.Who) (serve.S
 	}), nil
 }
 
-func planRevokeUser(req *pb.RevokeUserRequest, _ serve.Who) (serve.Step, error) {
+func planRevokeUser(req *pb.RevokeUserRequest, _ serve.RequestIdentity) (serve.Step, error) {
 	if err := checkUser(req.UserId); err != nil {
 		return serve.Step{}, err
 	}
@@ -362,7 +362,7 @@ func planRevokeUser(req *pb.RevokeUserRequest, _ serve.Who) (serve.Step, error) 
 	return revokeStep(cmd.User.Slot(), call(sessions.OpRevokeUser, &cmd)), nil
 }
 
-func planErase(req *pb.EraseUserRequest, _ serve.Who) (serve.Step, error) {
+func planErase(req *pb.EraseUserRequest, _ serve.RequestIdentity) (serve.Step, error) {
 	if err := checkUser(req.UserId); err != nil {
 		return serve.Step{}, err
 	}
@@ -371,26 +371,26 @@ func planErase(req *pb.EraseUserRequest, _ serve.Who) (serve.Step, error) {
 }
 
 // planClearFlag plans the command that removes the flag of a session.
-func (s *service) planClearFlag(req *pb.ClearSessionFlagRequest, w serve.Who) (serve.Step, error) {
+func (s *service) planClearFlag(req *pb.ClearSessionFlagRequest, w serve.RequestIdentity) (serve.Step, error) {
 	return s.planWriteLive(req, w, req.SessionId, &pb.ClearSessionFlagResponse{}, func(k sessions.Key) fsm.Call {
 		return call(sessions.OpAmend, &sessions.AmendRequest{Session: k, Unflag: true})
 	})
 }
 
 // planWriteLive plans a command on one session. The step returns resp on success, and errNoSession if the session has ended.
-func (s *service) planWriteLive(req proto.Message, w serve.Who, sessionID string, resp proto.Message, command func(sessions.Key) fsm.Call) (serve.Step, error) {
+func (s *service) planWriteLive(req proto.Message, w serve.RequestIdentity, sessionID string, resp proto.Message, command func(sessions.Key) fsm.Call) (serve.Step, error) {
 	id, err := sessiontoken.ParseID(sessionID)
 	if err != nil {
 		return serve.Step{}, errSessionID
 	}
 
 	return s.planWrite(req, w, keyOf(id), func(k sessions.Key) serve.Step {
-		return serve.Step{Slot: id.Slot(), Call: command(k), Finish: func(r serve.Done) (proto.Message, error) {
+		return serve.Step{Slot: id.Slot(), Call: command(k), FastPath: func(r serve.StepResult) (proto.Message, error) {
 			if err := r.Err(); err != nil {
 				return nil, err
 			}
 
-			var done sessions.Done
+			var done sessions.FoundResult
 			if err := done.Decode(r.Body); err != nil {
 				return nil, err
 			}
@@ -403,7 +403,7 @@ func (s *service) planWriteLive(req proto.Message, w serve.Who, sessionID string
 }
 
 // planLogout plans the command that ends the session of a token.
-func (s *service) planLogout(req *pb.LogoutRequest, w serve.Who) (serve.Step, error) {
+func (s *service) planLogout(req *pb.LogoutRequest, w serve.RequestIdentity) (serve.Step, error) {
 	token, err := sessiontoken.ParseAny(cmp.Or(req.RefreshToken, req.Token), s.acceptedTag())
 	if err != nil {
 		return serve.Step{}, rejectToken(tokenReason(err))
@@ -429,7 +429,7 @@ func (s *service) planLogout(req *pb.LogoutRequest, w serve.Who) (serve.Step, er
 			cmd.Scope = sessions.WholeLogin
 		}
 
-		return serve.Step{Slot: token.Session.Slot(), Call: call(sessions.OpLogout, &cmd), Finish: func(r serve.Done) (proto.Message, error) {
+		return serve.Step{Slot: token.Session.Slot(), Call: call(sessions.OpLogout, &cmd), FastPath: func(r serve.StepResult) (proto.Message, error) {
 			if err := r.Err(); err != nil {
 				return nil, err
 			}
@@ -438,7 +438,7 @@ func (s *service) planLogout(req *pb.LogoutRequest, w serve.Who) (serve.Step, er
 			if err := done.Decode(r.Body); err != nil {
 				return nil, err
 			}
-			if done.Verdict == sessions.UnknownToken || done.Verdict == sessions.RotatedAway {
+			if done.Verdict == sessions.UnknownToken || done.Verdict == sessions.Superseded {
 				return nil, rejectToken(verdictReasons[done.Verdict])
 			}
 			return &pb.RevokedSessions{Revoked: done.Ended.N}, nil

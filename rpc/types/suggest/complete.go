@@ -21,7 +21,7 @@ import (
 func queryOf(req *pb.SuggestQuery) (*rank.Query, error) {
 	const defaultLimit, maxAlternatives = 10, 8
 	var c check.Fields
-	query := &rank.Query{Limit: int(cmp.Or(req.Limit, defaultLimit)), BySound: req.Input == pb.Voice, Explains: req.Explain, EndsWord: strings.TrimRightFunc(req.Q, unicode.IsSpace) != req.Q}
+	query := &rank.Query{Limit: int(cmp.Or(req.Limit, defaultLimit)), Phonetic: req.Input == pb.Voice, Explain: req.Explain, EndsWord: strings.TrimRightFunc(req.Q, unicode.IsSpace) != req.Q}
 	c.Between("limit", float64(query.Limit), 1, rank.MaxLimit)
 	c.AtMost("alt", len(req.Alt), maxAlternatives, "entries")
 
@@ -37,7 +37,7 @@ func queryOf(req *pb.SuggestQuery) (*rank.Query, error) {
 			text = req.Alt[i-1]
 		}
 
-		form, err := index.FormOf(what, text)
+		form, err := index.Normalize(what, text)
 		if c.Add(err); form != "" && !slices.Contains(query.Forms, form) {
 			query.Forms = append(query.Forms, form)
 		}
@@ -55,7 +55,7 @@ func (s *service) findReadable(ctx context.Context, name string, mayBePublic boo
 	}
 
 	// An unauthenticated client must not be able to trigger a request to the catalog's leader.
-	if x, exists := s.indexes.Known(name); exists && x.Index.Public && mayBePublic {
+	if x, exists := s.indexes.Cached(name); exists && x.Index.Public && mayBePublic {
 		return x, nil
 	}
 	return index.Index{}, own.Allow(name)

@@ -69,7 +69,7 @@ func (n *node) wantSameAsFreshCopy(queries ...string) {
 	fresh := copies.New(env, indexes, 1<<30)
 	defer fresh.Close()
 
-	x, _ := indexes.Known(n.index)
+	x, _ := indexes.Cached(n.index)
 	c, err := fresh.Get(n.t.Context(), x)
 	n.must(err)
 
@@ -99,7 +99,7 @@ func TestIncrementallyUpdatedCopyEqualsFreshLoad(t *testing.T) {
 			n.setUnreadable(round%10 == 5)
 			if round%15 == 7 {
 				n.Split(1)
-				n.Publish()
+				n.PublishTopology()
 			}
 
 			n.add(fmt.Sprint(text(), "*", rng.IntN(100)), fmt.Sprint(text(), "*", rng.IntN(100)))

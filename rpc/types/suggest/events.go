@@ -44,7 +44,7 @@ func (s *service) report(ctx context.Context, x index.Index, req *pb.SuggestEven
 	if holder != "" {
 		limit = maxTicketEvents
 	}
-	if err := cmp.Or(serve.CheckSentKey(ctx), admit(ctx, req, "events", len(req.Events), limit)); err != nil {
+	if err := cmp.Or(serve.CheckRequestIdempotencyKey(ctx), admit(ctx, req, "events", len(req.Events), limit)); err != nil {
 		return nil, err
 	}
 
@@ -100,13 +100,13 @@ func requestID(ctx context.Context, req *pb.SuggestEvents) string {
 
 func (sum *summary) add(e *pb.SuggestEvent, user string) error {
 	if !slices.Contains(eventTypes, e.Type) {
-		return serve.Invalidf("type %.64q: use %s", e.Type, serve.Enumerate(eventTypes, "or"))
+		return serve.Invalidf("type %.64q: use %s", e.Type, serve.JoinWords(eventTypes, "or"))
 	}
 
-	text := normal.Clean(e.Text)
-	form, err := index.FormOf("text", e.Text)
+	text := normal.Sanitize(e.Text)
+	form, err := index.Normalize("text", e.Text)
 	if err == nil {
-		_, err = index.PhraseFormOf("text", text)
+		_, err = index.NormalizePhrase("text", text)
 	}
 	if err != nil {
 		return err
@@ -127,7 +127,7 @@ func (sum *summary) add(e *pb.SuggestEvent, user string) error {
 	v.Converted = v.Converted || e.Type == pb.Converted
 
 	if isSearch {
-		search := &state.Search{Id: index.Hash(t.Hash).Short(), Text: text}
+		search := &state.Search{Id: index.Hash(t.Hash).Uint64(), Text: text}
 		others := slices.DeleteFunc(v.Searches, func(old *state.Search) bool { return old.Id == search.Id })
 		v.Searches = append(others[max(len(others)-machine.MaxRecent+1, 0):], search)
 	}
@@ -173,13 +173,13 @@ func (sum *summary) visitOf(user string) *state.Visit {
 // do not reveal a user's search history.
 func (sum *summary) vote(t *state.Tally, text, user string) {
 	if t.Text == "" {
-		if normal.LooksPrivate(t.Normal) {
+		if normal.MayContainPII(t.Normal) {
 			return
 		}
 		t.Text, t.Cost = text, costOf(&state.Phrase{Normal: t.Normal, Text: text})
 	}
 
-	voter := sum.Hash(index.ForVoter, string(t.Hash)+user).Short()
+	voter := sum.Hash(index.ForVoter, string(t.Hash)+user).Uint64()
 	if len(t.Voters) < int(sum.Index.Index.MinUsers) && !slices.Contains(t.Voters, voter) {
 		t.Voters = append(t.Voters, voter)
 	}
@@ -207,7 +207,7 @@ func (sum *summary) group() uint32 {
 		return 0
 	}
 	hash := sum.Hash(index.ForVoter, fmt.Sprint(time.Now().UnixMilli()/machine.Day, " ", sum.ticketUser))
-	return 1 + uint32(hash.Short()%machine.Groups)
+	return 1 + uint32(hash.Uint64()%machine.Groups)
 }
 
 // items returns the reports for the partitions. id may be empty.

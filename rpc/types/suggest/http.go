@@ -25,7 +25,7 @@ func parameters(r *http.Request, names ...string) (url.Values, error) {
 
 	for name, values := range all {
 		if !slices.Contains(names, name) || (len(values) > 1 && name != "alt") {
-			return nil, serve.Invalidf("the parameter %.64q is unknown or repeated: use %s", name, serve.Enumerate(names, "or"))
+			return nil, serve.Invalidf("the parameter %.64q is unknown or repeated: use %s", name, serve.JoinWords(names, "or"))
 		}
 	}
 	return all, nil

@@ -26,7 +26,7 @@ func eachPartition(f func(i int) error) error {
 }
 
 func (s *service) putIndex(ctx context.Context, req *pb.SuggestIndex) (*pb.SuggestIndex, error) {
-	old, existed := s.indexes.Known(req.Index)
+	old, existed := s.indexes.Cached(req.Index)
 	stored, err := s.indexes.Put(ctx, req)
 	if err != nil || !existed {
 		return stored, err
@@ -35,14 +35,14 @@ func (s *service) putIndex(ctx context.Context, req *pb.SuggestIndex) (*pb.Sugge
 	// Stricter settings must take effect on all nodes at once.
 	becamePrivate := old.Index.Public && !stored.Public
 	if becamePrivate || stored.MaxStale < old.Index.MaxStale {
-		s.copies.Announce(ctx, old)
+		s.copies.Invalidate(ctx, old)
 	}
 	return stored, nil
 }
 
 func (s *service) deleteIndex(ctx context.Context, req *pb.SuggestIndexRequest) (*pb.SuggestDone, error) {
 	return &pb.SuggestDone{}, s.indexes.Delete(ctx, req.Index, func(ctx context.Context, x index.Index) error {
-		s.copies.Announce(ctx, x)
+		s.copies.Invalidate(ctx, x)
 		return eachPartition(func(i int) error {
 			_, err := index.Do[state.Empty](ctx, s.env.Node, machine.OpDrop, &state.Ref{Partition: x.Partition(i)})
 			return err
@@ -60,8 +60,8 @@ func (s *service) putRule(ctx context.Context, x index.Index, req *pb.SuggestRul
 		return nil, err
 	}
 
-	s.copies.Announce(ctx, x)
-	if req.Text != "" && s.rulesOf(x).Bans(req.Text, normal.Form(req.Text)) {
+	s.copies.Invalidate(ctx, x)
+	if req.Text != "" && s.rulesOf(x).IsBanned(req.Text, normal.Form(req.Text)) {
 		serve.Warnf(ctx, "the text is banned, so the rule has no effect")
 	}
 	return req, nil
@@ -77,6 +77,6 @@ func (s *service) deleteRule(ctx context.Context, x index.Index, req *pb.Suggest
 		return nil, err
 	}
 
-	s.copies.Announce(ctx, x)
+	s.copies.Invalidate(ctx, x)
 	return &pb.SuggestDone{}, nil
 }

@@ -51,13 +51,13 @@ func admit(ctx context.Context, req proto.Message, what string, count, limit int
 	if count == 0 || count > limit {
 		return serve.Invalidf("%s must have 1 to %d entries", what, limit)
 	}
-	return budget.From(ctx).Reserve(ctx, int64(expansionFactor*proto.Size(req)))
+	return budget.FromContext(ctx).Reserve(ctx, int64(expansionFactor*proto.Size(req)))
 }
 
 // reserve counts the bytes that a request may add against the quota of an index; see quota.Tracker.Reserve.
 func (s *service) reserve(ctx context.Context, x index.Index, bytes int64) (done func(), _ error) {
 	measure := func(ctx context.Context) (quota.Usage, error) {
-		sizes, err := copies.Locate(ctx, s.env.Node, x)
+		sizes, err := copies.FetchPositions(ctx, s.env.Node, x)
 		return quota.Usage{Used: sizes.UsedBytes()}, err
 	}
 	container := quota.Container{ID: string(x.Id), Kind: "index", Quota: x.Index.GetQuotaBytes(), Measure: measure}
@@ -73,7 +73,7 @@ func (s *service) reserve(ctx context.Context, x index.Index, bytes int64) (done
 // maxCost returns the memory limit for the phrases of one partition, in bytes.
 func (s *service) maxCost() int64 { return min(s.copies.Memory, maxIndexCost) / machine.Partitions }
 
-func costOf(p *state.Phrase) uint32 { return uint32(new(rank.PhraseOf(p)).Cost()) }
+func costOf(p *state.Phrase) uint32 { return uint32(new(rank.PhraseOf(p)).MemoryBytes()) }
 
 func checkCategory(category string) error {
 	if category == "" {
@@ -90,14 +90,14 @@ func CheckPhrase(p *pb.SuggestPhrase) error {
 
 func importOf(from *pb.SuggestPhrase) (*state.Import, error) {
 	var c check.Fields
-	form, err := index.PhraseFormOf("text", from.Text)
+	form, err := index.NormalizePhrase("text", from.Text)
 	c.Add(cmp.Or(err, checkCategory(from.Category)))
 	c.Between("weight", from.Weight, 0, machine.MaxWeight)
 	c.AtMost("aliases", len(from.Aliases), maxAliases, "entries")
 
 	p := &state.Phrase{Normal: form, Text: from.Text, Category: from.Category}
 	for _, alias := range from.Aliases[:min(len(from.Aliases), maxAliases)] {
-		form, err := index.PhraseFormOf("an alias", alias)
+		form, err := index.NormalizePhrase("an alias", alias)
 		if c.Add(err); form != p.Normal && !slices.Contains(p.Aliases, form) {
 			p.Aliases = append(p.Aliases, form)
 		}
@@ -106,7 +106,7 @@ func importOf(from *pb.SuggestPhrase) (*state.Import, error) {
 	if c.AtMost("a phrase with its aliases", p.SizeVT(), maxPhraseBytes, "bytes"); c.Err != nil {
 		return nil, c.Err
 	}
-	return &state.Import{Phrase: p, Weight: uint64(math.Ceil(cmp.Or(from.Weight, 1) * machine.One)), Cost: costOf(p)}, nil
+	return &state.Import{Phrase: p, Weight: uint64(math.Ceil(cmp.Or(from.Weight, 1) * machine.UnitWeight)), Cost: costOf(p)}, nil
 }
 
 func (s *service) putPhrases(ctx context.Context, x index.Index, req *pb.SuggestPhrases) (*pb.StoredSuggestPhrases, error) {
@@ -147,7 +147,7 @@ func (s *service) putPhrases(ctx context.Context, x index.Index, req *pb.Suggest
 	if err != nil {
 		return nil, err
 	}
-	return resp, eachPartition(func(i int) error { return s.store(ctx, caller.Part(s.env.Node, i), x.Partition(i), lists[i]) })
+	return resp, eachPartition(func(i int) error { return s.store(ctx, caller.ForItem(s.env.Node, i), x.Partition(i), lists[i]) })
 }
 
 // store imports phrases into a partition. Among phrases with the same normal form, the one with the highest weight wins.
@@ -158,14 +158,14 @@ func (s *service) store(ctx context.Context, caller serve.Caller, partition []by
 
 	for n, part := range splitIntoCommands(slices.CompactFunc(list, func(a, b *state.Import) bool { return a.Phrase.Normal == b.Phrase.Normal })) {
 		command := &state.Put{Partition: partition, Imports: part, MaxCost: s.maxCost()}
-		done, err := index.Once[state.Stored](ctx, s.env.Node, caller, n, machine.OpPut, command)
+		done, err := index.DoOnce[state.Stored](ctx, s.env.Node, caller, n, machine.OpPut, command)
 		if err != nil {
 			return err
 		}
 
 		if done.RefusedCost > 0 {
 			return fsm.Errorf(fsm.Exhausted, "the index would need about %s, and --suggest-memory allows %s, so only some of these phrases are stored: raise it, or delete phrases",
-				copies.Size(done.RefusedCost*machine.Partitions), copies.Size(s.maxCost()*machine.Partitions))
+				copies.FormatBytes(done.RefusedCost*machine.Partitions), copies.FormatBytes(s.maxCost()*machine.Partitions))
 		}
 	}
 
@@ -173,7 +173,7 @@ func (s *service) store(ctx context.Context, caller serve.Caller, partition []by
 }
 
 func refOf(x index.Index, text string) (_ *state.Ref, partition int, _ error) {
-	form, err := index.PhraseFormOf("a text", text)
+	form, err := index.NormalizePhrase("a text", text)
 	hash := x.Hash(index.ForPhrase, form)
 	return &state.Ref{Normal: form, Hash: hash[:]}, hash.Partition(), err
 }
@@ -198,17 +198,17 @@ func (s *service) deletePhrases(ctx context.Context, x index.Index, req *pb.Dele
 	}
 
 	err = eachPartition(func(i int) error {
-		partCaller := caller.Part(s.env.Node, i)
+		partCaller := caller.ForItem(s.env.Node, i)
 		for n, part := range splitIntoCommands(lists[i]) {
 			command := &state.Delete{Partition: x.Partition(i), Phrases: part}
-			if _, err := index.Once[state.Empty](ctx, s.env.Node, partCaller, n, machine.OpDelete, command); err != nil {
+			if _, err := index.DoOnce[state.Empty](ctx, s.env.Node, partCaller, n, machine.OpDelete, command); err != nil {
 				return err
 			}
 		}
 		return nil
 	})
 	if err == nil {
-		s.copies.Announce(ctx, x)
+		s.copies.Invalidate(ctx, x)
 	}
 
 	return &pb.SuggestDone{}, err

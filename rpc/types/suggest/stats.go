@@ -61,12 +61,12 @@ func (s *service) statsOfIndex(ctx context.Context, x index.Index, days int64) (
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 
-	rows, err := copies.AskEach[state.Stats](ctx, s.env.Node, x, machine.OpStats)
+	rows, err := copies.QueryPartitions[state.Stats](ctx, s.env.Node, x, machine.OpStats)
 	if err != nil {
 		return nil, err
 	}
 
-	sizes, err := copies.Locate(ctx, s.env.Node, x)
+	sizes, err := copies.FetchPositions(ctx, s.env.Node, x)
 	if err != nil {
 		return nil, err
 	}
@@ -84,7 +84,7 @@ func (s *service) statsOfIndex(ctx context.Context, x index.Index, days int64) (
 
 	resp := statsOf(sum)
 	rules := s.rulesOf(x)
-	resp.Phrases, resp.MemoryBytes, resp.Profiles = float64(sizes.Phrases()), float64(sizes.Cost()), profilesOf(x, rows[:])
+	resp.Phrases, resp.MemoryBytes, resp.Profiles = float64(sizes.Phrases()), float64(sizes.MemoryBytes()), profilesOf(x, rows[:])
 	resp.UsedBytes = float64(sizes.UsedBytes())
 
 	for _, p := range sizes {
@@ -96,7 +96,7 @@ func (s *service) statsOfIndex(ctx context.Context, x index.Index, days int64) (
 	})
 
 	for _, t := range top {
-		if len(resp.Top) < machine.MaxTop && !rules.Bans(t.Text, t.Normal) {
+		if len(resp.Top) < machine.MaxTop && !rules.IsBanned(t.Text, t.Normal) {
 			resp.Top = append(resp.Top, &pb.SuggestTop{Text: t.Text, Searched: float64(t.Searched)})
 		}
 	}

@@ -42,10 +42,10 @@ var Type = serve.Type{
 	Services: []protoreflect.FullName{"holdfast.suggest.v1.Suggest"},
 	REST:     []serve.Gateway{serve.REST(pb.RegisterSuggestHandlerClient, pb.NewSuggestClient)},
 	Routes: []serve.Route{
-		{Pattern: completeRoute, Ticket: true, Optional: true},
-		{Pattern: openSearchRoute, Ticket: true, Optional: true},
-		{Pattern: descriptionRoute, Ticket: true, Optional: true},
-		{Pattern: eventsRoute, Ticket: true, OwnIdempotency: true},
+		{Pattern: completeRoute, Ticket: true, TicketOptional: true},
+		{Pattern: openSearchRoute, Ticket: true, TicketOptional: true},
+		{Pattern: descriptionRoute, Ticket: true, TicketOptional: true},
+		{Pattern: eventsRoute, Ticket: true, HandlesIdempotency: true},
 	},
 	Settings: []serve.AnySettingKind{index.Settings, index.RuleSettings, keySettings},
 	Options:  func() serve.Options { return new(Options) },
@@ -80,7 +80,7 @@ type service struct {
 	indexes   *index.Set
 	copies    *copies.Set
 	tickets   *ticket.Keeper
-	collector *pages.Collector[*state.Report]
+	collector *pages.Batcher[*state.Report]
 	users     userCache
 
 	queries *prometheus.CounterVec
@@ -96,7 +96,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 		return nil, err
 	}
 
-	if s.tickets, err = ticket.Keep(env, keySettings); err != nil {
+	if s.tickets, err = ticket.NewKeeper(env, keySettings); err != nil {
 		s.indexes.Close()
 		return nil, err
 	}
@@ -146,9 +146,9 @@ func (s *service) ops() []serve.Op {
 		serve.HTTP(openSearchRoute, serve.Read, serve.Traffic, s.serveOpenSearch).Public(),
 		serve.HTTP(descriptionRoute, serve.Read, serve.Traffic, s.serveDescription).Public(),
 
-		indexOp("PutIndex", serve.Admin, serve.ConfigChange, s.putIndex).ComparedBy(getIndex),
+		indexOp("PutIndex", serve.Admin, serve.ConfigChange, s.putIndex).WithAuditDiff(getIndex),
 		indexOp("GetIndex", serve.Read, serve.Traffic, s.indexes.Get),
-		indexOp("DeleteIndex", serve.Admin, serve.ConfigChange, s.deleteIndex).ComparedBy(getIndex),
+		indexOp("DeleteIndex", serve.Admin, serve.ConfigChange, s.deleteIndex).WithAuditDiff(getIndex),
 		serve.Handled("ListIndexes", 0, serve.Read, serve.Traffic, s.indexes.List).Filtered(),
 
 		indexOp("PutPhrases", serve.Write, serve.Traffic, withIndex(s, s.putPhrases)),
@@ -156,9 +156,9 @@ func (s *service) ops() []serve.Op {
 		indexOp("Report", serve.Write, serve.Traffic, withIndex(s, s.report)),
 		indexOp("GetStats", serve.Read, serve.Traffic, withIndex(s, s.stats)),
 
-		indexOp("PutRule", serve.Admin, serve.ConfigChange, withIndex(s, s.putRule)).ComparedBy(getRule),
+		indexOp("PutRule", serve.Admin, serve.ConfigChange, withIndex(s, s.putRule)).WithAuditDiff(getRule),
 		indexOp("GetRule", serve.Read, serve.Traffic, s.indexes.GetRule),
-		indexOp("DeleteRule", serve.Admin, serve.ConfigChange, withIndex(s, s.deleteRule)).ComparedBy(getRule),
+		indexOp("DeleteRule", serve.Admin, serve.ConfigChange, withIndex(s, s.deleteRule)).WithAuditDiff(getRule),
 		indexOp("ListRules", serve.Read, serve.Traffic, s.indexes.ListRules),
 
 		indexOp("PutUser", serve.Write, serve.Traffic, withIndex(s, s.putUser)),

@@ -65,7 +65,7 @@ func (s *service) getUser(ctx context.Context, x index.Index, req *pb.SuggestUse
 	row, err := index.Do[state.User](ctx, s.env.Node, machine.OpUser, ref)
 	resp, rules := &pb.SuggestUser{Index: req.Index, User: req.User, Categories: row.GetCategories()}, s.rulesOf(x)
 	for _, search := range row.GetRecent() {
-		if !rules.Bans(search.Text, normal.Form(search.Text)) {
+		if !rules.IsBanned(search.Text, normal.Form(search.Text)) {
 			resp.Recent = append(resp.Recent, search.Text)
 		}
 	}

@@ -16,8 +16,8 @@ type Source func(ctx context.Context, req *pb.BackupRequest, receive func(*pb.Ba
 type Options struct {
 	// Ring encrypts the backup.
 	Ring backup.Ring
-	// Plain allows an unencrypted backup of a cluster that is encrypted at rest.
-	Plain bool
+	// AllowUnencrypted allows an unencrypted backup of a cluster that is encrypted at rest.
+	AllowUnencrypted bool
 	// Rate limits the bytes per second, before compression. The default is 64 MiB.
 	Rate int64
 	// Progress is called with the current shard, which is 0 for the catalog, and the bytes received so far.
@@ -27,20 +27,20 @@ type Options struct {
 // Result describes a complete backup.
 type Result struct {
 	*backup.Manifest
-	// Written is the size of the chunks that the directory did not have yet.
-	Written int64
+	// BytesWritten is the size of the chunks that the directory did not have yet.
+	BytesWritten int64
 }
 
 var errHeader = errors.New("the node did not send exactly one header before the rows")
 
-// To streams a backup from source into dir and commits it.
-func To(ctx context.Context, dir string, source Source, o Options) (Result, error) {
+// ToDir streams a backup from source into dir and commits it.
+func ToDir(ctx context.Context, dir string, source Source, o Options) (Result, error) {
 	var header *pb.BackupHeader
 	var w *backup.Writer
 	var shard int
 	var bytes int64
 
-	req := &pb.BackupRequest{BytesPerSecond: o.Rate, EncryptionDecided: o.Ring != nil || o.Plain}
+	req := &pb.BackupRequest{BytesPerSecond: o.Rate, EncryptionDecided: o.Ring != nil || o.AllowUnencrypted}
 	err := source(ctx, req, func(p *pb.BackupPart) (err error) {
 		// The first part must have a header, and no other part may.
 		isFirst := header == nil
@@ -86,7 +86,7 @@ func To(ctx context.Context, dir string, source Source, o Options) (Result, erro
 	}
 
 	m, err := w.Commit(names)
-	return Result{Manifest: m, Written: w.Written()}, err
+	return Result{Manifest: m, BytesWritten: w.BytesWritten()}, err
 }
 
 func manifest(h *pb.BackupHeader) backup.Manifest {

@@ -17,9 +17,9 @@ const maxSteps = 256
 // write-ahead log, which takes more space than would be freed.
 const minBytes = 1 << 20
 
-// Deleted flushes db and then compacts the tables that contain tombstones. It compacts one table at a time, because a
+// CompactTombstones flushes db and then compacts the tables that contain tombstones. It compacts one table at a time, because a
 // compaction needs free space for all of its output before it deletes its input.
-func Deleted(ctx context.Context, db *pebble.DB) error {
+func CompactTombstones(ctx context.Context, db *pebble.DB) error {
 	if m := db.Metrics(); uint64(m.Total().TablesSize)+m.BlobFiles.LiveSize < minBytes {
 		return nil
 	}

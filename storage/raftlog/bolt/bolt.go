@@ -350,8 +350,8 @@ func (l *log) voteTerm() (uint64, error) {
 	return binary.BigEndian.Uint64(vote), nil
 }
 
-// Defer implements raftlog.Log. It returns nil because every write is synced before it returns.
-func (l *log) Defer() raftlog.Durability { return nil }
+// DeferSyncs implements raftlog.Log. It returns nil because every write is synced before it returns.
+func (l *log) DeferSyncs() raftlog.Durability { return nil }
 
 // Destroy implements raftlog.Log.
 func (l *log) Destroy() error {

@@ -19,13 +19,13 @@ const typeName, project = "activity", "load"
 
 // The kinds of violations.
 const (
-	Lost  = "event lost"      // an event that was acknowledged is not counted
-	Twice = "event twice"     // an event is counted more than once
-	Back  = "erased is back"  // a result includes an event of an erased person
-	Split = "person is split" // the events of one person are attributed to several people
+	Lost          = "event lost"      // an event that was acknowledged is not counted
+	Duplicated    = "event twice"     // an event is counted more than once
+	Resurrected   = "erased is back"  // a result includes an event of an erased person
+	IdentitySplit = "person is split" // the events of one person are attributed to several people
 )
 
-// Keys of models.Judged.Looked.
+// Keys of models.CheckResult.Examined.
 const examinedEvents, examinedErasures = "activity events counted once", "erased users that stayed erased"
 
 // Bounds that keep the final result small and the number of files low.
@@ -36,7 +36,7 @@ func Type() models.Type {
 	loadWith := func(senders int) func() models.Load {
 		return func() models.Load { return &load{senders: senders} }
 	}
-	return models.Type{Name: typeName, ID: pb.TypeID, Machine: machine.Type, Sim: loadWith(0), Chaos: loadWith(models.RealCallers)}
+	return models.Type{Name: typeName, ID: pb.TypeID, Machine: machine.Type, Sim: loadWith(0), Chaos: loadWith(models.ChaosCallers)}
 }
 
 type load struct {
@@ -152,7 +152,7 @@ func (l *load) exportWhileSending(proc *models.Process) error {
 	shouldExport := false
 	l.withLock(func() { l.exports, shouldExport = l.exports+1, l.exports < maxExports })
 
-	return proc.Together(2, func(proc *models.Process, i int) (err error) {
+	return proc.Concurrently(2, func(proc *models.Process, i int) (err error) {
 		if i == 0 && shouldExport {
 			return proc.Do(opInput{What: "export"}, func(ctx context.Context) (any, error) {
 				files, err := proc.Client.Activity(project).Export(ctx, time.Time{}, time.Time{})
@@ -181,7 +181,7 @@ func (l *load) erase(proc *models.Process, p *person) error {
 		remaining := len(timeline.GetEvents()) + len(timeline.GetAnonymousIds())
 		if remaining > 0 {
 			l.withLock(func() {
-				l.violations = append(l.violations, models.Violationf(Back, "the timeline of %s is {%v}", p.user(), timeline))
+				l.violations = append(l.violations, models.Violationf(Resurrected, "the timeline of %s is {%v}", p.user(), timeline))
 			})
 		}
 		return remaining, err
@@ -189,8 +189,8 @@ func (l *load) erase(proc *models.Process, p *person) error {
 }
 
 // Finish implements models.Finisher. It queries both before and after everything is flushed to Parquet.
-func (l *load) Finish(ctx context.Context, proc *models.Process) models.Judged {
-	res := models.Judged{Violations: l.violations, Looked: map[string]int{examinedEvents: 0}}
+func (l *load) Finish(ctx context.Context, proc *models.Process) models.CheckResult {
+	res := models.CheckResult{Violations: l.violations, Examined: map[string]int{examinedEvents: 0}}
 	api := proc.Client.Activity(project)
 	for _, flushFirst := range []bool{false, true} {
 		var err error
@@ -214,8 +214,8 @@ func (l *load) Finish(ctx context.Context, proc *models.Process) models.Judged {
 }
 
 // judge checks the final result, which has a row for each device with events.
-func judge(people []*person, rows []*pb.ActivityTrendRow) (res models.Judged) {
-	res.Looked = make(map[string]int)
+func judge(people []*person, rows []*pb.ActivityTrendRow) (res models.CheckResult) {
+	res.Examined = make(map[string]int)
 	byDevice := make(map[string]*pb.ActivityTrendRow)
 	for _, row := range rows {
 		byDevice[row.Group] = row
@@ -223,7 +223,7 @@ func judge(people []*person, rows []*pb.ActivityTrendRow) (res models.Judged) {
 
 	for _, p := range people {
 		if p.erased {
-			res.Looked[examinedErasures]++
+			res.Examined[examinedErasures]++
 		}
 
 		for i, isAcknowledged := range p.acknowledged {
@@ -232,16 +232,16 @@ func judge(people []*person, rows []*pb.ActivityTrendRow) (res models.Judged) {
 
 			switch {
 			case p.erased && row != nil:
-				kind = Back
+				kind = Resurrected
 			case row.GetEvents() > eventsPerDevice:
-				kind = Twice
+				kind = Duplicated
 			case row.GetPeople() > 1:
-				kind = Split
+				kind = IdentitySplit
 			case isAcknowledged && !p.mayBeErased && row.GetEvents() < eventsPerDevice:
 				kind = Lost
 			}
 
-			if res.Looked[examinedEvents] += int(row.GetEvents()); kind != "" {
+			if res.Examined[examinedEvents] += int(row.GetEvents()); kind != "" {
 				res.Violations = append(res.Violations, models.Violationf(kind, "%s: got {%v} for %+v", p.device(i), row, *p))
 			}
 		}

@@ -45,13 +45,13 @@ type model struct {
 }
 
 func newModel() models.Model {
-	m := &model{Table: models.Table[counter]{Until: func(c counter) fsm.Time { return c.expires }}}
+	m := &model{Table: models.Table[counter]{ExpiresAt: func(c counter) fsm.Time { return c.expires }}}
 	m.Messages = models.Messages{pb.OpAdd: models.On(m.add), pb.OpSet: models.On(m.set), pb.OpDelete: models.On(m.remove), pb.OpGet: models.On(m.get)}
 	return m
 }
 
 // current returns a counter and whether it exists. A missing or expired counter is returned as the zero value.
-func (m *model) current(at *models.Moment, key string) (counter, bool) {
+func (m *model) current(at *models.ExecContext, key string) (counter, bool) {
 	if c, exists := m.Get(at, key); exists {
 		return c, true
 	}
@@ -59,7 +59,7 @@ func (m *model) current(at *models.Moment, key string) (counter, bool) {
 }
 
 // newCounter returns a counter created at the given moment. ttl is in seconds, and 0 means no expiry.
-func newCounter(at *models.Moment, value int64, ttl float64) counter {
+func newCounter(at *models.ExecContext, value int64, ttl float64) counter {
 	if ttl == 0 {
 		return counter{value: value}
 	}
@@ -67,7 +67,7 @@ func newCounter(at *models.Moment, value int64, ttl float64) counter {
 	return counter{value, at.Now + fsm.Time(max(1, lifetime.Milliseconds()))}
 }
 
-func (m *model) add(at *models.Moment, req *pb.AddRequest) (*pb.Change, error) {
+func (m *model) add(at *models.ExecContext, req *pb.AddRequest) (*pb.Change, error) {
 	c, exists := m.current(at, req.Key)
 
 	// Arbitrary precision keeps the model independent of the state machine's overflow detection.
@@ -92,7 +92,7 @@ func (m *model) add(at *models.Moment, req *pb.AddRequest) (*pb.Change, error) {
 	return c.change(true), nil
 }
 
-func (m *model) set(at *models.Moment, req *pb.SetRequest) (*pb.Change, error) {
+func (m *model) set(at *models.ExecContext, req *pb.SetRequest) (*pb.Change, error) {
 	if old, _ := m.current(at, req.Key); req.IfValue != nil && *req.IfValue != old.value {
 		return old.change(false), nil
 	}
@@ -101,7 +101,7 @@ func (m *model) set(at *models.Moment, req *pb.SetRequest) (*pb.Change, error) {
 	return c.change(true), nil
 }
 
-func (m *model) remove(at *models.Moment, req *pb.DeleteRequest) (*pb.DeleteResponse, error) {
+func (m *model) remove(at *models.ExecContext, req *pb.DeleteRequest) (*pb.DeleteResponse, error) {
 	_, exists := m.current(at, req.Key)
 	if exists {
 		m.Delete(req.Key)
@@ -109,7 +109,7 @@ func (m *model) remove(at *models.Moment, req *pb.DeleteRequest) (*pb.DeleteResp
 	return &pb.DeleteResponse{Deleted: exists}, nil
 }
 
-func (m *model) get(at *models.Moment, req *pb.GetRequest) (*pb.Counter, error) {
+func (m *model) get(at *models.ExecContext, req *pb.GetRequest) (*pb.Counter, error) {
 	c, _ := m.current(at, req.Key)
 	return &pb.Counter{Key: req.Key, Value: c.value, ExpiresAt: c.expiresAt()}, nil
 }

@@ -22,7 +22,7 @@ func randomKey(proc *models.Process) string { return fmt.Sprint("stock/", proc.R
 
 // Callers implements models.Load.
 func (load) Callers() []models.Caller {
-	return []models.Caller{{Step: add}, {Step: randomWrite}, {Step: get, Reads: true}}
+	return []models.Caller{{Step: add}, {Step: randomWrite}, {Step: get, ReadOnly: true}}
 }
 
 func seconds(ttl float64) counters.TTL { return counters.TTL(ttl * float64(time.Second)) }

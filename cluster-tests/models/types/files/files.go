@@ -28,8 +28,8 @@ const (
 
 // The kinds of violations.
 const (
-	Lost  = "file lost"  // an acknowledged file is missing or has different content, or an offset has decreased
-	Twice = "file twice" // one upload created two files, a deleted file reappeared, or a step has two results
+	Lost       = "file lost"  // an acknowledged file is missing or has different content, or an offset has decreased
+	Duplicated = "file twice" // one upload created two files, a deleted file reappeared, or a step has two results
 )
 
 // The names of the checker's counters.
@@ -45,7 +45,7 @@ func Type() models.Type {
 	}
 
 	// A transfer takes several requests but counts as one operation, and waits a long time for an unresponsive node.
-	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: newLoad(1), Chaos: newLoad(2 * models.RealCallers)}
+	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: newLoad(1), Chaos: newLoad(2 * models.ChaosCallers)}
 }
 
 // load is the workload. It records every upload for the final check.
@@ -128,7 +128,7 @@ func (l *load) step(proc *models.Process) error {
 	}
 
 	results := make([]string, 2)
-	err = proc.Together(len(results), func(proc *models.Process, i int) error {
+	err = proc.Concurrently(len(results), func(proc *models.Process, i int) error {
 		return proc.Do(call{"report", u.number}, func(ctx context.Context) (any, error) {
 			f, err := api.Report(ctx, &sdk.Report{FileId: u.id, Name: step, State: pb.Done, Reason: fmt.Sprint("worker ", i)})
 			if err == nil {
@@ -171,8 +171,8 @@ func (u *upload) upload(proc *models.Process) error {
 }
 
 // Finish implements models.Finisher.
-func (l *load) Finish(ctx context.Context, proc *models.Process) (j models.Judged) {
-	j.Looked = map[string]int{statFilesCompared: 0, statStepsCompared: 0}
+func (l *load) Finish(ctx context.Context, proc *models.Process) (j models.CheckResult) {
+	j.Examined = map[string]int{statFilesCompared: 0, statStepsCompared: 0}
 	api := proc.Client.Files()
 	found := make(map[string][]*sdk.File)
 	for f, err := range api.List(ctx, &sdk.Query{Space: space, PageSize: 1000}) {
@@ -198,8 +198,8 @@ func (l *load) Finish(ctx context.Context, proc *models.Process) (j models.Judge
 }
 
 // verify compares the client's record with found, the files that have the upload's name at the end of the run. read downloads a file.
-func (u *upload) verify(found []*sdk.File, read func(id string) ([]byte, error)) (j models.Judged) {
-	j.Looked = make(map[string]int)
+func (u *upload) verify(found []*sdk.File, read func(id string) ([]byte, error)) (j models.CheckResult) {
+	j.Examined = make(map[string]int)
 	violate := func(kind, format string, args ...any) {
 		j.Violations = append(j.Violations, models.Violationf(kind, "upload %d: %s", u.number, fmt.Sprintf(format, args...)))
 	}
@@ -209,7 +209,7 @@ func (u *upload) verify(found []*sdk.File, read func(id string) ([]byte, error))
 	}
 
 	if len(found) > 1 || (len(found) == 1 && u.deleted) {
-		violate(Twice, "got %d files; it was deleted: %v", len(found), u.deleted)
+		violate(Duplicated, "got %d files; it was deleted: %v", len(found), u.deleted)
 	}
 	if u.id != "" && len(found) == 0 && !u.mayBeDeleted {
 		violate(Lost, "the file %s is missing", u.id)
@@ -221,7 +221,7 @@ func (u *upload) verify(found []*sdk.File, read func(id string) ([]byte, error))
 			continue
 		}
 
-		j.Looked[statFilesCompared]++
+		j.Examined[statFilesCompared]++
 		if data, err := read(f.FileId); err != nil || !bytes.Equal(data, u.content()) {
 			violate(Lost, "got %d other bytes and the error %v", len(data), err)
 			continue
@@ -239,9 +239,9 @@ func (u *upload) verify(found []*sdk.File, read func(id string) ([]byte, error))
 	}
 
 	if results = slices.DeleteFunc(results, func(r string) bool { return r == "" }); len(results) > 1 {
-		j.Looked[statStepsCompared]++
+		j.Examined[statStepsCompared]++
 		if len(slices.Compact(results)) > 1 {
-			violate(Twice, "its step has had several results")
+			violate(Duplicated, "its step has had several results")
 		}
 	}
 	return j

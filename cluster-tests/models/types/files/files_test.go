@@ -24,9 +24,9 @@ func TestVerifyDetectsEachViolation(t *testing.T) {
 		"an offset has gone back":  {upload{problems: []error{errors.New("offset")}}, nil, Lost},
 		"a result is missing":      {upload{id: "a", results: []string{"x", ""}}, []*sdk.File{fileWithResult("")}, Lost},
 		"a step is missing":        {upload{id: "a"}, []*sdk.File{{State: pb.Ready}}, Lost},
-		"a step has two results":   {upload{id: "a", results: []string{"x", ""}}, []*sdk.File{fileWithResult("y")}, Twice},
-		"a retry has made another": {upload{id: "a"}, []*sdk.File{fileWithResult(""), fileWithResult("")}, Twice},
-		"a deleted file is back":   {upload{id: "a", deleted: true, mayBeDeleted: true}, []*sdk.File{fileWithResult("")}, Twice},
+		"a step has two results":   {upload{id: "a", results: []string{"x", ""}}, []*sdk.File{fileWithResult("y")}, Duplicated},
+		"a retry has made another": {upload{id: "a"}, []*sdk.File{fileWithResult(""), fileWithResult("")}, Duplicated},
+		"a deleted file is back":   {upload{id: "a", deleted: true, mayBeDeleted: true}, []*sdk.File{fileWithResult("")}, Duplicated},
 	} {
 		got := ""
 		for _, v := range c.upload.verify(c.found, func(string) ([]byte, error) { return nil, nil }).Violations {

@@ -33,11 +33,11 @@ func (c *checker) at(n uint32) *revision {
 }
 
 func (c *checker) violate(format string, args ...any) {
-	c.violations = append(c.violations, models.Violationf(models.BrokenFlag, format, args...))
+	c.violations = append(c.violations, models.Violationf(models.KindFlag, format, args...))
 }
 
 // judge checks a history. ops must be sorted by call time, and observations by the time at which they were served.
-func judge(ops []history.Op, observations []observation) models.Judged {
+func judge(ops []history.Op, observations []observation) models.CheckResult {
 	var c checker
 	writes, waits := c.addOps(ops)
 
@@ -53,7 +53,7 @@ func judge(ops []history.Op, observations []observation) models.Judged {
 	}
 
 	c.replay()
-	return models.Judged{Violations: c.violations, Looked: map[string]int{
+	return models.CheckResult{Violations: c.violations, Examined: map[string]int{
 		"acknowledged writes of flags": writes, "waits for a revision of flags": waits, "states of flags in SDKs and nodes": len(observations),
 	}}
 }

@@ -33,7 +33,7 @@ func validHistory() ([]history.Op, []observation) {
 }
 
 func TestJudgeAcceptsValidHistory(t *testing.T) {
-	if j := judge(validHistory()); len(j.Violations)+len(j.Idle()) > 0 {
+	if j := judge(validHistory()); len(j.Violations)+len(j.Vacuous()) > 0 {
 		t.Errorf("got %+v, want no violations and no idle check", j)
 	}
 }

@@ -44,7 +44,7 @@ func newLoad() models.Load { return &load{} }
 
 // Callers implements models.Load.
 func (l *load) Callers() []models.Caller {
-	return []models.Caller{{Step: l.change}, {Step: l.change}, {Step: l.wait, Reads: true}, {Step: l.observeAnyNode, Reads: true}}
+	return []models.Caller{{Step: l.change}, {Step: l.change}, {Step: l.wait, ReadOnly: true}, {Step: l.observeAnyNode, ReadOnly: true}}
 }
 
 // record stores an observation and returns its revision.
@@ -187,7 +187,7 @@ func (l *load) observeNode(ctx context.Context, node grpc.ClientConnInterface) (
 }
 
 // Finish implements models.Finisher. All SDKs and nodes must reach the leader's revision.
-func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged) {
+func (l *load) Finish(ctx context.Context, by *models.Process) (j models.CheckResult) {
 	for begin := time.Now(); ; time.Sleep(100 * time.Millisecond) {
 		err := l.checkConverged(ctx, by)
 		if err == nil {
@@ -195,7 +195,7 @@ func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged)
 		}
 
 		if time.Since(begin) > catchUpTimeout {
-			j.Violations = append(j.Violations, models.Violationf(models.BrokenFlag, "the flags do not converge: %v", err))
+			j.Violations = append(j.Violations, models.Violationf(models.KindFlag, "the flags do not converge: %v", err))
 			return j
 		}
 	}
@@ -232,7 +232,7 @@ func (l *load) checkConverged(ctx context.Context, by *models.Process) error {
 }
 
 // Judge implements models.Judge.
-func (l *load) Judge(ops []history.Op, _ models.ShardTimes) models.Judged {
+func (l *load) Judge(ops []history.Op, _ models.ShardTimes) models.CheckResult {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return judge(ops, l.observations)

@@ -28,7 +28,7 @@ func newModel() models.Model {
 	return r
 }
 
-func (r *usageModel) report(_ *models.Moment, req *pb.UsageReport) (*pb.Acknowledged, error) {
+func (r *usageModel) report(_ *models.ExecContext, req *pb.UsageReport) (*pb.Acknowledged, error) {
 	for _, s := range req.Served {
 		r.flags[[2]string{req.RoutingKey(), s.Key}] = true
 	}

@@ -40,7 +40,7 @@ func (l *burstLoad) Prepare(ctx context.Context, proc *models.Process) error {
 		req.Algorithm = "fixed_window"
 		req.RateLimit = 10_000_000
 		req.TimeWindow = endlessWindowSeconds
-		if _, err := MakePolicy(ctx, proc.Client, req); err != nil {
+		if _, err := CreateAndAssignPolicy(ctx, proc.Client, req); err != nil {
 			return err
 		}
 	}
@@ -66,7 +66,7 @@ func (l *burstLoad) Callers() []models.Caller {
 }
 
 func (l *burstLoad) step(proc *models.Process) error {
-	return proc.Together(l.size, func(proc *models.Process, i int) (err error) {
+	return proc.Concurrently(l.size, func(proc *models.Process, i int) (err error) {
 		requests := l.singles
 		if i == 0 {
 			requests = l.pairs
@@ -79,11 +79,11 @@ func (l *burstLoad) step(proc *models.Process) error {
 	})
 }
 
-// Unclear implements models.Excuser. This workload sends no queries; the main workload accounts for its own.
-func (l *burstLoad) Unclear([]history.Op, []*history.Op) int { return 0 }
+// CountUnexpectedUnverifiable implements models.UnverifiableCounter. This workload sends no queries; the main workload accounts for its own.
+func (l *burstLoad) CountUnexpectedUnverifiable([]history.Op, []*history.Op) int { return 0 }
 
 // Finish implements models.Finisher: each counter must include every acknowledged check exactly once.
-func (l *burstLoad) Finish(ctx context.Context, proc *models.Process) (j models.Judged) {
+func (l *burstLoad) Finish(ctx context.Context, proc *models.Process) (j models.CheckResult) {
 	want := make(map[[2]string]models.Bounds)
 	for _, op := range proc.History.Ops() {
 		if in, ok := op.Input.(Op); ok {
@@ -97,12 +97,12 @@ func (l *burstLoad) Finish(ctx context.Context, proc *models.Process) (j models.
 		b := want[[2]string{req.Resource, req.Client}]
 		for ; ; time.Sleep(time.Second) {
 			d, err := proc.Client.Limits().Peek(ctx, req)
-			if len(d.Limits) > 0 && !slices.ContainsFunc(d.Limits, func(s limits.State) bool { return !b.Allow(uint64(s.Used)) }) {
+			if len(d.Limits) > 0 && !slices.ContainsFunc(d.Limits, func(s limits.State) bool { return !b.Contains(uint64(s.Used)) }) {
 				break
 			}
 
 			if req.Resource == resourceSingle || time.Now().After(deadline) { // only pairs have reservations that may still expire
-				j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "%s of %s: got %+v, %v; want a count of %d to %d", req.Resource, req.Client, d.Limits, err, b.Least, b.Most))
+				j.Violations = append(j.Violations, models.Violationf(models.KindSum, "%s of %s: got %+v, %v; want a count of %d to %d", req.Resource, req.Client, d.Limits, err, b.Min, b.Max))
 				break
 			}
 		}

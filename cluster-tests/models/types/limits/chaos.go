@@ -84,7 +84,7 @@ func newChaosLoad() models.Load {
 func (l *chaosLoad) Prepare(ctx context.Context, proc *models.Process) error {
 	l.oldRules = proc.OldRules
 	for _, req := range slices.Concat(neverDenyingPolicies, crossShardPolicies, []*pb.CreatePolicyRequest{leasedPolicy}, denyingPolicies) {
-		if _, err := MakePolicy(ctx, proc.Client, req); err != nil {
+		if _, err := CreateAndAssignPolicy(ctx, proc.Client, req); err != nil {
 			return err
 		}
 	}
@@ -145,7 +145,7 @@ func (l *chaosLoad) Callers() (all []models.Caller) {
 			}
 
 			all = append(all, slices.Repeat([]models.Caller{{Step: stepFor(KindCheck)}}, writersPerKey)...)
-			all = append(all, models.Caller{Reads: true, Step: stepFor(KindPeek)})
+			all = append(all, models.Caller{ReadOnly: true, Step: stepFor(KindPeek)})
 		}
 
 		limitedCaller := models.Caller{Step: func(proc *models.Process) error {
@@ -181,8 +181,8 @@ func (l *chaosLoad) randomOtherShard(shard uint32, proc *models.Process) uint32 
 	return others[proc.Rand.IntN(len(others))]
 }
 
-// Press implements models.Overloader.
-func (l *chaosLoad) Press(ctx context.Context, cl *client.Client, shard uint32) {
+// HitHotKey implements models.Overloader.
+func (l *chaosLoad) HitHotKey(ctx context.Context, cl *client.Client, shard uint32) {
 	_, _ = cl.Limits().Check(ctx, sdklimits.Request{Client: l.keys[shard][0], Resource: resourceOverload})
 }
 
@@ -194,14 +194,14 @@ func (l *chaosLoad) MayFail(op *history.Op) bool {
 }
 
 // Judge implements models.Judge.
-func (l *chaosLoad) Judge(ops []history.Op, at models.ShardTimes) models.Judged {
+func (l *chaosLoad) Judge(ops []history.Op, at models.ShardTimes) models.CheckResult {
 	j := checkOverAdmission(ops, rulesOf(append([]*pb.CreatePolicyRequest{leasedPolicy}, denyingPolicies...)...), at)
 	j.Add(checkCounters(ops))
 	return j
 }
 
-// Unclear implements models.Excuser: the model does not know a counter's limits before the first acknowledged check.
-func (l *chaosLoad) Unclear(ops []history.Op, unclear []*history.Op) (n int) {
+// CountUnexpectedUnverifiable implements models.UnverifiableCounter: the model does not know a counter's limits before the first acknowledged check.
+func (l *chaosLoad) CountUnexpectedUnverifiable(ops []history.Op, unclear []*history.Op) (n int) {
 	for _, op := range unclear {
 		if _, ok := op.Input.(Op); ok {
 			n++
@@ -236,7 +236,7 @@ func countEarlyReads(ops []history.Op) (n int) {
 
 // Sequences implements models.Sequencer. It excludes leases, concurrency limits and multi-limit checks. Operations after
 // an unknown outcome are checked only if the limit never denies.
-func (l *chaosLoad) Sequences() models.Sequences {
+func (l *chaosLoad) Sequences() models.LinearizabilitySpec {
 	rules := rulesOf(slices.Concat(neverDenyingPolicies, denyingPolicies)...)
 	delete(rules, resourceOverload)
 	if l.oldRules { // only the log shows when sliding windows switched to rounding down, so only the log replay checks them
@@ -244,7 +244,7 @@ func (l *chaosLoad) Sequences() models.Sequences {
 	}
 
 	resource := func(op *history.Op) string { return op.Input.(Op).Request.Resource }
-	return models.Sequences{
+	return models.LinearizabilitySpec{
 		Key: func(op *history.Op) (string, bool) {
 			in, ok := op.Input.(Op)
 			p, hasRules := rules[in.Request.Resource]
@@ -252,8 +252,8 @@ func (l *chaosLoad) Sequences() models.Sequences {
 		},
 		Model: func(_ string, ops []*history.Op) (porcupine.Model, bool) {
 			p := rules[resource(ops[0])]
-			return Sequence(p), CanJudge(p, ops)
+			return Sequence(p), CanCheckSequence(p, ops)
 		},
-		Until: func(op *history.Op) bool { return op.Outcome == history.Unknown && resource(op) != resourceCounted },
+		StopAt: func(op *history.Op) bool { return op.Outcome == history.Unknown && resource(op) != resourceCounted },
 	}
 }

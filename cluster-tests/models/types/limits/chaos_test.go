@@ -68,7 +68,7 @@ func TestCrossShardBoundsExcludeDeniedChecks(t *testing.T) {
 	}
 
 	b := crossShardBounds(ops)["10.1.0.1"]
-	if b != (models.Bounds{Least: 2, Most: 3}) || b.Allow(1) || !b.Allow(2) || !b.Allow(3) || b.Allow(4) {
+	if b != (models.Bounds{Min: 2, Max: 3}) || b.Contains(1) || !b.Contains(2) || !b.Contains(3) || b.Contains(4) {
 		t.Errorf("got %+v, want 2 to 3", b)
 	}
 }

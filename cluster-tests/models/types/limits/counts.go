@@ -13,7 +13,7 @@ import (
 // checkCounters verifies the counts in all responses against the client history alone. A count must include all writes
 // that were acknowledged before the request, and none that began after the response. It never decreases, and no two writes
 // get the same count.
-func checkCounters(ops []history.Op) (j models.Judged) {
+func checkCounters(ops []history.Op) (j models.CheckResult) {
 	byKey := make(map[string][]history.Op)
 	for _, o := range ops {
 		if in, ok := o.Input.(Op); ok && in.Request.Resource == resourceCounted && o.Outcome != history.Failed {
@@ -26,7 +26,7 @@ func checkCounters(ops []history.Op) (j models.Judged) {
 	}
 
 	slices.SortFunc(j.Violations, func(a, b models.Violation) int { return cmp.Compare(a.Detail, b.Detail) })
-	j.Looked = map[string]int{"counters compared with the requests of their clients": len(byKey)}
+	j.Examined = map[string]int{"counters compared with the requests of their clients": len(byKey)}
 	return j
 }
 
@@ -51,7 +51,7 @@ func checkCounter(key string, ops []history.Op) (violations []models.Violation) 
 
 		d := o.Output.(limits.Decision)
 		if len(d.Limits) != 1 {
-			violations = append(violations, models.Violationf(models.BrokenSum, "%s: asked at %v: the response has %d limits, want 1", key, o.Call, len(d.Limits)))
+			violations = append(violations, models.Violationf(models.KindSum, "%s: asked at %v: the response has %d limits, want 1", key, o.Call, len(d.Limits)))
 			continue
 		}
 
@@ -61,7 +61,7 @@ func checkCounter(key string, ops []history.Op) (violations []models.Violation) 
 		if isWrite {
 			writeAcks = append(writeAcks, o.Return)
 			if counts[a.count] {
-				violations = append(violations, models.Violationf(models.BrokenSum, "%s: two writes got count %d", key, a.count))
+				violations = append(violations, models.Violationf(models.KindSum, "%s: two writes got count %d", key, a.count))
 			}
 			counts[a.count] = true
 		}
@@ -88,7 +88,7 @@ func checkCounter(key string, ops []history.Op) (violations []models.Violation) 
 
 		lower, upper := max(countBefore(writeAcks, a.calledAt), seen), countBefore(writeStarts, a.returnedAt)
 		if a.count < lower || a.count > upper {
-			violations = append(violations, models.Violationf(models.BrokenSum, "%s: sent at %v and returned at %v: got %d, want at least %d and at most %d",
+			violations = append(violations, models.Violationf(models.KindSum, "%s: sent at %v and returned at %v: got %d, want at least %d and at most %d",
 				key, a.calledAt, a.returnedAt, a.count, lower, upper))
 		}
 	}

@@ -20,7 +20,7 @@ const (
 
 // Finish implements models.Finisher: it reads every counter that was used, and compares the counters by address with
 // the history.
-func (l *chaosLoad) Finish(ctx context.Context, proc *models.Process) (j models.Judged) {
+func (l *chaosLoad) Finish(ctx context.Context, proc *models.Process) (j models.CheckResult) {
 	used := make(map[string]bool)
 	for _, op := range proc.History.Ops() {
 		if in, ok := op.Input.(Op); ok && in.Request.Resource == resourceCounted {
@@ -30,7 +30,7 @@ func (l *chaosLoad) Finish(ctx context.Context, proc *models.Process) (j models.
 
 	for key := range used {
 		if _, err := decide(proc, KindPeek, limits.Request{Client: key, Resource: resourceCounted}); err != nil {
-			j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "the last read of %s: %v", key, err))
+			j.Violations = append(j.Violations, models.Violationf(models.KindSum, "the last read of %s: %v", key, err))
 		}
 	}
 
@@ -40,7 +40,7 @@ func (l *chaosLoad) Finish(ctx context.Context, proc *models.Process) (j models.
 
 // verifyCrossShardCounts compares the per-address counters with the responses to clients. It polls, because tokens that a
 // crashed node reserved but never confirmed are refunded only when the reservation expires.
-func (l *chaosLoad) verifyCrossShardCounts(ctx context.Context, proc *models.Process) (j models.Judged) {
+func (l *chaosLoad) verifyCrossShardCounts(ctx context.Context, proc *models.Process) (j models.CheckResult) {
 	want := crossShardBounds(proc.History.Ops())
 	ctx, cancel := context.WithTimeout(ctx, reservationExpiryTimeout)
 	defer cancel()
@@ -57,16 +57,16 @@ func (l *chaosLoad) verifyCrossShardCounts(ctx context.Context, proc *models.Pro
 		case <-ctx.Done():
 		}
 
-		j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "counters of two shards still disagree after %v: %v", reservationExpiryTimeout, err))
+		j.Violations = append(j.Violations, models.Violationf(models.KindSum, "counters of two shards still disagree after %v: %v", reservationExpiryTimeout, err))
 		break
 	}
 
 	checks := 0
 	for _, b := range want {
-		checks += int(b.Least)
+		checks += int(b.Min)
 	}
 
-	j.Looked = map[string]int{"checks that took tokens in two shards": checks}
+	j.Examined = map[string]int{"checks that took tokens in two shards": checks}
 	return j
 }
 
@@ -76,8 +76,8 @@ func (l *chaosLoad) compareCrossShardCounts(ctx context.Context, cl *client.Clie
 		if err != nil || len(d.Limits) != 1 {
 			return fmt.Errorf("count of %s: %d limits, %w", address, len(d.Limits), err)
 		}
-		if b, n := want[address], uint64(d.Limits[0].Used); !b.Allow(n) {
-			return fmt.Errorf("%s has count %d, but between %d and %d checks were allowed", address, n, b.Least, b.Most)
+		if b, n := want[address], uint64(d.Limits[0].Used); !b.Contains(n) {
+			return fmt.Errorf("%s has count %d, but between %d and %d checks were allowed", address, n, b.Min, b.Max)
 		}
 	}
 	return nil

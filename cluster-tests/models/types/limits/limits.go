@@ -51,14 +51,14 @@ func newModel() models.Model {
 // meter, and whether the meter has too few tokens.
 type command struct {
 	*model
-	moment       *models.Moment
+	moment       *models.ExecContext
 	requested    []limits.Limit
 	counters     []*meter
 	insufficient []bool
 }
 
 // newCommand looks up the meters of the requested limits. It creates missing meters but does not store them.
-func (l *model) newCommand(m *models.Moment, requested []limits.Limit) *command {
+func (l *model) newCommand(m *models.ExecContext, requested []limits.Limit) *command {
 	cmd := &command{model: l, moment: m, requested: requested, insufficient: make([]bool, len(requested))}
 	l.oldRules = m.OldRules
 	for i := range requested {
@@ -110,21 +110,21 @@ const (
 )
 
 // put stores a meter, and schedules its expiry if it is new.
-func (l *model) put(m *models.Moment, key limits.Key, mtr *meter) {
+func (l *model) put(m *models.ExecContext, key limits.Key, mtr *meter) {
 	l.meters[key] = mtr
 	if !mtr.stored {
 		mtr.stored = true
-		m.Expire(string(key[:]), min(max(mtr.expiresAt, m.Now+minLifetimeMillis), maxTime))
+		m.ScheduleSweep(string(key[:]), min(max(mtr.expiresAt, m.Now+minLifetimeMillis), maxTime))
 	}
 }
 
 // Sweep implements models.Sweeper.
-func (l *model) Sweep(m *models.Moment, key string) {
+func (l *model) Sweep(m *models.ExecContext, key string) {
 	k := limits.Key([]byte(key))
 	switch mtr := l.meters[k]; {
 	case mtr == nil:
 	case mtr.expiresAt > m.Now:
-		m.Expire(key, min(max(mtr.expiresAt, m.Now+minLifetimeMillis), maxTime))
+		m.ScheduleSweep(key, min(max(mtr.expiresAt, m.Now+minLifetimeMillis), maxTime))
 	default:
 		delete(l.meters, k)
 	}
@@ -179,7 +179,7 @@ func earliest(now fsm.Time, ok func(fsm.Time) bool) fsm.Time {
 }
 
 // Apply implements models.Model.
-func (l *model) Apply(m *models.Moment, call fsm.Call) (fsm.Result, error) {
+func (l *model) Apply(m *models.ExecContext, call fsm.Call) (fsm.Result, error) {
 	var body interface{ Append([]byte) []byte }
 	var code fsm.Code
 	var err error
@@ -228,7 +228,7 @@ func (l *model) Apply(m *models.Moment, call fsm.Call) (fsm.Result, error) {
 	return fsm.Result{Body: body.Append(nil)}, nil
 }
 
-func (l *model) take(m *models.Moment, req *limits.TakeRequest) *limits.TakeResult {
+func (l *model) take(m *models.ExecContext, req *limits.TakeRequest) *limits.TakeResult {
 	cmd := l.newCommand(m, req.Limits)
 	n := int64(req.Weight)
 	t := &limits.TakeResult{Allowed: cmd.advanceAndCheck(n)}
@@ -268,7 +268,7 @@ func (cmd *command) tooManyHolds(n int64) bool {
 	return false
 }
 
-func (l *model) reserve(m *models.Moment, req *limits.ReserveRequest) (*limits.TakeResult, fsm.Code) {
+func (l *model) reserve(m *models.ExecContext, req *limits.ReserveRequest) (*limits.TakeResult, fsm.Code) {
 	cmd := l.newCommand(m, req.Limits)
 	n := int64(req.Weight)
 
@@ -320,7 +320,7 @@ func (l *model) reserve(m *models.Moment, req *limits.ReserveRequest) (*limits.T
 	return t, fsm.OK
 }
 
-func (l *model) settle(m *models.Moment, req *limits.SettleRequest) (*limits.SettleResult, fsm.Code) {
+func (l *model) settle(m *models.ExecContext, req *limits.SettleRequest) (*limits.SettleResult, fsm.Code) {
 	held := func(key limits.Key) bool {
 		mtr := l.meters[key]
 		if mtr == nil {
@@ -388,7 +388,7 @@ func (l *model) settle(m *models.Moment, req *limits.SettleRequest) (*limits.Set
 	return s, fsm.OK
 }
 
-func (l *model) lease(m *models.Moment, req *limits.LeaseRequest) (*limits.LeaseResult, fsm.Code) {
+func (l *model) lease(m *models.ExecContext, req *limits.LeaseRequest) (*limits.LeaseResult, fsm.Code) {
 	cmd := l.newCommand(m, req.Limits)
 	if cmd.tooManyHolds(1) {
 		return nil, fsm.Exhausted
@@ -454,7 +454,7 @@ func (l *model) lease(m *models.Moment, req *limits.LeaseRequest) (*limits.Lease
 	return result, fsm.OK
 }
 
-func (l *model) record(m *models.Moment, req *limits.RecordRequest) *limits.TakeResult {
+func (l *model) record(m *models.ExecContext, req *limits.RecordRequest) *limits.TakeResult {
 	cmd := l.newCommand(m, req.Limits)
 	cmd.advanceAndCheck(0)
 
@@ -477,7 +477,7 @@ func (l *model) record(m *models.Moment, req *limits.RecordRequest) *limits.Take
 	return t
 }
 
-func (l *model) reset(m *models.Moment, req *limits.ResetRequest) *limits.ResetResult {
+func (l *model) reset(m *models.ExecContext, req *limits.ResetRequest) *limits.ResetResult {
 	r := &limits.ResetResult{}
 	for _, key := range req.Keys {
 		mtr := l.meters[key]
@@ -532,7 +532,7 @@ func (l *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 		return fsm.Result{}, false // how a query rounds depends on the version of the node
 	}
 
-	cmd := l.newCommand(&models.Moment{Now: now, OldRules: l.oldRules}, requested)
+	cmd := l.newCommand(&models.ExecContext{Now: now, OldRules: l.oldRules}, requested)
 	for i, each := range cmd.counters {
 		cmd.counters[i] = each.clone()
 	}

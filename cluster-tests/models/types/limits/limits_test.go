@@ -30,7 +30,7 @@ func newRandomHarness(t *rapid.T) *harness {
 	return b
 }
 
-func newHarness(t modelstest.Fatal) *harness {
+func newHarness(t modelstest.TB) *harness {
 	b := &harness{Pair: modelstest.New(t, limits.Type(), Type())}
 	b.Describe = describeResult
 	return b
@@ -256,7 +256,7 @@ func TestModelMatchesStateMachineForEveryAlgorithm(t *testing.T) {
 				for range rapid.IntRange(1, 40).Draw(t, "steps") {
 					b.Now += drawStep(t, p)
 					weight := uint32(rapid.IntRange(0, int(max(p.Rate, p.Burst))+1).Draw(t, "weight"))
-					ttl := rapid.SampledFrom([]fsm.Millis{1, 5, min(p.Window, limits.MaxReserve), limits.MaxReserve}).Draw(t, "ttl")
+					ttl := rapid.SampledFrom([]fsm.Millis{1, 5, min(p.Window, limits.MaxReserveMillis), limits.MaxReserveMillis}).Draw(t, "ttl")
 					take := limits.TakeRequest{Weight: weight, Limits: one}
 
 					switch rapid.IntRange(0, 9).Draw(t, "action") {
@@ -269,7 +269,7 @@ func TestModelMatchesStateMachineForEveryAlgorithm(t *testing.T) {
 						mode := limits.SettleMode(rapid.IntRange(1, 2).Draw(t, "mode"))
 						b.do(limits.OpSettle, &limits.SettleRequest{ID: b.drawHoldID(), Mode: mode, Actual: weight, Keys: keysOf(one)})
 					case 5:
-						b.do(limits.OpLease, &limits.LeaseRequest{Want: weight, TTL: min(ttl, limits.MaxLease), Limits: one})
+						b.do(limits.OpLease, &limits.LeaseRequest{Want: weight, TTL: min(ttl, limits.MaxLeaseMillis), Limits: one})
 					case 6:
 						tokens := int64(weight) * rapid.SampledFrom([]int64{-1, 1}).Draw(t, "sign")
 						b.do(limits.OpRecord, &limits.RecordRequest{Tokens: tokens, Limits: one})
@@ -322,7 +322,7 @@ func TestStateMachineNeverOverAdmits(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		b := newRandomHarness(t)
 		b.run(false)
-		if violations := b.Model.Broken(); len(violations) > 0 {
+		if violations := b.Model.InvariantViolations(); len(violations) > 0 {
 			t.Fatal(violations)
 		}
 	})
@@ -388,7 +388,7 @@ func TestModelMatchesStateMachineInEdgeCases(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			b := newHarness(t)
 			run(b, func(frames ...fsm.Frame) { b.applyEntry(fsm.Entry{Frames: frames}) })
-			if violations := b.Model.Broken(); len(violations) > 0 {
+			if violations := b.Model.InvariantViolations(); len(violations) > 0 {
 				t.Error(violations)
 			}
 		})

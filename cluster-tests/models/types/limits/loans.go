@@ -22,8 +22,8 @@ type grantedLease struct {
 	left     map[limits.Key]int64 // tokens that were not returned
 }
 
-func newGrantedLease(m *models.Moment, ttl fsm.Time) *grantedLease {
-	return &grantedLease{m.Client, m.Told, m.Told + time.Duration(ttl)*time.Millisecond, make(map[limits.Key]int64)}
+func newGrantedLease(m *models.ExecContext, ttl fsm.Time) *grantedLease {
+	return &grantedLease{m.Client, m.CommittedBy, m.CommittedBy + time.Duration(ttl)*time.Millisecond, make(map[limits.Key]int64)}
 }
 
 func (l *grantedLease) returnUnused(key limits.Key, unused int64) {
@@ -74,7 +74,7 @@ func (l *model) JudgeLocal(_ uint32, ops []*history.Op, holder func(op *history.
 		}
 
 		if err := checkSpendingCovered(deltas); err != nil {
-			violations = append(violations, models.Violationf(models.BrokenLease, "counter %x, holder %x: %v", a.key, a.holder, err))
+			violations = append(violations, models.Violationf(models.KindLease, "counter %x, holder %x: %v", a.key, a.holder, err))
 		}
 	}
 

@@ -247,7 +247,7 @@ func (m *meter) expireReservations(now fsm.Time) {
 // fill refills buckets and rolls windows forward to now. out is the number of outstanding (reserved or leased) tokens,
 // which lower the level to which a bucket refills.
 func (m *meter) fill(rules limits.Params, now fsm.Time, out int64) {
-	if oldRules := m.rules; oldRules.Algorithm.Bursts() && oldRules.Window != 0 && oldRules != rules {
+	if oldRules := m.rules; oldRules.Algorithm.HasBurst() && oldRules.Window != 0 && oldRules != rules {
 		m.fill(oldRules, now, out)
 		m.changeBucketRules(rules)
 	}
@@ -258,7 +258,7 @@ func (m *meter) fill(rules limits.Params, now fsm.Time, out int64) {
 	rate := int64(rules.Rate)
 	elapsed := max(int64(now-m.refilledAt), 0)
 
-	if rules.Algorithm.Bursts() {
+	if rules.Algorithm.HasBurst() {
 		out = min(out, int64(rules.Burst)) // a larger burst may have allowed more
 		m.forgiven = max(m.forgiven-min(elapsed, m.forgiven/rate+1)*rate, 0)
 	}

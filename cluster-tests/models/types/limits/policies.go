@@ -29,9 +29,9 @@ func (PolicyOp) DataType() string { return policiesName }
 // Describe implements history.Input.
 func (p PolicyOp) Describe() string { return "change of policy " + p.PolicyID }
 
-// MakePolicy creates a policy for one resource and assigns it to all clients. The resource is named after the policy
+// CreateAndAssignPolicy creates a policy for one resource and assigns it to all clients. The resource is named after the policy
 // unless the request has one.
-func MakePolicy(ctx context.Context, cl *client.Client, req *pb.CreatePolicyRequest) (*pb.Policy, error) {
+func CreateAndAssignPolicy(ctx context.Context, cl *client.Client, req *pb.CreatePolicyRequest) (*pb.Policy, error) {
 	if req.Resource == "" {
 		req.Resource = req.Name
 	}
@@ -53,7 +53,7 @@ func MakePolicy(ctx context.Context, cl *client.Client, req *pb.CreatePolicyRequ
 func checkPolicyHistory(ctx context.Context, cl *client.Client, policyID string, ops []history.Op) []models.Violation {
 	h, err := pb.NewPoliciesClient(cl.Conn()).PolicyHistory(ctx, &pb.PolicyHistoryRequest{PolicyId: policyID})
 	if err != nil {
-		return []models.Violation{models.Violationf(models.BrokenPolicy, "read the history of the policy: %v", err)}
+		return []models.Violation{models.Violationf(models.KindPolicy, "read the history of the policy: %v", err)}
 	}
 	return comparePolicyChanges(ops, h.Changes)
 }
@@ -84,13 +84,13 @@ func comparePolicyChanges(ops []history.Op, changes []*pb.PolicyChange) (violati
 		acknowledged++
 		p := op.Output.(*pb.Policy)
 		if rate, found := rates[p.Revision]; !found || rate != in.Rate || p.RateLimit != in.Rate {
-			violations = append(violations, models.Violationf(models.BrokenPolicy, "revision %d was acknowledged at %v with rate %d, but %d was requested and the catalog has %d",
+			violations = append(violations, models.Violationf(models.KindPolicy, "revision %d was acknowledged at %v with rate %d, but %d was requested and the catalog has %d",
 				p.Revision, op.Return, p.RateLimit, in.Rate, rate))
 		}
 	}
 
 	if updates < acknowledged || updates > requested {
-		violations = append(violations, models.Violationf(models.BrokenPolicy, "the catalog has %d changes of the policy, but %d were acknowledged and %d requested", updates, acknowledged, requested))
+		violations = append(violations, models.Violationf(models.KindPolicy, "the catalog has %d changes of the policy, but %d were acknowledged and %d requested", updates, acknowledged, requested))
 	}
 	return violations
 }

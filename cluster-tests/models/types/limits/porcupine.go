@@ -17,7 +17,7 @@ import (
 // observed: inputs are *history.Op, and an operation of unknown outcome may take effect at any time.
 //
 // Decisions depend on the shard time, which is part of each response and therefore missing if the outcome is unknown. A
-// counter with such operations can be checked only if its window outlasts the test; see CanJudge.
+// counter with such operations can be checked only if its window outlasts the test; see CanCheckSequence.
 func Sequence(rules limits.Params) porcupine.Model {
 	return porcupine.Model{
 		Init: func() any { return counterState{m: &meter{}} },
@@ -48,8 +48,8 @@ func Sequence(rules limits.Params) porcupine.Model {
 	}
 }
 
-// CanJudge reports whether Sequence can check all operations of a key.
-func CanJudge(rules limits.Params, ops []*history.Op) bool {
+// CanCheckSequence reports whether Sequence can check all operations of a key.
+func CanCheckSequence(rules limits.Params, ops []*history.Op) bool {
 	for _, op := range ops {
 		in, ok := op.Input.(Op)
 		switch {

@@ -17,7 +17,7 @@ import (
 // A check takes its tokens at the shard time in its response. Leased tokens count only in intervals in which they were
 // certainly spent. shardTimes converts a time of the history to the earliest and latest possible shard time. If it is nil,
 // leases are ignored.
-func checkOverAdmission(ops []history.Op, rules map[string]limits.Params, shardTimes models.ShardTimes) models.Judged {
+func checkOverAdmission(ops []history.Op, rules map[string]limits.Params, shardTimes models.ShardTimes) models.CheckResult {
 	checked := 0
 	var violations []models.Violation
 
@@ -38,13 +38,13 @@ func checkOverAdmission(ops []history.Op, rules map[string]limits.Params, shardT
 				err = a.withExactTimes().check()
 			}
 			if err != nil {
-				violations = append(violations, models.Violationf(models.BrokenPromise, "%s of %s: according to the responses to clients, %v", key[0], key[1], err))
+				violations = append(violations, models.Violationf(models.KindOverAdmission, "%s of %s: according to the responses to clients, %v", key[0], key[1], err))
 			}
 		}
 	}
 
 	slices.SortFunc(violations, func(a, b models.Violation) int { return cmp.Compare(a.Detail, b.Detail) })
-	return models.Judged{Violations: violations, Looked: map[string]int{"allowed requests compared with the limits, without the log": checked}}
+	return models.CheckResult{Violations: violations, Examined: map[string]int{"allowed requests compared with the limits, without the log": checked}}
 }
 
 // betweenResets splits the operations on a counter at the resets. The operations are in the order of their calls. Those

@@ -69,7 +69,7 @@ func TestCheckOverAdmissionUsesOnlyResponses(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			at := func(d time.Duration) (fsm.Time, fsm.Time) { ms := fsm.Time(d.Milliseconds()); return ms, ms }
 			j := checkOverAdmission(test.ops, rules, at)
-			if idle := j.Idle(); len(idle) > 0 {
+			if idle := j.Vacuous(); len(idle) > 0 {
 				t.Errorf("the checker examined no %s", idle)
 			}
 			if (len(j.Violations) > 0) != test.wantViolation {

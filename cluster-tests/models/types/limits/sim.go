@@ -65,7 +65,7 @@ func newSimLoad() models.Load { return &simLoad{} }
 func (l *simLoad) Prepare(ctx context.Context, proc *models.Process) error {
 	l.admin = proc.Client
 	for _, req := range simPolicies {
-		p, err := MakePolicy(ctx, l.admin, &pb.CreatePolicyRequest{
+		p, err := CreateAndAssignPolicy(ctx, l.admin, &pb.CreatePolicyRequest{
 			Name: req.Name, Algorithm: req.Algorithm, RateLimit: req.RateLimit, TimeWindow: req.TimeWindow, BurstCapacity: req.BurstCapacity, OnUnavailable: "deny",
 		})
 		if err != nil {
@@ -86,7 +86,7 @@ func (l *simLoad) Prepare(ctx context.Context, proc *models.Process) error {
 
 // Callers implements models.Load: two of eight callers only read.
 func (l *simLoad) Callers() []models.Caller {
-	reader := models.Caller{Reads: true, Step: l.read}
+	reader := models.Caller{ReadOnly: true, Step: l.read}
 	writer := models.Caller{Step: l.step}
 	return append([]models.Caller{reader, reader}, slices.Repeat([]models.Caller{writer}, 6)...)
 }
@@ -199,8 +199,8 @@ func (l *simLoad) acquireAndRelease(proc *models.Process, req sdklimits.Request)
 	return release(proc, req, d.ReleaseToken)
 }
 
-// Press implements models.Overloader.
-func (l *simLoad) Press(ctx context.Context, cl *client.Client, _ uint32) {
+// HitHotKey implements models.Overloader.
+func (l *simLoad) HitHotKey(ctx context.Context, cl *client.Client, _ uint32) {
 	_, _ = cl.Limits().Check(ctx, sdklimits.Request{Client: "all", Resource: resourceSum})
 }
 
@@ -222,20 +222,20 @@ func (l *simLoad) MayFail(op *history.Op) bool {
 
 // Finish implements models.Finisher: it compares the counters whose windows never end, and the policy that changes,
 // with the responses to clients. All reservations must have been settled or have expired.
-func (l *simLoad) Finish(ctx context.Context, proc *models.Process) (j models.Judged) {
+func (l *simLoad) Finish(ctx context.Context, proc *models.Process) (j models.CheckResult) {
 	ops := proc.History.Ops()
 	want := simSums(ops)
 	for _, resource := range []string{resourceSum, resourceReserve} {
 		for _, clientID := range simSubjects {
 			d, err := proc.Client.Limits().Peek(ctx, sdklimits.Request{Client: clientID, Resource: resource})
 			if err != nil || len(d.Limits) != 1 {
-				j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "read %s of %s: %d limits, %v", resource, clientID, len(d.Limits), err))
+				j.Violations = append(j.Violations, models.Violationf(models.KindSum, "read %s of %s: %d limits, %v", resource, clientID, len(d.Limits), err))
 				continue
 			}
 
-			if b, used := want[resource+"/"+clientID], uint64(d.Limits[0].Used); !b.Allow(used) {
-				j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "%s of %s has count %d, but %d was acknowledged and another %d has an unknown outcome; operations that did not succeed: %s",
-					resource, clientID, used, b.Least, b.Most-b.Least, describeUnsuccessfulOps(ops, resource, clientID)))
+			if b, used := want[resource+"/"+clientID], uint64(d.Limits[0].Used); !b.Contains(used) {
+				j.Violations = append(j.Violations, models.Violationf(models.KindSum, "%s of %s has count %d, but %d was acknowledged and another %d has an unknown outcome; operations that did not succeed: %s",
+					resource, clientID, used, b.Min, b.Max-b.Min, describeUnsuccessfulOps(ops, resource, clientID)))
 			}
 		}
 	}
@@ -284,12 +284,12 @@ func simRules() map[string]limits.Params {
 }
 
 // Judge implements models.Judge.
-func (l *simLoad) Judge(ops []history.Op, at models.ShardTimes) models.Judged {
+func (l *simLoad) Judge(ops []history.Op, at models.ShardTimes) models.CheckResult {
 	return checkOverAdmission(ops, simRules(), at)
 }
 
-// Unclear implements models.Excuser: the model cannot know the rules of a policy that changes.
-func (l *simLoad) Unclear(_ []history.Op, unclear []*history.Op) (n int) {
+// CountUnexpectedUnverifiable implements models.UnverifiableCounter: the model cannot know the rules of a policy that changes.
+func (l *simLoad) CountUnexpectedUnverifiable(_ []history.Op, unclear []*history.Op) (n int) {
 	for _, op := range unclear {
 		if in, ok := op.Input.(Op); ok && in.Request.Resource != resourceChanged {
 			n++
@@ -300,18 +300,18 @@ func (l *simLoad) Unclear(_ []history.Op, unclear []*history.Op) (n int) {
 
 // Sequences implements models.Sequencer. The state of a window or bucket depends on when an operation took effect, so
 // operations after an unknown outcome are checked only for resourceSum, whose window never ends.
-func (l *simLoad) Sequences() models.Sequences {
+func (l *simLoad) Sequences() models.LinearizabilitySpec {
 	rules := simRules()
 	resource := func(op *history.Op) string { return op.Input.(Op).Request.Resource }
-	return models.Sequences{
+	return models.LinearizabilitySpec{
 		Key: func(op *history.Op) (string, bool) {
 			in, ok := op.Input.(Op)
 			return in.Request.Resource + "/" + in.Request.Client, ok && slices.Contains(simSequential, in.Request.Resource)
 		},
 		Model: func(_ string, ops []*history.Op) (porcupine.Model, bool) {
 			p := rules[resource(ops[0])]
-			return Sequence(p), CanJudge(p, ops)
+			return Sequence(p), CanCheckSequence(p, ops)
 		},
-		Until: func(op *history.Op) bool { return op.Outcome == history.Unknown && resource(op) != resourceSum },
+		StopAt: func(op *history.Op) bool { return op.Outcome == history.Unknown && resource(op) != resourceSum },
 	}
 }

@@ -73,11 +73,11 @@ func keptUntil(l *pb.Link) fsm.Time {
 }
 
 // exists reports whether l is a link that can still be read.
-func exists(at *models.Moment, l *pb.Link) bool {
+func exists(at *models.ExecContext, l *pb.Link) bool {
 	return l != nil && (l.ExpiresAt == nil || at.Now < keptUntil(l))
 }
 
-func expired(at *models.Moment, l *pb.Link) bool {
+func expired(at *models.ExecContext, l *pb.Link) bool {
 	return (l.ExpiresAt != nil && millis(l.ExpiresAt) <= at.Now) || (l.MaxClicks != nil && l.Clicks >= *l.MaxClicks)
 }
 
@@ -97,17 +97,17 @@ func interchangeable(a, b *pb.Link) bool {
 		slices.EqualFunc(a.Rules, b.Rules, func(x, y *pb.Rule) bool { return proto.Equal(x, y) })
 }
 
-func outcome(at *models.Moment, l *pb.Link) *pb.Outcome {
+func outcome(at *models.ExecContext, l *pb.Link) *pb.Outcome {
 	seen := proto.CloneOf(l)
 	seen.Expired = expired(at, l)
 	return &pb.Outcome{Link: seen}
 }
 
 // touch sets the update time of a created or edited link, schedules its expiry, and returns it as the outcome.
-func touch(at *models.Moment, l *pb.Link) *pb.Outcome {
+func touch(at *models.ExecContext, l *pb.Link) *pb.Outcome {
 	l.UpdatedAt = timestamp(at.Now)
 	if l.ExpiresAt != nil {
-		at.Expire(fmt.Sprint(l.Private.Id), keptUntil(l))
+		at.ScheduleSweep(fmt.Sprint(l.Private.Id), keptUntil(l))
 	}
 	return outcome(at, l)
 }
@@ -120,7 +120,7 @@ func (m *model) byRef(ref *pb.Ref) *pb.Link {
 }
 
 // find returns the link at an address. If there is none, it returns the operation's result instead.
-func (m *model) find(at *models.Moment, a *pb.Address) (*pb.Link, *pb.Outcome, error) {
+func (m *model) find(at *models.ExecContext, a *pb.Address) (*pb.Link, *pb.Outcome, error) {
 	l := m.original[address{a.Domain, a.Code}]
 	if a.Ref != nil {
 		l = m.byRef(a.Ref)
@@ -150,7 +150,7 @@ func (m *model) releaseFirstCode(l *pb.Link) {
 	}
 }
 
-func (m *model) insert(at *models.Moment, req *pb.Insert) (*pb.Outcome, error) {
+func (m *model) insert(at *models.ExecContext, req *pb.Insert) (*pb.Outcome, error) {
 	if req.Found != nil {
 		return &pb.Outcome{Link: req.Found}, nil
 	}
@@ -191,7 +191,7 @@ func (m *model) newestLike(l *pb.Link) (newest *pb.Link) {
 	return newest
 }
 
-func (m *model) add(at *models.Moment, l *pb.Link, code string) *pb.Outcome {
+func (m *model) add(at *models.ExecContext, l *pb.Link, code string) *pb.Outcome {
 	a := address{l.Domain, code}
 	m.drop(m.original[a])
 	m.lastID++
@@ -201,7 +201,7 @@ func (m *model) add(at *models.Moment, l *pb.Link, code string) *pb.Outcome {
 	return touch(at, l)
 }
 
-func (m *model) locate(at *models.Moment, a *pb.Address) (*pb.Outcome, error) {
+func (m *model) locate(at *models.ExecContext, a *pb.Address) (*pb.Outcome, error) {
 	l, out, err := m.find(at, a)
 	if l == nil {
 		return out, err
@@ -209,7 +209,7 @@ func (m *model) locate(at *models.Moment, a *pb.Address) (*pb.Outcome, error) {
 	return outcome(at, l), nil
 }
 
-func (m *model) lookup(at *models.Moment, a *pb.Address) (*pb.Outcome, error) {
+func (m *model) lookup(at *models.ExecContext, a *pb.Address) (*pb.Outcome, error) {
 	out, err := m.locate(at, a)
 	if out.GetLink() != nil {
 		out.Revision = m.revision
@@ -217,7 +217,7 @@ func (m *model) lookup(at *models.Moment, a *pb.Address) (*pb.Outcome, error) {
 	return out, err
 }
 
-func (m *model) edit(at *models.Moment, req *pb.Edit) (*pb.Outcome, error) {
+func (m *model) edit(at *models.ExecContext, req *pb.Edit) (*pb.Outcome, error) {
 	l, out, err := m.find(at, req.Address)
 	if l == nil {
 		return out, err
@@ -270,7 +270,7 @@ func assign(l *pb.Link, req proto.Message) {
 	})
 }
 
-func (m *model) remove(at *models.Moment, a *pb.Address) (*pb.Outcome, error) {
+func (m *model) remove(at *models.ExecContext, a *pb.Address) (*pb.Outcome, error) {
 	l, out, err := m.find(at, a)
 	if l == nil {
 		return out, err
@@ -279,7 +279,7 @@ func (m *model) remove(at *models.Moment, a *pb.Address) (*pb.Outcome, error) {
 	return outcome(at, l), nil
 }
 
-func (m *model) admit(at *models.Moment, req *pb.Admit) (*pb.Outcome, error) {
+func (m *model) admit(at *models.ExecContext, req *pb.Admit) (*pb.Outcome, error) {
 	l, out, err := m.find(at, req.Address)
 	if l == nil {
 		return out, err
@@ -292,7 +292,7 @@ func (m *model) admit(at *models.Moment, req *pb.Admit) (*pb.Outcome, error) {
 	return &pb.Outcome{Link: outcome(at, l).Link, Counted: counted}, nil
 }
 
-func (m *model) claim(at *models.Moment, req *pb.Claim) (*pb.Outcome, error) {
+func (m *model) claim(at *models.ExecContext, req *pb.Claim) (*pb.Outcome, error) {
 	a := address{req.Pointer.Ref.Domain, req.Code}
 	if exists(at, m.original[a]) {
 		return nil, errConflict
@@ -307,7 +307,7 @@ func (m *model) claim(at *models.Moment, req *pb.Claim) (*pb.Outcome, error) {
 	return &pb.Outcome{}, nil
 }
 
-func (m *model) fence(at *models.Moment, req *pb.Claim) (*pb.Outcome, error) {
+func (m *model) fence(at *models.ExecContext, req *pb.Claim) (*pb.Outcome, error) {
 	switch l := m.byRef(req.Pointer.Ref); {
 	case !exists(at, l):
 	case l.ShortCode == req.Code:
@@ -319,7 +319,7 @@ func (m *model) fence(at *models.Moment, req *pb.Claim) (*pb.Outcome, error) {
 	return &pb.Outcome{}, nil
 }
 
-func (m *model) release(_ *models.Moment, req *pb.Claim) (*pb.Outcome, error) {
+func (m *model) release(_ *models.ExecContext, req *pb.Claim) (*pb.Outcome, error) {
 	if a := (address{req.Pointer.Ref.Domain, req.Code}); proto.Equal(m.pointers[a], req.Pointer) {
 		delete(m.pointers, a)
 	}
@@ -328,7 +328,7 @@ func (m *model) release(_ *models.Moment, req *pb.Claim) (*pb.Outcome, error) {
 
 // backfill models the command that a search sends to recount a term with many links after a split, or to complete the index of a
 // shard whose first row was a pointer. It changes no link.
-func (m *model) backfill(_ *models.Moment, req *pb.Backfill) (*pb.Head, error) {
+func (m *model) backfill(_ *models.ExecContext, req *pb.Backfill) (*pb.Head, error) {
 	if len(req.Term) > 0 {
 		return &pb.Head{}, nil
 	}
@@ -343,7 +343,7 @@ func (m *model) byKey(key string) *pb.Link {
 }
 
 // Sweep implements models.Sweeper.
-func (m *model) Sweep(at *models.Moment, key string) {
+func (m *model) Sweep(at *models.ExecContext, key string) {
 	if l := m.byKey(key); !exists(at, l) {
 		m.drop(l)
 	}

@@ -55,7 +55,7 @@ func (*load) Prepare(ctx context.Context, proc *models.Process) error {
 
 // Callers implements models.Load.
 func (l *load) Callers() []models.Caller {
-	return []models.Caller{{Step: l.create}, {Step: l.change}, {Step: l.change}, {Step: resolve, Reads: true}}
+	return []models.Caller{{Step: l.create}, {Step: l.change}, {Step: l.change}, {Step: resolve, ReadOnly: true}}
 }
 
 func (l *load) create(proc *models.Process) error {

@@ -14,7 +14,7 @@ import (
 
 // Judge implements models.Judge. No response may show an older version of a link than a response that was returned before
 // the call began.
-func (*load) Judge(ops []history.Op, _ models.ShardTimes) (j models.Judged) {
+func (*load) Judge(ops []history.Op, _ models.ShardTimes) (j models.CheckResult) {
 	earlier := make(map[string][]*history.Op) // by title
 	for i := range ops {
 		op := &ops[i]
@@ -26,7 +26,7 @@ func (*load) Judge(ops []history.Op, _ models.ShardTimes) (j models.Judged) {
 		if slices.ContainsFunc(earlier[l.Title], func(before *history.Op) bool {
 			return before.Return < op.Call && millis(before.Output.(*pb.Link).UpdatedAt) > millis(l.UpdatedAt)
 		}) {
-			j.Violations = append(j.Violations, models.Violation{Kind: models.BrokenLink, Op: op, Detail: "an earlier response had a newer version of the link"})
+			j.Violations = append(j.Violations, models.Violation{Kind: models.KindLink, Op: op, Detail: "an earlier response had a newer version of the link"})
 		}
 		earlier[l.Title] = append(earlier[l.Title], op)
 	}
@@ -35,10 +35,10 @@ func (*load) Judge(ops []history.Op, _ models.ShardTimes) (j models.Judged) {
 }
 
 // Finish implements models.Finisher.
-func (*load) Finish(ctx context.Context, by *models.Process) models.Judged {
+func (*load) Finish(ctx context.Context, by *models.Process) models.CheckResult {
 	listed, resolved, err := readAll(ctx, by.Client)
 	if err != nil {
-		return models.Judged{Violations: []models.Violation{models.Violationf(models.BrokenLink, "%v", err)}}
+		return models.CheckResult{Violations: []models.Violation{models.Violationf(models.KindLink, "%v", err)}}
 	}
 	return checkFinalState(by.History.Ops(), listed, resolved)
 }
@@ -70,9 +70,9 @@ func readAll(ctx context.Context, cl *client.Client) (listed []*pb.Link, resolve
 }
 
 // checkFinalState checks that each link has exactly one code and each code at most one link, and that no link is lost.
-func checkFinalState(ops []history.Op, listed []*pb.Link, resolved map[string]string) (j models.Judged) {
+func checkFinalState(ops []history.Op, listed []*pb.Link, resolved map[string]string) (j models.CheckResult) {
 	violate := func(format string, args ...any) {
-		j.Violations = append(j.Violations, models.Violationf(models.BrokenLink, format, args...))
+		j.Violations = append(j.Violations, models.Violationf(models.KindLink, format, args...))
 	}
 
 	codeByTitle, titleByCode := make(map[string]string), make(map[string]string)
@@ -121,6 +121,6 @@ func checkFinalState(ops []history.Op, listed []*pb.Link, resolved map[string]st
 		}
 	}
 
-	j.Looked = map[string]int{"random codes that must be unique": drawn, "renames of links that must have one code": renames}
+	j.Examined = map[string]int{"random codes that must be unique": drawn, "renames of links that must have one code": renames}
 	return j
 }

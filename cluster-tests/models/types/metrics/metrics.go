@@ -22,12 +22,12 @@ const typeName, database = "metrics", "load"
 
 // The kinds of violations.
 const (
-	Lost    = "sample lost"    // a sample that was acknowledged is not in a later query
-	Twice   = "sample twice"   // a query has two samples with the same time
-	Changed = "sample changed" // a sample has a value that its first writer did not send
+	Lost       = "sample lost"    // a sample that was acknowledged is not in a later query
+	Duplicated = "sample twice"   // a query has two samples with the same time
+	Changed    = "sample changed" // a sample has a value that its first writer did not send
 )
 
-// examinedSamples is a key of models.Judged.Looked.
+// examinedSamples is a key of models.CheckResult.Examined.
 const examinedSamples = "samples found once"
 
 // Bounds that keep the responses short, and the segments few.
@@ -38,7 +38,7 @@ func Type() models.Type {
 	loadWith := func(callers int) func() models.Load {
 		return func() models.Load { return &load{clientCount: callers} }
 	}
-	return models.Type{Name: typeName, ID: pb.TypeID, Machine: machine.Type, Sim: loadWith(1), Chaos: loadWith(models.RealCallers)}
+	return models.Type{Name: typeName, ID: pb.TypeID, Machine: machine.Type, Sim: loadWith(1), Chaos: loadWith(models.ChaosCallers)}
 }
 
 // sampleKey identifies a sample. Its time is in Unix milliseconds.
@@ -60,7 +60,7 @@ type load struct {
 	firstTimeMs       int64
 	sent, compactions int
 	acknowledged      []sampleKey
-	result            models.Judged
+	result            models.CheckResult
 }
 
 // opInput is the Input of an operation.
@@ -138,7 +138,7 @@ func (l *load) compactWhileSending(proc *models.Process, metric int) error {
 	shouldCompact := false
 	l.withLock(func() { l.compactions, shouldCompact = l.compactions+1, l.compactions < maxCompactions })
 
-	return proc.Together(2, func(proc *models.Process, i int) (err error) {
+	return proc.Concurrently(2, func(proc *models.Process, i int) (err error) {
 		if i == 0 && shouldCompact {
 			return proc.Do(opInput{"fold", metric}, func(ctx context.Context) (any, error) { return nil, compact(ctx, proc, metric) })
 		}
@@ -169,11 +169,11 @@ func (l *load) query(ctx context.Context, proc *models.Process, metric int) (int
 
 	res := judge(metric, expected, result.Series)
 	l.withLock(func() { l.result.Add(res) })
-	return res.Looked[examinedSamples], nil
+	return res.Examined[examinedSamples], nil
 }
 
 // Finish implements models.Finisher. It queries each metric before and after a full compaction.
-func (l *load) Finish(ctx context.Context, proc *models.Process) models.Judged {
+func (l *load) Finish(ctx context.Context, proc *models.Process) models.CheckResult {
 	for metric := range metricCount {
 		_, beforeErr := l.query(ctx, proc, metric)
 		compactErr := compact(ctx, proc, metric)
@@ -186,14 +186,14 @@ func (l *load) Finish(ctx context.Context, proc *models.Process) models.Judged {
 }
 
 // judge checks the query result for one metric against the previously acknowledged samples of all metrics.
-func judge(metric int, expected []sampleKey, result []*sdk.Series) models.Judged {
+func judge(metric int, expected []sampleKey, result []*sdk.Series) models.CheckResult {
 	found := make(map[sampleKey]bool)
 	exampleByKind := make(map[string]sampleKey)
 	for _, s := range result {
 		for i, at := range s.Times {
 			k := sampleKey{metric, int(s.Labels["s"][0] - '0'), at}
 			if found[k] {
-				exampleByKind[Twice] = k
+				exampleByKind[Duplicated] = k
 			}
 			if found[k] = true; s.Values[i] != k.value() {
 				exampleByKind[Changed] = k
@@ -207,7 +207,7 @@ func judge(metric int, expected []sampleKey, result []*sdk.Series) models.Judged
 		}
 	}
 
-	res := models.Judged{Looked: map[string]int{examinedSamples: len(found)}}
+	res := models.CheckResult{Examined: map[string]int{examinedSamples: len(found)}}
 	for _, kind := range slices.Sorted(maps.Keys(exampleByKind)) {
 		res.Violations = append(res.Violations, models.Violationf(kind, "for example %+v", exampleByKind[kind]))
 	}

@@ -16,7 +16,7 @@ func TestJudgeDetectsEachViolationKind(t *testing.T) {
 		"all is well":              {[]int64{1004}, []float64{5}, ""},
 		"a write had no response":  {[]int64{1004, 1006}, []float64{5, 7}, ""},
 		"a sample is missing":      {[]int64{1006}, []float64{7}, Lost},
-		"a retry counts":           {[]int64{1004, 1004}, []float64{5, 5}, Twice},
+		"a retry counts":           {[]int64{1004, 1004}, []float64{5, 5}, Duplicated},
 		"a later write has won it": {[]int64{1004}, []float64{0}, Changed},
 	} {
 		got := ""

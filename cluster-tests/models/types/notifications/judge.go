@@ -42,8 +42,8 @@ type outcome struct {
 }
 
 // Finish implements models.Finisher.
-func (l *load) Finish(ctx context.Context, proc *models.Process) (j models.Judged) {
-	j.Looked = map[string]int{coverageDeliveries: 0}
+func (l *load) Finish(ctx context.Context, proc *models.Process) (j models.CheckResult) {
+	j.Examined = map[string]int{coverageDeliveries: 0}
 	deadline := time.Now().Add(settleTimeout)
 	var mu sync.Mutex
 	var readers errgroup.Group
@@ -128,15 +128,15 @@ func (l *load) read(ctx context.Context, c *client.Client, u *user) (o outcome, 
 
 // userChecker collects the check results for one user.
 type userChecker struct {
-	models.Judged
+	models.CheckResult
 	*user
 	outcome
 }
 
 // checkUser returns the violations and coverage counts for one user.
-func checkUser(u *user, o outcome) models.Judged {
+func checkUser(u *user, o outcome) models.CheckResult {
 	v := &userChecker{user: u, outcome: o}
-	v.Looked = make(map[string]int)
+	v.Examined = make(map[string]int)
 
 	maxNotifications := 0
 	for _, s := range u.sends {
@@ -156,7 +156,7 @@ func checkUser(u *user, o outcome) models.Judged {
 		v.checkArrivals(channel)
 		v.checkStop(channel)
 	}
-	return v.Judged
+	return v.CheckResult
 }
 
 func (v *userChecker) addViolation(kind, format string, args ...any) {
@@ -196,12 +196,12 @@ func (v *userChecker) checkArrivals(channel string) {
 			continue
 		}
 
-		v.Looked[coverageDeliveries]++
+		v.Examined[coverageDeliveries]++
 		sent := d.State == "sent" || d.State == "delivered"
 
 		isCapped := d.Reason == "capped" && v.capped && channel == pb.Webhook
 		if isCapped {
-			v.Looked[coverageCapped]++
+			v.Examined[coverageCapped]++
 		}
 
 		switch {
@@ -229,7 +229,7 @@ func (v *userChecker) checkStop(channel string) {
 	before := deliveryOf(v.logAtStop, job, channel).GetAttempts()
 	after := deliveryOf(v.log, job, channel).GetAttempts()
 	if before == 0 {
-		v.Looked[coverageStopped]++
+		v.Examined[coverageStopped]++
 	}
 	if after > before || len(v.got[channel]) > int(before) {
 		v.addViolation(Forbidden, "%s had %d attempts when it was stopped", channel, before)

@@ -28,7 +28,7 @@ func Type() models.Type {
 	newLoad := func(pairs int) func() models.Load {
 		return func() models.Load { return &load{pairs: pairs, sink: &sink{got: make(map[target][]arrival)}} }
 	}
-	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: newLoad(1), Chaos: newLoad(models.RealCallers / 2)}
+	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: newLoad(1), Chaos: newLoad(models.ChaosCallers / 2)}
 }
 
 // The ids of the templates. The body of each message lists the numbers of the sends that it delivers.
@@ -175,7 +175,7 @@ func (l *load) deliver(proc *models.Process) error {
 	}
 
 	// Send concurrently, so that the sends share a digest or exceed the cap.
-	return proc.Together(2*frequencyCap, func(proc *models.Process, _ int) error {
+	return proc.Concurrently(2*frequencyCap, func(proc *models.Process, _ int) error {
 		_, err := l.send(proc, template, users...)
 		return err
 	})

@@ -14,21 +14,21 @@ import (
 
 // The kinds of violations.
 const (
-	Lost     = "task lost"  // a task or its completion is missing, or the task never ended or ended without a cause
-	Twice    = "task twice" // a task was enqueued or completed twice, or shares its unique key
-	Early    = "task early" // a task was leased before its time, before its dependencies ended or during another lease
-	Disorder = "task order" // a lease skipped a ready task, or violated a group's FIFO order
-	Fencing  = "task token" // a stale lease token was accepted, or a valid one rejected
+	Lost       = "task lost"  // a task or its completion is missing, or the task never ended or ended without a cause
+	Duplicated = "task twice" // a task was enqueued or completed twice, or shares its unique key
+	Early      = "task early" // a task was leased before its time, before its dependencies ended or during another lease
+	OutOfOrder = "task order" // a lease skipped a ready task, or violated a group's FIFO order
+	Fencing    = "task token" // a stale lease token was accepted, or a valid one rejected
 )
 
-// Keys of models.Judged.Looked.
+// Keys of models.CheckResult.Examined.
 const (
 	examinedLeases = "leases of tasks"
 	examinedSkips  = "leases that had to prefer other tasks to a ready one"
 )
 
 // judge checks a history. final holds the tasks of all queues, read after workers have drained the queues.
-func judge(ops []history.Op, final []*pb.Task, oldRules bool) models.Judged {
+func judge(ops []history.Op, final []*pb.Task, oldRules bool) models.CheckResult {
 	tc := newTaskChecker(ops, final)
 	tc.oldRules = oldRules
 
@@ -44,7 +44,7 @@ func judge(ops []history.Op, final []*pb.Task, oldRules bool) models.Judged {
 	tc.checkBatches()
 	tc.checkGroups()
 	tc.checkKeys()
-	return tc.Judged
+	return tc.CheckResult
 }
 
 // checkExistence checks that a task exists if and only if the call that enqueued it took effect.
@@ -57,16 +57,16 @@ func (tc *taskChecker) checkExistence(t *task) {
 		parent := tc.byID[req.TaskId]
 		mustExist = parent != nil && bytes.Equal(parent.final.Result, req.Result)
 		mayExist = false
-		tc.Looked["follow-ups of tasks"]++
+		tc.Examined["follow-ups of tasks"]++
 	}
 
 	switch {
 	case mustExist && (t.final == nil || (t.response != nil && t.response.TaskId != t.final.TaskId)):
 		tc.violate(Lost, t, "an acknowledged task is missing")
 	case !mustExist && !mayExist && t.final != nil:
-		tc.violate(Twice, t, "the task exists although the call had no effect")
+		tc.violate(Duplicated, t, "the task exists although the call had no effect")
 	case !mustExist && t.response != nil:
-		tc.Looked["tasks rejected for a duplicate unique key"]++
+		tc.Examined["tasks rejected for a duplicate unique key"]++
 		keyHolder, now := tc.byID[t.response.DuplicateOf], timeOf(t.origin)
 		if keyHolder == nil || keyHolder.UniqueKey != t.UniqueKey || now < millis(keyHolder.final.CreatedAt) || now > keyHolder.keyReleasedAt() {
 			tc.violate(Lost, t, "rejected at %d although its key was free: {%v}", now, t.response)
@@ -115,7 +115,7 @@ func (tc *taskChecker) checkFinalState(t *task) {
 	}
 
 	if completions > 1 {
-		tc.violate(Twice, t, "%d completions were accepted", completions)
+		tc.violate(Duplicated, t, "%d completions were accepted", completions)
 	}
 	if explained["dead"] = explained["dead"] || attempts >= t.GetMaxAttempts(); !explained[final.State] {
 		tc.violate(Lost, t, "nothing explains the final state")
@@ -127,12 +127,12 @@ func (tc *taskChecker) checkLeases(t *task) {
 	requeue := requeueInfo{index: t.origin.Trace.Index, earliest: t.due(), latest: t.due(), exact: t.logPositionKnown && t.Group == ""}
 	var fence uint32
 	for _, l := range t.leases {
-		tc.Looked[examinedLeases]++
+		tc.Examined[examinedLeases]++
 		if now := timeOf(l.granted); now < requeue.earliest {
 			tc.violate(Early, t, "lease %d came %d ms early", l.Fence, requeue.earliest-now)
 		}
 		if l.Fence <= fence || l.Attempt > t.GetMaxAttempts() || (t.final.FinishedAt != nil && timeOf(l.granted) > millis(t.final.FinishedAt)) {
-			tc.violate(Twice, t, "one lease too many: {%v}", l.Task)
+			tc.violate(Duplicated, t, "one lease too many: {%v}", l.Task)
 		}
 		if requeue.exact && l.Fence == fence+1 { // consecutive fencing tokens: no lease with a lost response came in between
 			tc.checkSkipped(t, requeue, l.granted)
@@ -162,7 +162,7 @@ func (tc *taskChecker) checkToken(t *task, l *lease) {
 		outcome, endsLease := op.Output.(*pb.Outcome)
 		switch valid := timeOf(op) < until; {
 		case rejected(op) && !valid:
-			tc.Looked["stale lease tokens that were rejected"]++
+			tc.Examined["stale lease tokens that were rejected"]++
 		case rejected(op) && t.final.State != "cancelled", succeeded(op) && (timeOf(op) >= latest || superseded(op)) && !outcome.GetRepeated():
 			tc.violate(Fencing, t, "%s got {%v} at %d, and the lease ended at %d", op.Input.Describe(), op.Output, timeOf(op), until)
 		}
@@ -180,7 +180,7 @@ func (tc *taskChecker) checkToken(t *task, l *lease) {
 // tasks are never retried, so a match proves that the dependencies ended before the lease.
 func (tc *taskChecker) checkDependencies(t *task, l *lease) {
 	for _, id := range t.DependsOn {
-		tc.Looked["dependencies of leased tasks"]++
+		tc.Examined["dependencies of leased tasks"]++
 		d := tc.byID[id]
 		if d == nil {
 			continue // reported as lost
@@ -218,10 +218,10 @@ func (tc *taskChecker) checkSkipped(t *task, ready requeueInfo, leased *history.
 			continue
 		}
 
-		tc.Looked[examinedSkips]++
+		tc.Examined[examinedSkips]++
 		wasFast := op.Return-op.Call < 400*time.Millisecond // a slow response omits leases that have already expired
 		if (wasFast && len(got) < int(req.GetMax())) || (len(got) > 0 && compareLeaseOrder(t.final, got[len(got)-1]) < 0) {
-			tc.violate(Disorder, t, "ready since %d, but {%v} got %d other tasks at %d", ready.latest, req, len(got), timeOf(op))
+			tc.violate(OutOfOrder, t, "ready since %d, but {%v} got %d other tasks at %d", ready.latest, req, len(got), timeOf(op))
 			return
 		}
 	}
@@ -233,7 +233,7 @@ func (tc *taskChecker) checkBatches() {
 	for _, polls := range tc.polls {
 		for _, op := range polls {
 			if got := op.Output.(*pb.LeaseResponse).Tasks; !slices.IsSortedFunc(got, compareLeaseOrder) {
-				tc.Violations = append(tc.Violations, models.Violationf(Disorder, "the %d tasks of %s at entry %d are not sorted", len(got), op.Input.Describe(), op.Trace.Index))
+				tc.Violations = append(tc.Violations, models.Violationf(OutOfOrder, "the %d tasks of %s at entry %d are not sorted", len(got), op.Input.Describe(), op.Trace.Index))
 			}
 		}
 	}
@@ -241,13 +241,13 @@ func (tc *taskChecker) checkBatches() {
 	var last *task
 	for _, t := range tc.stored {
 		if t.final.Priority != *t.Priority {
-			tc.violate(Disorder, t, "the priority changed")
+			tc.violate(OutOfOrder, t, "the priority changed")
 		}
 		if !t.logPositionKnown {
 			continue
 		}
 		if last != nil && last.Queue == t.Queue && (compareLogIndex(t.origin, last.origin) < 0 || (t.origin == last.origin && bytes.Compare(t.Payload, last.Payload) < 0)) {
-			tc.violate(Disorder, t, "it counts as younger than task %s, which was enqueued later", last.final.TaskId)
+			tc.violate(OutOfOrder, t, "it counts as younger than task %s, which was enqueued later", last.final.TaskId)
 		}
 		last = t
 	}
@@ -266,7 +266,7 @@ func (tc *taskChecker) checkGroups() {
 			continue
 		}
 
-		tc.Looked["tasks in groups"]++
+		tc.Examined["tasks in groups"]++
 		group := [2]string{t.Queue, t.Group}
 		holdUntil := func(until int64) {
 			if until > holds[group].until {
@@ -276,7 +276,7 @@ func (tc *taskChecker) checkGroups() {
 
 		for _, l := range t.leases {
 			if now, h := timeOf(l.granted), holds[group]; now < h.until {
-				tc.violate(Disorder, t, "leased at %d, but its group was busy until %d with {%v}", now, h.until, h.by.final)
+				tc.violate(OutOfOrder, t, "leased at %d, but its group was busy until %d with {%v}", now, h.until, h.by.final)
 			}
 			holdUntil(tc.requeueAfter(l).releasedAt)
 		}
@@ -308,7 +308,7 @@ func (tc *taskChecker) checkKeys() {
 	for _, t := range tc.stored {
 		key := [2]string{t.Queue, t.UniqueKey}
 		if t.UniqueKey != "" && millis(t.final.CreatedAt) < releasedAt[key] {
-			tc.violate(Twice, t, "its unique key was taken until %d", releasedAt[key])
+			tc.violate(Duplicated, t, "its unique key was taken until %d", releasedAt[key])
 		}
 		releasedAt[key] = t.keyReleasedAt()
 	}

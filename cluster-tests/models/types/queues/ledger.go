@@ -14,7 +14,7 @@ import (
 
 // taskChecker indexes a history by task and collects the violations found in it. Times are shard times in milliseconds.
 type taskChecker struct {
-	models.Judged
+	models.CheckResult
 	oldRules bool             // see models.Process
 	tasks    []*task          // every task that a client tried to enqueue
 	stored   []*task          // the tasks that exist at the end, grouped by queue, oldest first
@@ -66,7 +66,7 @@ func mayHaveSucceeded(op *history.Op) bool { return op.Outcome == history.Unknow
 
 func newTaskChecker(ops []history.Op, final []*pb.Task) *taskChecker {
 	tc := &taskChecker{byID: make(map[string]*task), polls: make(map[string][]*history.Op), responseTimes: make(map[string][]int64)}
-	tc.Looked = map[string]int{Followed: len(final), examinedLeases: 0, examinedSkips: 0}
+	tc.Examined = map[string]int{ExaminedTasks: len(final), examinedLeases: 0, examinedSkips: 0}
 	byPayload := make(map[string]*task)
 	uses := make(map[string][]*history.Op) // by token
 	cancels := make(map[string][]*history.Op)
@@ -118,7 +118,7 @@ func newTaskChecker(ops []history.Op, final []*pb.Task) *taskChecker {
 	for _, f := range final {
 		t := byPayload[string(f.Payload)]
 		if t == nil || t.final != nil || tc.byID[f.TaskId] != nil || t.Queue != f.Queue {
-			tc.Violations = append(tc.Violations, models.Violationf(Twice, "this task exists twice, or was never enqueued: {%v}", f))
+			tc.Violations = append(tc.Violations, models.Violationf(Duplicated, "this task exists twice, or was never enqueued: {%v}", f))
 			continue
 		}
 

@@ -203,9 +203,9 @@ func (l *load) complete(proc *models.Process, t *pb.Task, followUps ...*pb.NewTa
 }
 
 // Finish implements models.Finisher. It completes the remaining tasks and reads all tasks.
-func (l *load) Finish(ctx context.Context, proc *models.Process) (res models.Judged) {
+func (l *load) Finish(ctx context.Context, proc *models.Process) (res models.CheckResult) {
 	noTimeout := *proc
-	noTimeout.Patience = nil
+	noTimeout.CallTimeout = nil
 
 	for deadline, pause := time.Now().Add(drainTimeout), time.Second; ; time.Sleep(50 * time.Millisecond) {
 		leased, unfinished, err := l.drain(ctx, &noTimeout)
@@ -266,9 +266,9 @@ func (l *load) readAll(ctx context.Context, proc *models.Process) error {
 }
 
 // Judge implements models.Judge.
-func (l *load) Judge(ops []history.Op, _ models.ShardTimes) models.Judged {
+func (l *load) Judge(ops []history.Op, _ models.ShardTimes) models.CheckResult {
 	if !l.hasFinal { // the run has failed already
-		return models.Judged{}
+		return models.CheckResult{}
 	}
 	return judge(ops, l.final, l.oldRules)
 }

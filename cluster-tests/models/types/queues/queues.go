@@ -14,8 +14,8 @@ import (
 
 const typeName = "queues"
 
-// Followed is the key in models.Judged.Looked for the number of tasks.
-const Followed = "tasks followed from enqueue to their end"
+// ExaminedTasks is the key in models.CheckResult.Examined for the number of tasks.
+const ExaminedTasks = "tasks followed from enqueue to their end"
 
 // Type returns the data type with a light workload.
 func Type() models.Type { return InBatches(4) }

@@ -44,7 +44,7 @@ func userKeyOf(user string) sessions.UserKey {
 func (s *model) Observe(op *history.Op, done []models.Execution) {
 	var req sessions.SaveRequest
 	if in := op.Input.(Op); in.Kind == KindSave && req.Decode(done[0].Call.Body) == nil {
-		s.plaintexts[string(req.Sealed)] = in.Value
+		s.plaintexts[string(req.Ciphertext)] = in.Value
 	}
 }
 
@@ -62,7 +62,7 @@ func (s *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 
 		sess := s.sessionsByKey[k]
 		info := &sessions.Info{Verdict: sess.verdict(h, now)}
-		if info.Verdict != sessions.UnknownToken && info.Verdict != sessions.RotatedAway {
+		if info.Verdict != sessions.UnknownToken && info.Verdict != sessions.Superseded {
 			info.Session = k
 			info.Reason = sess.endReason
 		}
@@ -73,7 +73,7 @@ func (s *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 		}
 		res = info
 	case KindList:
-		list := &sessions.Infos{}
+		list := &sessions.InfoPage{}
 		if u := s.users[userKeyOf(in.User)]; u != nil {
 			for _, sess := range u.live {
 				if sess.expiryReason(now) == 0 {
@@ -89,7 +89,7 @@ func (s *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 		}
 		res = info
 	case KindHistory:
-		list := &sessions.Infos{}
+		list := &sessions.InfoPage{}
 		if u := s.users[userKeyOf(in.User)]; u != nil {
 			for _, sess := range u.past {
 				list.List = append(list.List, sessions.Info{Session: sess.key, Reason: sess.endReason})
@@ -111,7 +111,7 @@ func (s *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 		if kept := s.saved[h]; kept != nil && !kept.dropped && kept.until > now {
 			found.Found = true
 			found.Until = kept.until
-			found.Sealed = []byte(s.plaintexts[string(kept.ciphertext)])
+			found.Ciphertext = []byte(s.plaintexts[string(kept.ciphertext)])
 		}
 		res = found
 	default:
@@ -160,14 +160,14 @@ func hashOfName(name string) uint64 {
 
 // reasonByVerdict maps the state machine's verdicts to the reasons that clients see.
 var reasonByVerdict = map[sessions.Verdict]string{
-	sessions.Valid: "", sessions.UnknownToken: "unknown", sessions.Ended: reasonEnded, sessions.IdleTooLong: "idle", sessions.TimeOver: "expired",
-	sessions.RotatedAway: "rotated", sessions.StepUp: "step_up_required", sessions.ReusedToken: reasonReused,
+	sessions.Valid: "", sessions.UnknownToken: "unknown", sessions.Ended: reasonEnded, sessions.IdleExpired: "idle", sessions.LifetimeExpired: "expired",
+	sessions.Superseded: "rotated", sessions.StepUp: "step_up_required", sessions.ReusedToken: reasonReused,
 }
 
 // Compare implements models.Model.
 func (s *model) Compare(op *history.Op, done []models.Execution) error {
 	in := op.Input.(Op)
-	out, ok := op.Output.(Answer)
+	out, ok := op.Output.(Response)
 	switch {
 	case !ok:
 		return fmt.Errorf("unexpected response of type %T", op.Output)
@@ -191,15 +191,15 @@ func (s *model) Compare(op *history.Op, done []models.Execution) error {
 }
 
 // matches compares the fields that the model can predict.
-func (a Answer) matches(b Answer) bool {
-	return a.Session == b.Session && a.Until == b.Until && a.Valid == b.Valid && a.Reason == b.Reason && a.N == b.N && a.Version == b.Version &&
-		a.Found == b.Found && a.Value == b.Value && a.Ended == b.Ended && a.Device == b.Device && slices.Equal(a.List, b.List) &&
-		slices.Equal(a.Devices, b.Devices) && slices.Equal(a.Ends, b.Ends)
+func (a Response) matches(b Response) bool {
+	return a.Session == b.Session && a.Until == b.Until && a.Valid == b.Valid && a.Reason == b.Reason && a.EndedCount == b.EndedCount && a.Version == b.Version &&
+		a.Found == b.Found && a.Value == b.Value && a.EndReason == b.EndReason && a.Device == b.Device && slices.Equal(a.SessionIDs, b.SessionIDs) &&
+		slices.Equal(a.Devices, b.Devices) && slices.Equal(a.EndReasons, b.EndReasons)
 }
 
 // expectedResponse converts the model's result in x to the response that the client should have received. Values that the log
 // holds only as hashes or ciphertext, such as tokens and attributes, are verified against or copied from out, the actual response.
-func (s *model) expectedResponse(in Op, x *models.Execution, out Answer) (want Answer, err error) {
+func (s *model) expectedResponse(in Op, x *models.Execution, out Response) (want Response, err error) {
 	read := func(res interface{ Decode([]byte) error }) { err = res.Decode(x.Result.Body) }
 	switch in.Kind {
 	case KindLogin:
@@ -207,7 +207,7 @@ func (s *model) expectedResponse(in Op, x *models.Execution, out Answer) (want A
 		read(&res)
 		want.Session = idOfSession(res.Session)
 		want.Until = int64(res.Until)
-		want.N = int(res.Evicted)
+		want.EndedCount = int(res.Evicted)
 
 		if err == nil {
 			err = s.checkIssuedTokens(res.Session, out)
@@ -228,20 +228,20 @@ func (s *model) expectedResponse(in Op, x *models.Execution, out Answer) (want A
 	case KindLogout:
 		var res sessions.LogoutResult
 		read(&res)
-		want.N = int(res.Ended.N)
-		if res.Verdict == sessions.UnknownToken || res.Verdict == sessions.RotatedAway {
+		want.EndedCount = int(res.Ended.N)
+		if res.Verdict == sessions.UnknownToken || res.Verdict == sessions.Superseded {
 			want.Reason = reasonByVerdict[res.Verdict]
 		}
 	case KindRevoke, KindRevokeUser, KindErase:
 		var res sessions.Count
 		read(&res)
-		want.N = int(res.N)
+		want.EndedCount = int(res.N)
 	case KindSet:
 		var res sessions.Version
 		read(&res)
 		want.Session, want.Version, want.Value = in.Session, uint32(res.V), out.Value // see judgeVersions
 	case KindSave, KindDrop:
-		var res sessions.Done
+		var res sessions.FoundResult
 		read(&res)
 		want.Found = res.Found
 		if in.Kind == KindSave {
@@ -251,7 +251,7 @@ func (s *model) expectedResponse(in Op, x *models.Execution, out Answer) (want A
 		var res sessions.Info
 		read(&res)
 
-		want.Valid, want.Reason, want.Value, want.Ended = res.Verdict == sessions.Valid, reasonByVerdict[res.Verdict], out.Value, res.Reason.String()
+		want.Valid, want.Reason, want.Value, want.EndReason = res.Verdict == sessions.Valid, reasonByVerdict[res.Verdict], out.Value, res.Reason.String()
 		if want.Valid {
 			want.Session = idOfSession(res.Session)
 			want.Until = int64(res.Until)
@@ -264,7 +264,7 @@ func (s *model) expectedResponse(in Op, x *models.Execution, out Answer) (want A
 			break
 		}
 
-		want.Session, want.Found, want.Ended, want.Until, want.Version = in.Session, true, res.Reason.String(), int64(res.Until), uint32(res.Version)
+		want.Session, want.Found, want.EndReason, want.Until, want.Version = in.Session, true, res.Reason.String(), int64(res.Until), uint32(res.Version)
 		want.Value = out.Value // see judgeVersions
 
 		if s.hasDevice(res.Session, out.Device) {
@@ -273,13 +273,13 @@ func (s *model) expectedResponse(in Op, x *models.Execution, out Answer) (want A
 			err = fmt.Errorf("session %s did not begin on device %q", in.Session, out.Device)
 		}
 	case KindList, KindHistory:
-		var res sessions.Infos
+		var res sessions.InfoPage
 		read(&res)
 
 		for n, info := range res.List {
-			want.List = append(want.List, idOfSession(info.Session))
+			want.SessionIDs = append(want.SessionIDs, idOfSession(info.Session))
 			if in.Kind == KindHistory {
-				want.Ends = append(want.Ends, info.Reason.String())
+				want.EndReasons = append(want.EndReasons, info.Reason.String())
 			}
 			if n < len(out.Devices) && s.hasDevice(info.Session, out.Devices[n]) {
 				want.Devices = append(want.Devices, out.Devices[n])
@@ -289,7 +289,7 @@ func (s *model) expectedResponse(in Op, x *models.Execution, out Answer) (want A
 		var res sessions.Saved
 		read(&res)
 		want.Found = res.Found
-		want.Value = string(res.Sealed)
+		want.Value = string(res.Ciphertext)
 		if res.Found && want.Value == "" { // the outcome of the save is unknown
 			want.Value = out.Value
 		}
@@ -299,7 +299,7 @@ func (s *model) expectedResponse(in Op, x *models.Execution, out Answer) (want A
 }
 
 // checkIssuedTokens returns an error unless the log shows that session k issued the tokens in out.
-func (s *model) checkIssuedTokens(k sessions.Key, out Answer) error {
+func (s *model) checkIssuedTokens(k sessions.Key, out Response) error {
 	sess := s.sessionsByKey[k]
 	for _, text := range []string{out.Token, out.Refresh} {
 		if text == "" {
@@ -326,14 +326,14 @@ func (s *model) checkIssuedTokens(k sessions.Key, out Answer) error {
 // CheckResponse implements models.ResponseChecker.
 func (s *model) CheckResponse(op *history.Op) error {
 	in := op.Input.(Op)
-	out, ok := op.Output.(Answer)
+	out, ok := op.Output.(Response)
 	switch {
 	case op.Outcome != history.Definite || !ok:
 		return nil
 	case in.Kind == KindValidate && out.Valid == (out.Reason != ""):
 		return fmt.Errorf("valid is %v, but the reason is %q", out.Valid, out.Reason)
-	case out.Age > in.Stale:
-		return fmt.Errorf("the response is %s old, at most %s is allowed", out.Age, in.Stale)
+	case out.Age > in.MaxStale:
+		return fmt.Errorf("the response is %s old, at most %s is allowed", out.Age, in.MaxStale)
 	}
 	return nil
 }
@@ -342,14 +342,14 @@ func (s *model) CheckResponse(op *history.Op) error {
 // watch events arrive without a request.
 func (s *model) IsLocal(op *history.Op) bool {
 	in := op.Input.(Op)
-	return (in.Kind == KindValidate && (in.Stale > 0 || in.Forged)) || in.Kind == KindWatch
+	return (in.Kind == KindValidate && (in.MaxStale > 0 || in.Forged)) || in.Kind == KindWatch
 }
 
 // JudgeLocal implements models.LocalJudge. It checks that cached validations are no staler than the client allowed, and
 // that watch events match the log.
 func (s *model) JudgeLocal(shard uint32, ops []*history.Op, _ func(*history.Op) ([16]byte, bool)) (judged int, violations []models.Violation) {
 	violate := func(format string, args ...any) {
-		violations = append(violations, models.Violationf(models.BrokenLease, format, args...))
+		violations = append(violations, models.Violationf(models.KindLease, format, args...))
 	}
 
 	for _, op := range ops {
@@ -358,7 +358,7 @@ func (s *model) JudgeLocal(shard uint32, ops []*history.Op, _ func(*history.Op) 
 		}
 
 		in := op.Input.(Op)
-		out, ok := op.Output.(Answer)
+		out, ok := op.Output.(Response)
 		if in.Kind != KindValidate || !ok || !out.Valid {
 			continue
 		}
@@ -374,13 +374,13 @@ func (s *model) JudgeLocal(shard uint32, ops []*history.Op, _ func(*history.Op) 
 			violate("a token that was never issued is accepted at %s", op.Call)
 		}
 
-		if at, replaced := sess.rotatedAt[h]; replaced && at < op.Call-in.Stale {
+		if at, replaced := sess.rotatedAt[h]; replaced && at < op.Call-in.MaxStale {
 			violate("a token is accepted at %s, but it was replaced at %s", op.Call, at.Round(time.Millisecond))
 		}
 
-		if sess.endReason != 0 && sess.endCommittedAt < op.Call-in.Stale {
+		if sess.endReason != 0 && sess.endCommittedAt < op.Call-in.MaxStale {
 			violate("session %s is valid for a call at %s that allows results up to %s old, but it ended at %s (%s)",
-				in.Session, op.Call, in.Stale, sess.endCommittedAt.Round(time.Millisecond), sess.endReason)
+				in.Session, op.Call, in.MaxStale, sess.endCommittedAt.Round(time.Millisecond), sess.endReason)
 		}
 	}
 

@@ -20,7 +20,7 @@ type result interface{ Append([]byte) []byte }
 
 // command returns an empty request for operation op, and a function that executes the request after the caller has decoded
 // into it. Both are nil for an unknown operation.
-func (s *model) command(m *models.Moment, op uint8) (request, func() (result, fsm.Code)) {
+func (s *model) command(m *models.ExecContext, op uint8) (request, func() (result, fsm.Code)) {
 	done := func(res result) (result, fsm.Code) { return res, fsm.OK }
 	switch op {
 	case sessions.OpCreate:
@@ -74,7 +74,7 @@ func (s *model) command(m *models.Moment, op uint8) (request, func() (result, fs
 }
 
 // Apply implements models.Model.
-func (s *model) Apply(m *models.Moment, call fsm.Call) (fsm.Result, error) {
+func (s *model) Apply(m *models.ExecContext, call fsm.Call) (fsm.Result, error) {
 	req, execute := s.command(m, call.Op)
 	if req == nil {
 		return fsm.Result{}, fmt.Errorf("sessions have no command %d", call.Op)
@@ -93,9 +93,9 @@ func (s *model) Apply(m *models.Moment, call fsm.Call) (fsm.Result, error) {
 
 // create creates a session. If that would exceed the user's session or device limit, it evicts sessions or rejects the
 // request.
-func (s *model) create(m *models.Moment, req *sessions.CreateRequest) (result, fsm.Code) {
+func (s *model) create(m *models.ExecContext, req *sessions.CreateRequest) (result, fsm.Code) {
 	u := s.user(req.User)
-	maxSessions := int(req.Sessions)
+	maxSessions := int(req.MaxSessions)
 	if maxSessions == 0 {
 		maxSessions = sessions.MaxSessions
 	}
@@ -110,14 +110,14 @@ func (s *model) create(m *models.Moment, req *sessions.CreateRequest) (result, f
 	}
 
 	// Expired sessions are ended here only if a limit would be exceeded with them. Guest sessions never count toward a limit.
-	if len(sessionsToEvict(u.live, req.Device, maxSessions, int(req.Devices))) > 0 {
+	if len(sessionsToEvict(u.live, req.Device, maxSessions, int(req.MaxDevices))) > 0 {
 		counted := func(ofKind bool) []*session {
 			return slices.DeleteFunc(slices.Clone(alive), func(sess *session) bool {
 				return sess.guest || (ofKind && sess.kind != req.Kind) || slices.Contains(evicted, sess)
 			})
 		}
 
-		evicted = sessionsToEvict(counted(req.DevicesOfKind), req.Device, sessions.MaxSessions+1, int(req.Devices))
+		evicted = sessionsToEvict(counted(req.DevicesOfKind), req.Device, sessions.MaxSessions+1, int(req.MaxDevices))
 		evicted = append(evicted, sessionsToEvict(counted(req.SessionsOfKind), req.Device, maxSessions, 0)...)
 		if len(evicted) > 0 && !req.Evict {
 			return nil, fsm.Exhausted
@@ -134,12 +134,12 @@ func (s *model) create(m *models.Moment, req *sessions.CreateRequest) (result, f
 
 	sess := &session{
 		key: sessions.Key{User: req.User, Number: m.ID()}, kind: req.Kind, device: req.Device, loginID: req.Login, created: m.Now, lastSeen: m.Now, issued: m.Now,
-		idleTimeout: req.Idle, accessTTL: req.Life, until: m.Now + fsm.Time(req.Life), chains: 1, guest: req.Guest,
+		idleTimeout: req.IdleTimeout, accessTTL: req.AccessTTL, until: m.Now + fsm.Time(req.AccessTTL), chains: 1, guest: req.Impersonated,
 	}
 
 	sess.access.issue(req.Access, sess.chains, sess.until)
-	if req.RefreshLife > 0 {
-		sess.refreshUntil = m.Now + fsm.Time(req.RefreshLife)
+	if req.RefreshTTL > 0 {
+		sess.refreshUntil = m.Now + fsm.Time(req.RefreshTTL)
 		sess.family = req.Family
 		sess.refresh.issue(req.Refresh, sess.chains, 0)
 	}
@@ -201,10 +201,10 @@ func sessionsToEvict(list []*session, device uint64, maxSessions, maxDevices int
 }
 
 // reissue adds tokens to a session for a client that lost the response with the original ones.
-func (s *model) reissue(m *models.Moment, req *sessions.ReissueRequest) (result, fsm.Code) {
+func (s *model) reissue(m *models.ExecContext, req *sessions.ReissueRequest) (result, fsm.Code) {
 	sess := s.activeSession(req.Session, m.Now)
 	if sess == nil {
-		return &sessions.Done{}, fsm.OK
+		return &sessions.FoundResult{}, fsm.OK
 	}
 
 	withRefresh := req.Refresh != sessions.Hash{}
@@ -216,7 +216,7 @@ func (s *model) reissue(m *models.Moment, req *sessions.ReissueRequest) (result,
 	}
 
 	if t := sess.access.of[req.Access]; t != nil && !t.exchanged {
-		return &sessions.Done{Found: true}, fsm.OK
+		return &sessions.FoundResult{Found: true}, fsm.OK
 	}
 
 	current := sess.access.current()
@@ -232,11 +232,11 @@ func (s *model) reissue(m *models.Moment, req *sessions.ReissueRequest) (result,
 	}
 
 	sess.access.issue(req.Access, chain, sess.until)
-	return &sessions.Done{Found: true}, fsm.OK
+	return &sessions.FoundResult{Found: true}, fsm.OK
 }
 
 // touch records uses of sessions, which postpones their idle timeouts.
-func (s *model) touch(m *models.Moment, req *sessions.TouchRequest) result {
+func (s *model) touch(m *models.ExecContext, req *sessions.TouchRequest) result {
 	count := &sessions.Count{}
 	for _, use := range req.Uses {
 		at := min(use.At, m.Now)
@@ -250,29 +250,29 @@ func (s *model) touch(m *models.Moment, req *sessions.TouchRequest) result {
 
 // exchange trades a refresh token for new tokens. Reusing a refresh token after its grace period ends the session, unless
 // req.Again marks the request as a retry.
-func (s *model) exchange(m *models.Moment, req *sessions.RefreshRequest) (result, fsm.Code) {
+func (s *model) exchange(m *models.ExecContext, req *sessions.RefreshRequest) (result, fsm.Code) {
 	sess := s.activeSession(req.Session, m.Now)
 	if sess != nil && sess.family != req.Family && slices.Contains(sess.exchanged, req.Family) {
-		if req.Again != 0 {
+		if req.FirstAttemptAt != 0 {
 			return nil, fsm.Conflict
 		}
-		return &sessions.RefreshResult{Verdict: sessions.RotatedAway}, fsm.OK
+		return &sessions.RefreshResult{Verdict: sessions.Superseded}, fsm.OK
 	}
 
 	if sess == nil || sess.refreshUntil == 0 || sess.family != req.Family {
 		return &sessions.RefreshResult{Verdict: sessions.UnknownToken}, fsm.OK
 	}
 	if m.Now >= sess.refreshUntil {
-		return &sessions.RefreshResult{Verdict: sessions.TimeOver}, fsm.OK
+		return &sessions.RefreshResult{Verdict: sessions.LifetimeExpired}, fsm.OK
 	}
 
 	presented := sess.refresh.of[req.Token]
 	switch {
 	case presented.accepted(m.Now):
-	case req.Again == 0:
+	case req.FirstAttemptAt == 0:
 		s.endSession(m, sess, sessions.Reused)
 		return &sessions.RefreshResult{Verdict: sessions.ReusedToken}, fsm.OK
-	case req.Again < sess.issued:
+	case req.FirstAttemptAt < sess.issued:
 		return nil, fsm.Conflict
 	}
 
@@ -287,7 +287,7 @@ func (s *model) exchange(m *models.Moment, req *sessions.RefreshRequest) (result
 	chain := sess.chains + 1
 	if presented != nil && !presented.exchanged {
 		chain = presented.chain
-		end := m.Now + fsm.Time(cmp.Or(req.Grace[sess.kind-1], sessions.Grace))
+		end := m.Now + fsm.Time(cmp.Or(req.Grace[sess.kind-1], sessions.DefaultGrace))
 		presented.exchanged = true
 		presented.end = end
 		sess.replaceAccessTokens(end, func(t *sessionToken) bool { return t.chain == chain || t.end <= m.Now })
@@ -298,13 +298,13 @@ func (s *model) exchange(m *models.Moment, req *sessions.RefreshRequest) (result
 	sess.chains = max(sess.chains, chain)
 	sess.lastSeen = m.Now
 	sess.until = max(sess.until, min(m.Now+fsm.Time(sess.accessTTL), sess.refreshUntil))
-	sess.refresh.issue(req.Next, chain, 0)
+	sess.refresh.issue(req.NextRefresh, chain, 0)
 	sess.access.issue(req.Access, chain, sess.until)
 	return &sessions.RefreshResult{Verdict: sessions.Valid, Until: sess.until, RefreshUntil: sess.refreshUntil}, fsm.OK
 }
 
 // rotate replaces a session's tokens with new ones. Unlike exchange, it allows no grace period.
-func (s *model) rotate(m *models.Moment, req *sessions.RotateRequest) result {
+func (s *model) rotate(m *models.ExecContext, req *sessions.RotateRequest) result {
 	sess := s.activeSession(req.Session, m.Now)
 	if sess == nil {
 		return &sessions.RefreshResult{Verdict: sessions.UnknownToken}
@@ -316,7 +316,7 @@ func (s *model) rotate(m *models.Moment, req *sessions.RotateRequest) result {
 
 	presented := sess.access.of[req.Token]
 	if presented.exchanged {
-		return &sessions.RefreshResult{Verdict: sessions.RotatedAway}
+		return &sessions.RefreshResult{Verdict: sessions.Superseded}
 	}
 	if sess.rotatedAt == nil {
 		sess.rotatedAt = make(map[sessions.Hash]time.Duration)
@@ -324,7 +324,7 @@ func (s *model) rotate(m *models.Moment, req *sessions.RotateRequest) result {
 
 	for h := range sess.access.of {
 		if _, prev := sess.rotatedAt[h]; !prev {
-			sess.rotatedAt[h] = m.Told
+			sess.rotatedAt[h] = m.CommittedBy
 		}
 	}
 
@@ -348,17 +348,17 @@ func (s *model) rotate(m *models.Moment, req *sessions.RotateRequest) result {
 
 	sess.access.issue(req.Access, presented.chain, end)
 	sess.lastSeen, sess.issued, sess.device = m.Now, m.Now, cmp.Or(req.Device, sess.device)
-	if req.Proved {
+	if req.StepUpDone {
 		sess.stepUp = false
 		sess.flagged = false
 	}
 	return &sessions.RefreshResult{Verdict: sessions.Valid, Until: end, RefreshUntil: sess.refreshUntil}
 }
 
-func (s *model) logout(m *models.Moment, req *sessions.LogoutRequest) (result, fsm.Code) {
+func (s *model) logout(m *models.ExecContext, req *sessions.LogoutRequest) (result, fsm.Code) {
 	sess := s.sessionsByKey[req.Session]
 	res := &sessions.LogoutResult{Verdict: sess.verdict(req.Token, m.Now)}
-	if res.Verdict == sessions.RotatedAway || (sess != nil && sess.endReason == 0 && sess.refreshUntil != 0 && req.Token == sess.family) {
+	if res.Verdict == sessions.Superseded || (sess != nil && sess.endReason == 0 && sess.refreshUntil != 0 && req.Token == sess.family) {
 		res.Verdict = sessions.Valid // any token of a session ends it
 	}
 
@@ -388,7 +388,7 @@ func (s *model) logout(m *models.Moment, req *sessions.LogoutRequest) (result, f
 	return res, fsm.OK
 }
 
-func (s *model) revoke(m *models.Moment, keys []sessions.Key, reason sessions.Reason) *sessions.Count {
+func (s *model) revoke(m *models.ExecContext, keys []sessions.Key, reason sessions.Reason) *sessions.Count {
 	count := &sessions.Count{}
 	for _, k := range keys {
 		if sess := s.activeSession(k, m.Now); sess != nil {
@@ -399,7 +399,7 @@ func (s *model) revoke(m *models.Moment, keys []sessions.Key, reason sessions.Re
 	return count
 }
 
-func (s *model) revokeUser(m *models.Moment, req *sessions.RevokeUserRequest) *sessions.Count {
+func (s *model) revokeUser(m *models.ExecContext, req *sessions.RevokeUserRequest) *sessions.Count {
 	count := &sessions.Count{}
 	for _, sess := range append([]*session(nil), s.user(req.User).live...) {
 		if sess.key.Number == req.Except || (req.Login != 0 && sess.loginID != req.Login) {
@@ -417,7 +417,7 @@ func (s *model) revokeUser(m *models.Moment, req *sessions.RevokeUserRequest) *s
 }
 
 // purge erases a user: it ends the active sessions and forgets the ended ones.
-func (s *model) purge(m *models.Moment, req *sessions.PurgeUserRequest) result {
+func (s *model) purge(m *models.ExecContext, req *sessions.PurgeUserRequest) result {
 	u := s.user(req.User)
 	count := &sessions.Count{}
 	for _, sess := range append([]*session(nil), u.live...) {
@@ -435,7 +435,7 @@ func (s *model) purge(m *models.Moment, req *sessions.PurgeUserRequest) result {
 	return count
 }
 
-func (s *model) setAttributes(m *models.Moment, req *sessions.SetAttributesRequest) (result, fsm.Code) {
+func (s *model) setAttributes(m *models.ExecContext, req *sessions.SetAttributesRequest) (result, fsm.Code) {
 	switch sess := s.activeSession(req.Session, m.Now); {
 	case sess == nil:
 		return nil, fsm.NotFound
@@ -449,10 +449,10 @@ func (s *model) setAttributes(m *models.Moment, req *sessions.SetAttributesReque
 }
 
 // mark applies a risk signal to a session.
-func (s *model) mark(m *models.Moment, req *sessions.MarkRequest) result {
+func (s *model) mark(m *models.ExecContext, req *sessions.MarkRequest) result {
 	sess := s.activeSession(req.Session, m.Now)
 	if sess == nil {
-		return &sessions.Done{}
+		return &sessions.FoundResult{}
 	}
 
 	s.emit(m, sdksessions.EventSuspicious, sess.key, reasonBySignal[req.Signal])
@@ -463,30 +463,30 @@ func (s *model) mark(m *models.Moment, req *sessions.MarkRequest) result {
 		sess.flagged = true
 		sess.stepUp = sess.stepUp || req.Action == sessions.RequireStepUp
 	}
-	return &sessions.Done{Found: true}
+	return &sessions.FoundResult{Found: true}
 }
 
 // amend models the only effect of an amendment that the model tracks: clearing the risk flag.
-func (s *model) amend(m *models.Moment, req *sessions.AmendRequest) result {
+func (s *model) amend(m *models.ExecContext, req *sessions.AmendRequest) result {
 	sess := s.activeSession(req.Session, m.Now)
 	if sess == nil {
-		return &sessions.Done{}
+		return &sessions.FoundResult{}
 	}
 
 	s.emit(m, sdksessions.EventChanged, sess.key, "")
 	sess.flagged = sess.flagged && !req.Unflag
-	return &sessions.Done{Found: true}
+	return &sessions.FoundResult{Found: true}
 }
 
-func (s *model) requireStepUp(m *models.Moment, req *sessions.GetRequest) result {
+func (s *model) requireStepUp(m *models.ExecContext, req *sessions.GetRequest) result {
 	sess := s.activeSession(req.Session, m.Now)
 	if sess == nil {
-		return &sessions.Done{}
+		return &sessions.FoundResult{}
 	}
 
 	s.emit(m, sdksessions.EventChanged, sess.key, "")
 	sess.stepUp = true
-	return &sessions.Done{Found: true}
+	return &sessions.FoundResult{Found: true}
 }
 
 // savedSession is a session that a web framework saved.
@@ -496,7 +496,7 @@ type savedSession struct {
 	ciphertext []byte
 }
 
-func (s *model) save(m *models.Moment, req *sessions.SaveRequest) (result, fsm.Code) {
+func (s *model) save(m *models.ExecContext, req *sessions.SaveRequest) (result, fsm.Code) {
 	prev := s.saved[req.Token]
 	until := min(req.Until, m.Now+fsm.Time(sessions.MaxLife))
 	if prev != nil && (prev.dropped || prev.until <= m.Now) {
@@ -506,15 +506,15 @@ func (s *model) save(m *models.Moment, req *sessions.SaveRequest) (result, fsm.C
 		schedule(m, savedKey(req.Token), until)
 	}
 
-	s.saved[req.Token] = &savedSession{until: until, ciphertext: req.Sealed}
-	return &sessions.Done{Found: prev != nil && prev.until > m.Now}, fsm.OK
+	s.saved[req.Token] = &savedSession{until: until, ciphertext: req.Ciphertext}
+	return &sessions.FoundResult{Found: prev != nil && prev.until > m.Now}, fsm.OK
 }
 
-func (s *model) drop(m *models.Moment, req *sessions.DropRequest) result {
+func (s *model) drop(m *models.ExecContext, req *sessions.DropRequest) result {
 	prev := s.saved[req.Token]
 	if prev == nil || prev.dropped {
-		return &sessions.Done{}
+		return &sessions.FoundResult{}
 	}
 	s.saved[req.Token] = &savedSession{dropped: true, until: max(prev.until, m.Now+tombstoneTTLMs)}
-	return &sessions.Done{Found: prev.until > m.Now}
+	return &sessions.FoundResult{Found: prev.until > m.Now}
 }

@@ -64,7 +64,7 @@ func lifetimesOf(ops []history.Op) *lifetimes {
 			possibleReasons: make(map[sessions.Reason]time.Duration),
 		}
 
-		if in.Brief {
+		if in.ShortLived {
 			life.validUntil = 0
 			life.possibleReasons[sessions.Idle], life.possibleReasons[sessions.Expired] = 0, 0
 		}
@@ -92,12 +92,12 @@ func lifetimesOf(ops []history.Op) *lifetimes {
 
 // sessionOp returns the input and the response of an operation. ok is false unless it is an operation on sessions with a
 // known response.
-func sessionOp(op *history.Op) (in Op, out Answer, ok bool) {
+func sessionOp(op *history.Op) (in Op, out Response, ok bool) {
 	in, ok = op.Input.(Op)
 	if !ok || op.Outcome != history.Definite {
 		return in, out, false
 	}
-	out, ok = op.Output.(Answer)
+	out, ok = op.Output.(Response)
 	return in, out, ok
 }
 
@@ -201,7 +201,7 @@ func (ls *lifetimes) record(op *history.Op) {
 			if in.Everywhere {
 				login = ""
 			}
-			ls.recordBulkEnd(in.User, "", login, op, sessions.LoggedOut, accepted && out.N > 0)
+			ls.recordBulkEnd(in.User, "", login, op, sessions.LoggedOut, accepted && out.EndedCount > 0)
 		}
 	case KindRevokeUser:
 		ls.recordBulkEnd(in.User, in.Except, in.Login, op, sessions.Revoked, responded)
@@ -212,9 +212,9 @@ func (ls *lifetimes) record(op *history.Op) {
 		ls.recordBulkEnd(in.User, "", "", op, sessions.Erased, responded)
 		ls.recordErasure(in.User, op, responded)
 	case KindValidate:
-		ls.recordObservation(in.Session, op, responded && out.Valid && in.Stale == 0, responded && out.Reason == reasonEnded)
+		ls.recordObservation(in.Session, op, responded && out.Valid && in.MaxStale == 0, responded && out.Reason == reasonEnded)
 	case KindGet:
-		ls.recordObservation(in.Session, op, responded && out.isActive(), responded && out.Ended != "")
+		ls.recordObservation(in.Session, op, responded && out.isActive(), responded && out.EndReason != "")
 	}
 }
 
@@ -230,9 +230,9 @@ func (ls *lifetimes) recordObservation(id string, op *history.Op, active, ended 
 
 // judgeFinalState compares the cluster's final session lists and counters with the lifetimes. listed holds the IDs of the
 // sessions in the users' lists.
-func (ls *lifetimes) judgeFinalState(listed map[string]bool, active, created, ended int) (res models.Judged) {
+func (ls *lifetimes) judgeFinalState(listed map[string]bool, active, created, ended int) (res models.CheckResult) {
 	add := func(format string, args ...any) {
-		res.Violations = append(res.Violations, models.Violationf(models.BrokenSum, format, args...))
+		res.Violations = append(res.Violations, models.Violationf(models.KindSum, format, args...))
 	}
 
 	if active != created-ended || len(listed) > active {
@@ -251,7 +251,7 @@ func (ls *lifetimes) judgeFinalState(listed map[string]bool, active, created, en
 }
 
 // judgeCreated compares the number of created sessions with the number of logins that succeeded or may have.
-func judgeCreated(ops []history.Op, created int) (res models.Judged) {
+func judgeCreated(ops []history.Op, created int) (res models.CheckResult) {
 	var bounds models.Bounds
 	for i := range ops {
 		if in, ok := ops[i].Input.(Op); ok && in.Kind == KindLogin {
@@ -259,8 +259,8 @@ func judgeCreated(ops []history.Op, created int) (res models.Judged) {
 		}
 	}
 
-	if !bounds.Allow(uint64(created)) {
-		res.Violations = append(res.Violations, models.Violationf(models.BrokenSum, "%d sessions were created, but clients know of %d to %d logins", created, bounds.Least, bounds.Most))
+	if !bounds.Contains(uint64(created)) {
+		res.Violations = append(res.Violations, models.Violationf(models.KindSum, "%d sessions were created, but clients know of %d to %d logins", created, bounds.Min, bounds.Max))
 	}
 	return res
 }

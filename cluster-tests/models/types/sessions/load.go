@@ -127,14 +127,14 @@ func (l *load) Callers() (all []models.Caller) {
 	if l.concurrentGroups {
 		each := func(step func(*clientGroup, *models.Process) error) func(*models.Process) error {
 			return func(proc *models.Process) error {
-				return proc.Together(len(l.clientGroups), func(proc *models.Process, i int) error { return step(l.clientGroups[i], proc) })
+				return proc.Concurrently(len(l.clientGroups), func(proc *models.Process, i int) error { return step(l.clientGroups[i], proc) })
 			}
 		}
-		return []models.Caller{{Reads: true, Step: each((*clientGroup).read)}, {Step: each((*clientGroup).step)}, {Step: each((*clientGroup).step)}}
+		return []models.Caller{{ReadOnly: true, Step: each((*clientGroup).read)}, {Step: each((*clientGroup).step)}, {Step: each((*clientGroup).step)}}
 	}
 
 	for _, c := range l.clientGroups {
-		all = append(all, models.Caller{Step: c.step}, models.Caller{Reads: true, Step: c.read}, models.Caller{Step: c.step}, models.Caller{Step: c.step})
+		all = append(all, models.Caller{Step: c.step}, models.Caller{ReadOnly: true, Step: c.read}, models.Caller{Step: c.step}, models.Caller{Step: c.step})
 	}
 	return all
 }
@@ -152,7 +152,7 @@ func (c *clientGroup) pick(proc *models.Process, user string) *clientSession {
 }
 
 // learn stores what a response says about a session.
-func (c *clientGroup) learn(in Op, out Answer) {
+func (c *clientGroup) learn(in Op, out Response) {
 	if out.Session == "" {
 		return
 	}
@@ -206,23 +206,23 @@ func (c *clientGroup) unique(prefix string, proc *models.Process) string {
 }
 
 // rejectionToResponse converts the error for a rejected token to a response with the reason. Other errors pass through.
-func rejectionToResponse(out Answer, err error) (Answer, error) {
+func rejectionToResponse(out Response, err error) (Response, error) {
 	for _, reason := range reasonByVerdict {
 		if reason != "" && err != nil && errors.Is(err, client.ErrToken) && strings.HasSuffix(err.Error(), reason) {
-			return Answer{Reason: reason}, nil
+			return Response{Reason: reason}, nil
 		}
 	}
 	return out, err
 }
 
 // do calls doWithResponse and discards the response.
-func (c *clientGroup) do(proc *models.Process, in Op, call func(ctx context.Context, s *sessions.Sessions) (Answer, error)) error {
+func (c *clientGroup) do(proc *models.Process, in Op, call func(ctx context.Context, s *sessions.Sessions) (Response, error)) error {
 	_, err := c.doWithResponse(proc, in, call)
 	return err
 }
 
 // doWithResponse runs an operation, records it in the history, and stores the tokens and the version from its response.
-func (c *clientGroup) doWithResponse(proc *models.Process, in Op, call func(ctx context.Context, s *sessions.Sessions) (Answer, error)) (out Answer, err error) {
+func (c *clientGroup) doWithResponse(proc *models.Process, in Op, call func(ctx context.Context, s *sessions.Sessions) (Response, error)) (out Response, err error) {
 	err = proc.Do(in, func(ctx context.Context) (any, error) {
 		var err error
 		out, err = rejectionToResponse(call(ctx, proc.Client.Sessions()))
@@ -234,8 +234,8 @@ func (c *clientGroup) doWithResponse(proc *models.Process, in Op, call func(ctx 
 	return out, err
 }
 
-func tokensResponse(t sessions.Tokens) Answer {
-	return Answer{Session: t.SessionID, Token: t.Token, Refresh: t.RefreshToken, Until: t.ExpiresAt.UnixMilli(), N: t.Evicted}
+func tokensResponse(t sessions.Tokens) Response {
+	return Response{Session: t.SessionID, Token: t.Token, Refresh: t.RefreshToken, Until: t.ExpiresAt.UnixMilli(), EndedCount: t.Evicted}
 }
 
 // login creates a session. If clients already track too many of the user's sessions, it ends the oldest, so that the number of
@@ -264,24 +264,24 @@ func (c *clientGroup) untrackOldest(user string) *clientSession {
 	return list[0]
 }
 
-func (c *clientGroup) create(proc *models.Process, user string) (Answer, error) {
+func (c *clientGroup) create(proc *models.Process, user string) (Response, error) {
 	return c.createInLogin(proc, user, fmt.Sprint("login-", proc.Rand.IntN(loginCount)))
 }
 
 // createInLogin creates a session with the settings of the user's role. login is used only for the role multiServiceUser.
-func (c *clientGroup) createInLogin(proc *models.Process, user, login string) (Answer, error) {
+func (c *clientGroup) createInLogin(proc *models.Process, user, login string) (Response, error) {
 	role := c.role(user)
-	in := Op{Kind: KindLogin, User: user, Brief: role == shortLivedUser}
+	in := Op{Kind: KindLogin, User: user, ShortLived: role == shortLivedUser}
 	req := sessions.Login{UserID: user, RememberMe: true, IdleTimeout: sessions.NoIdleTimeout, AbsoluteTimeout: longTTL, RefreshTimeout: longTTL}
 
 	switch role {
 	case evictUser:
-		in.Most = sessionLimit
+		in.MaxSessions = sessionLimit
 		in.Evict = true
 		req.MaxSessions = sessionLimit
 		req.OnLimit = sessions.EvictOldest
 	case rejectUser:
-		in.Most = sessionLimit
+		in.MaxSessions = sessionLimit
 		req.MaxSessions = sessionLimit
 		req.OnLimit = sessions.RejectLogin
 	case shortLivedUser:
@@ -295,7 +295,7 @@ func (c *clientGroup) createInLogin(proc *models.Process, user, login string) (A
 		req.Login, req.Service = in.Login, fmt.Sprint("service-", proc.Rand.IntN(2))
 	case deviceEvictUser, deviceRejectUser:
 		in.Device = fmt.Sprint("device-", proc.Rand.IntN(deviceCount))
-		in.MostDevices = deviceLimit
+		in.MaxDevices = deviceLimit
 		in.Evict = role == deviceEvictUser
 		req.Device = map[string]any{"id": in.Device}
 		req.MaxDevices = deviceLimit
@@ -309,7 +309,7 @@ func (c *clientGroup) createInLogin(proc *models.Process, user, login string) (A
 		req.RefreshTimeout = 0
 	}
 
-	return c.doWithResponse(proc, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+	return c.doWithResponse(proc, in, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
 		t, err := s.Create(ctx, req)
 		return tokensResponse(t), err
 	})
@@ -319,15 +319,15 @@ func (c *clientGroup) validate(proc *models.Process, sess *clientSession, token 
 	in := Op{Kind: KindValidate, User: sess.user, Session: sess.id, Token: token, Forged: forged}
 	var options []sessions.ValidateOption
 	if proc.Rand.IntN(3) == 0 && !forged {
-		in.Stale = c.maxStale
+		in.MaxStale = c.maxStale
 		options = append(options, sessions.MaxStale(c.maxStale))
 	}
 
-	return c.do(proc, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+	return c.do(proc, in, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
 		v, err := s.Validate(ctx, token, options...)
-		out := Answer{Valid: v.Valid, Reason: string(v.Reason), Age: v.Age}
+		out := Response{Valid: v.Valid, Reason: string(v.Reason), Age: v.Age}
 		if v.Session != nil {
-			out.Ended = string(v.Session.Ended)
+			out.EndReason = string(v.Session.Ended)
 		}
 
 		if v.Valid {
@@ -339,20 +339,20 @@ func (c *clientGroup) validate(proc *models.Process, sess *clientSession, token 
 }
 
 func (c *clientGroup) list(proc *models.Process, user string) error {
-	return c.do(proc, Op{Kind: KindList, User: user}, func(ctx context.Context, s *sessions.Sessions) (out Answer, err error) {
+	return c.do(proc, Op{Kind: KindList, User: user}, func(ctx context.Context, s *sessions.Sessions) (out Response, err error) {
 		list, err := s.List(ctx, user)
 		for _, info := range list {
-			out.List, out.Devices = append(out.List, info.ID), append(out.Devices, deviceOf(info))
+			out.SessionIDs, out.Devices = append(out.SessionIDs, info.ID), append(out.Devices, deviceOf(info))
 		}
 		return out, err
 	})
 }
 
 func (c *clientGroup) history(proc *models.Process, user string) error {
-	return c.do(proc, Op{Kind: KindHistory, User: user}, func(ctx context.Context, s *sessions.Sessions) (out Answer, err error) {
+	return c.do(proc, Op{Kind: KindHistory, User: user}, func(ctx context.Context, s *sessions.Sessions) (out Response, err error) {
 		list, err := s.History(ctx, user)
 		for _, info := range list {
-			out.List, out.Devices, out.Ends = append(out.List, info.ID), append(out.Devices, deviceOf(info)), append(out.Ends, string(info.Ended))
+			out.SessionIDs, out.Devices, out.EndReasons = append(out.SessionIDs, info.ID), append(out.Devices, deviceOf(info)), append(out.EndReasons, string(info.Ended))
 		}
 		return out, err
 	})
@@ -360,17 +360,17 @@ func (c *clientGroup) history(proc *models.Process, user string) error {
 
 // get reads a session by its id. A missing session is recorded as a response rather than an error.
 func (c *clientGroup) get(proc *models.Process, sess *clientSession) error {
-	return c.do(proc, Op{Kind: KindGet, User: sess.user, Session: sess.id}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+	return c.do(proc, Op{Kind: KindGet, User: sess.user, Session: sess.id}, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
 		info, err := s.Get(ctx, sess.id)
 		if errors.Is(err, client.ErrNotFound) {
-			return Answer{}, nil
+			return Response{}, nil
 		}
 		if err != nil {
-			return Answer{}, err
+			return Response{}, err
 		}
 
-		out := Answer{Session: info.ID, Found: true, Device: deviceOf(info), Version: info.AttributesVersion, Until: info.ExpiresAt.UnixMilli()}
-		if out.Ended = string(info.Ended); out.Ended != "" {
+		out := Response{Session: info.ID, Found: true, Device: deviceOf(info), Version: info.AttributesVersion, Until: info.ExpiresAt.UnixMilli()}
+		if out.EndReason = string(info.Ended); out.EndReason != "" {
 			out.Until = info.EndedAt.UnixMilli()
 		}
 
@@ -395,9 +395,9 @@ func forge(token string) (string, bool) {
 }
 
 func (c *clientGroup) find(proc *models.Process, token string) error {
-	return c.do(proc, Op{Kind: KindFind, Token: token}, func(ctx context.Context, s *sessions.Sessions) (out Answer, err error) {
+	return c.do(proc, Op{Kind: KindFind, Token: token}, func(ctx context.Context, s *sessions.Sessions) (out Response, err error) {
 		data, found, err := s.Saved().Find(ctx, token)
-		return Answer{Found: found, Value: string(data)}, err
+		return Response{Found: found, Value: string(data)}, err
 	})
 }
 
@@ -412,12 +412,12 @@ func (l *load) users() (names []string) {
 // attributes first, the saved session was deleted, or a logout of several sessions used the token of an ended session.
 func (l *load) MayFail(op *history.Op) bool {
 	in, ok := op.Input.(Op)
-	full := in.Kind == KindLogin && in.Most+in.MostDevices > 0 && !in.Evict
+	full := in.Kind == KindLogin && in.MaxSessions+in.MaxDevices > 0 && !in.Evict
 	return ok && (full || in.Kind == KindSet || in.Kind == KindSave || in.Everywhere || in.WholeLogin)
 }
 
 // Finish implements models.Finisher: it compares the listed and counted sessions with the responses to clients.
-func (l *load) Finish(ctx context.Context, proc *models.Process) (res models.Judged) {
+func (l *load) Finish(ctx context.Context, proc *models.Process) (res models.CheckResult) {
 	l.watch.stopAndRecord(proc)
 	ops := proc.History.Ops()
 	ls := lifetimesOf(ops)
@@ -425,7 +425,7 @@ func (l *load) Finish(ctx context.Context, proc *models.Process) (res models.Jud
 	// The sessions are counted first, because some may expire before they are listed.
 	stats, err := pb.NewSessionsClient(proc.Client.Conn()).Stats(ctx, &pb.SessionStatsRequest{})
 	if err != nil {
-		res.Violations = append(res.Violations, models.Violationf(models.BrokenSum, "count the sessions: %v", err))
+		res.Violations = append(res.Violations, models.Violationf(models.KindSum, "count the sessions: %v", err))
 		return res
 	}
 
@@ -433,7 +433,7 @@ func (l *load) Finish(ctx context.Context, proc *models.Process) (res models.Jud
 	for _, user := range l.users() {
 		list, err := proc.Client.Sessions().List(ctx, user)
 		if err != nil {
-			res.Violations = append(res.Violations, models.Violationf(models.BrokenSum, "list the sessions of %s: %v", user, err))
+			res.Violations = append(res.Violations, models.Violationf(models.KindSum, "list the sessions of %s: %v", user, err))
 		}
 		for _, info := range list {
 			listed[info.ID] = true
@@ -453,9 +453,9 @@ func sumOf(counts map[string]float64) (n int) {
 }
 
 // Judge implements models.Judge.
-func (l *load) Judge(ops []history.Op, _ models.ShardTimes) models.Judged {
+func (l *load) Judge(ops []history.Op, _ models.ShardTimes) models.CheckResult {
 	return judgeSessions(ops)
 }
 
 // Sequences implements models.Sequencer.
-func (l *load) Sequences() models.Sequences { return sessionSequences() }
+func (l *load) Sequences() models.LinearizabilitySpec { return sessionSequences() }

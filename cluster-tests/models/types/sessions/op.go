@@ -20,18 +20,18 @@ type Op struct {
 	// device.
 	Login  string `json:"login,omitempty"`
 	Device string `json:"device,omitempty"`
-	// Most and MostDevices are how many sessions and devices the user may have, including the new one; 0 means no
+	// MaxSessions and MaxDevices are how many sessions and devices the user may have, including the new one; 0 means no
 	// limit.
-	Most        int `json:"most,omitempty"`
-	MostDevices int `json:"most_devices,omitempty"`
+	MaxSessions int `json:"most,omitempty"`
+	MaxDevices  int `json:"most_devices,omitempty"`
 	// Evict ends the oldest sessions if the user has too many.
 	Evict bool `json:"evict,omitempty"`
-	// Brief is set if the new session expires during the history.
-	Brief bool `json:"brief,omitempty"`
+	// ShortLived is set if the new session expires during the history.
+	ShortLived bool `json:"brief,omitempty"`
 	// Forged is set if the token was never issued.
 	Forged bool `json:"forged,omitempty"`
-	// Stale is the maximum age that the client allows for a cached response.
-	Stale time.Duration `json:"stale,omitempty"`
+	// MaxStale is the maximum age that the client allows for a cached response.
+	MaxStale time.Duration `json:"stale,omitempty"`
 	// Except is the id of a session that must not end. With Everywhere, a logout ends all sessions of the user; with
 	// WholeLogin, it ends those of the same login.
 	Except     string `json:"except,omitempty"`
@@ -68,31 +68,31 @@ const (
 	KindWatch      = "watch" // all events that a watch received during the history; the Output is []WatchedEvent
 )
 
-// Answer is the result of an operation on sessions. A rejected token is a result rather than an error, and
+// Response is the result of an operation on sessions. A rejected token is a result rather than an error, and
 // Reason says why it was rejected.
-type Answer struct {
-	Session string        `json:"session,omitempty"`
-	Token   string        `json:"token,omitempty"`
-	Refresh string        `json:"refresh,omitempty"`
-	Until   int64         `json:"until,omitempty"` // expiry or end time, in Unix milliseconds
-	Valid   bool          `json:"valid,omitempty"`
-	Reason  string        `json:"reason,omitempty"`
-	Age     time.Duration `json:"age,omitempty"`
-	N       int           `json:"n,omitempty"` // number of sessions that the operation ended
-	Version uint32        `json:"version,omitempty"`
-	Value   string        `json:"value,omitempty"`
-	Found   bool          `json:"found,omitempty"`
-	// Ended is why the session has ended, and Device the device on which it began.
-	Ended  string `json:"ended,omitempty"`
-	Device string `json:"device,omitempty"`
-	// List holds session IDs. Devices and Ends are parallel to it and hold each session's device and end reason.
-	List    []string `json:"list,omitempty"`
-	Devices []string `json:"devices,omitempty"`
-	Ends    []string `json:"ends,omitempty"`
+type Response struct {
+	Session    string        `json:"session,omitempty"`
+	Token      string        `json:"token,omitempty"`
+	Refresh    string        `json:"refresh,omitempty"`
+	Until      int64         `json:"until,omitempty"` // expiry or end time, in Unix milliseconds
+	Valid      bool          `json:"valid,omitempty"`
+	Reason     string        `json:"reason,omitempty"`
+	Age        time.Duration `json:"age,omitempty"`
+	EndedCount int           `json:"n,omitempty"` // number of sessions that the operation ended
+	Version    uint32        `json:"version,omitempty"`
+	Value      string        `json:"value,omitempty"`
+	Found      bool          `json:"found,omitempty"`
+	// EndReason is why the session has ended, and Device the device on which it began.
+	EndReason string `json:"ended,omitempty"`
+	Device    string `json:"device,omitempty"`
+	// SessionIDs holds session IDs. Devices and Ends are parallel to it and hold each session's device and end reason.
+	SessionIDs []string `json:"list,omitempty"`
+	Devices    []string `json:"devices,omitempty"`
+	EndReasons []string `json:"ends,omitempty"`
 }
 
 // isActive reports whether the response to a KindGet is a session that has not ended.
-func (a Answer) isActive() bool { return a.Found && a.Ended == "" }
+func (a Response) isActive() bool { return a.Found && a.EndReason == "" }
 
 // Values of Answer.Reason that the checks treat specially.
 const (

@@ -26,15 +26,15 @@ const (
 var phaseNames = [...]string{"absent", "living", "ended"}
 
 // sessionSequences configures porcupine with one key for each session of the independent users.
-func sessionSequences() models.Sequences {
-	return models.Sequences{
+func sessionSequences() models.LinearizabilitySpec {
+	return models.LinearizabilitySpec{
 		Key: func(op *history.Op) (string, bool) {
 			in, ok := op.Input.(Op)
 			id := in.Session
-			if out, responded := op.Output.(Answer); responded && in.Kind == KindLogin {
+			if out, responded := op.Output.(Response); responded && in.Kind == KindLogin {
 				id = out.Session
 			}
-			return id, ok && id != "" && strings.HasPrefix(in.User, independentUserPrefix) && in.Stale == 0 && !in.Forged
+			return id, ok && id != "" && strings.HasPrefix(in.User, independentUserPrefix) && in.MaxStale == 0 && !in.Forged
 		},
 		Model: func(_ string, ops []*history.Op) (porcupine.Model, bool) {
 			for _, op := range ops {
@@ -44,14 +44,14 @@ func sessionSequences() models.Sequences {
 					return porcupine.Model{}, false
 				}
 			}
-			return SessionSequence(), true
+			return PorcupineModel(), true
 		},
 	}
 }
 
-// SessionSequence returns the porcupine model of one session. Its inputs are of type *history.Op. An operation with an
+// PorcupineModel returns the porcupine model of one session. Its inputs are of type *history.Op. An operation with an
 // unknown outcome may take effect at any time after its call.
-func SessionSequence() porcupine.Model {
+func PorcupineModel() porcupine.Model {
 	return porcupine.Model{
 		Init: func() any { return phaseAbsent },
 		Step: func(state, input, _ any) (bool, any) { return state.(phase).step(input.(*history.Op)) },
@@ -59,11 +59,11 @@ func SessionSequence() porcupine.Model {
 			op := input.(*history.Op)
 			in, _ := op.Input.(Op)
 
-			out, responded := op.Output.(Answer)
+			out, responded := op.Output.(Response)
 			if !responded {
 				return fmt.Sprintf("%s → %s", in.Kind, op.Outcome)
 			}
-			return fmt.Sprintf("%s → valid %v %s, found %v %s, %d ended", in.Kind, out.Valid, out.Reason, out.Found, out.Ended, out.N)
+			return fmt.Sprintf("%s → valid %v %s, found %v %s, %d ended", in.Kind, out.Valid, out.Reason, out.Found, out.EndReason, out.EndedCount)
 		},
 		DescribeState: func(state any) string { return phaseNames[state.(phase)] },
 	}
@@ -72,7 +72,7 @@ func SessionSequence() porcupine.Model {
 // step reports whether op's response is legal in phase p, and returns the next phase.
 func (p phase) step(op *history.Op) (bool, any) {
 	in, _ := op.Input.(Op)
-	out, responded := op.Output.(Answer)
+	out, responded := op.Output.(Response)
 
 	switch {
 	case op.Outcome == history.Failed:
@@ -84,8 +84,8 @@ func (p phase) step(op *history.Op) (bool, any) {
 	case in.Kind == KindGet:
 		return !responded || out.isActive() == (p == phaseActive), p
 	case p == phaseActive: // a revocation or a logout
-		return !responded || out.N == 1, phaseEnded
+		return !responded || out.EndedCount == 1, phaseEnded
 	}
 
-	return !responded || out.N == 0, p
+	return !responded || out.EndedCount == 0, p
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 )
 
-// Keys of models.Judged.Looked, one for each check that judgeSessions makes.
+// Keys of models.CheckResult.Examined, one for each check that judgeSessions makes.
 const (
 	examinedAfterEnd       = "uses of sessions after an acknowledged end"
 	examinedMustBeValid    = "validations of sessions that must be valid"
@@ -35,18 +35,18 @@ const (
 )
 
 // judgeSessions checks the responses that clients received, without reading the logs.
-func judgeSessions(ops []history.Op) models.Judged {
-	res := models.Judged{Looked: map[string]int{
+func judgeSessions(ops []history.Op) models.CheckResult {
+	res := models.CheckResult{Examined: map[string]int{
 		examinedAfterEnd: 0, examinedMustBeValid: 0, examinedForged: 0, examinedLimitedLogins: 0, examinedVersions: 0, examinedAfterDrop: 0, examinedSavedReads: 0,
 		examinedMustExist: 0, examinedAfterErasure: 0, examinedCrossService: 0, examinedExempted: 0, examinedSessionLimit: 0, examinedDeviceLimit: 0, examinedEndReasons: 0, examinedHistory: 0, examinedEvents: 0,
 	}}
 
 	// A count of 0 marks a check as vacuous, so these checks are required only if the history is long enough for them.
 	if len(ops) > 0 && ops[len(ops)-1].Call > longHistory {
-		res.Looked[examinedRequiredEvents] = 0
+		res.Examined[examinedRequiredEvents] = 0
 	}
 	if len(ops) > 0 && ops[len(ops)-1].Call > 3*reuseDelay { // long enough to use stolen tokens
-		res.Looked[examinedAfterGrace] = 0
+		res.Examined[examinedAfterGrace] = 0
 	}
 
 	ls := lifetimesOf(ops)
@@ -66,19 +66,19 @@ func judgeSessions(ops []history.Op) models.Judged {
 	return res
 }
 
-func report(res *models.Judged, op *history.Op, format string, args ...any) {
-	res.Violations = append(res.Violations, models.Violation{Kind: models.BrokenSession, Detail: fmt.Sprintf(format, args...), Op: op})
+func report(res *models.CheckResult, op *history.Op, format string, args ...any) {
+	res.Violations = append(res.Violations, models.Violation{Kind: models.KindSession, Detail: fmt.Sprintf(format, args...), Op: op})
 }
 
 // judgeValidity checks one response. A session must be rejected after its end was acknowledged, and must be accepted while
 // no operation can have ended it.
-func (ls *lifetimes) judgeValidity(res *models.Judged, op *history.Op, in Op, out Answer) {
+func (ls *lifetimes) judgeValidity(res *models.CheckResult, op *history.Op, in Op, out Response) {
 	used := []string{in.Session}
 	accepted := out.Reason == ""
 
 	switch in.Kind {
 	case KindList:
-		used = out.List
+		used = out.SessionIDs
 	case KindValidate:
 		accepted = out.Valid
 	case KindGet:
@@ -89,7 +89,7 @@ func (ls *lifetimes) judgeValidity(res *models.Judged, op *history.Op, in Op, ou
 	}
 
 	if in.Forged {
-		res.Looked[examinedForged]++
+		res.Examined[examinedForged]++
 		if accepted {
 			report(res, op, "a token that was never issued is accepted")
 		}
@@ -102,10 +102,10 @@ func (ls *lifetimes) judgeValidity(res *models.Judged, op *history.Op, in Op, ou
 			continue
 		}
 
-		if life.endedBy < op.Call-in.Stale {
-			res.Looked[examinedAfterEnd]++
+		if life.endedBy < op.Call-in.MaxStale {
+			res.Examined[examinedAfterEnd]++
 			if by := life.endOp.Input.(Op); by.WholeLogin && by.Session != id {
-				res.Looked[examinedCrossService]++
+				res.Examined[examinedCrossService]++
 			}
 			if accepted {
 				report(res, op, "session %s is valid, but its end had been acknowledged at %s to %s (%s)", id, life.endedBy, life.endOp.Process, life.endOp.Input.Describe())
@@ -113,9 +113,9 @@ func (ls *lifetimes) judgeValidity(res *models.Judged, op *history.Op, in Op, ou
 		}
 
 		if in.Kind == KindValidate && op.Return < life.validUntil {
-			res.Looked[examinedMustBeValid]++
+			res.Examined[examinedMustBeValid]++
 			if life.exemptedAt < op.Call {
-				res.Looked[examinedExempted]++
+				res.Examined[examinedExempted]++
 			}
 			if !accepted {
 				report(res, op, "session %s is not valid (%s), but nothing can have ended it before %s", id, out.Reason, life.validUntil)
@@ -126,7 +126,7 @@ func (ls *lifetimes) judgeValidity(res *models.Judged, op *history.Op, in Op, ou
 
 // judgeConcurrentSessions checks that no user had more concurrent sessions than the limit allows. A session definitely
 // existed from the return of its login until the last call that found it valid.
-func (ls *lifetimes) judgeConcurrentSessions(res *models.Judged) {
+func (ls *lifetimes) judgeConcurrentSessions(res *models.CheckResult) {
 	type boundary struct {
 		at    time.Duration
 		begin bool
@@ -134,11 +134,11 @@ func (ls *lifetimes) judgeConcurrentSessions(res *models.Judged) {
 	}
 
 	for user, ids := range ls.users {
-		limit := ls.byID[ids[0]].login.Input.(Op).Most
+		limit := ls.byID[ids[0]].login.Input.(Op).MaxSessions
 		var boundaries []boundary
 		for _, id := range ids {
 			life := ls.byID[id]
-			if life.login.Input.(Op).Most != limit {
+			if life.login.Input.(Op).MaxSessions != limit {
 				limit = 0 // the limit of the newest login applies, and it is not known which one that is
 			}
 			if life.lastValidAt > life.login.Return {
@@ -167,7 +167,7 @@ func (ls *lifetimes) judgeConcurrentSessions(res *models.Judged) {
 				continue
 			}
 
-			res.Looked[examinedLimitedLogins]++
+			res.Examined[examinedLimitedLogins]++
 			if active++; active > limit {
 				report(res, t.login, "%s has %d sessions at %s, %d are allowed", user, active, t.at, limit)
 			}
@@ -177,7 +177,7 @@ func (ls *lifetimes) judgeConcurrentSessions(res *models.Judged) {
 
 // judgeRefreshes checks that no refresh token is accepted after the grace period that begins with its first exchange, in shard
 // time.
-func judgeRefreshes(res *models.Judged, ops []history.Op) {
+func judgeRefreshes(res *models.CheckResult, ops []history.Op) {
 	first := make(map[string]time.Time) // time of the first exchange, by token
 	for i := range ops {
 		in, out, ok := sessionOp(&ops[i])
@@ -196,8 +196,8 @@ func judgeRefreshes(res *models.Judged, ops []history.Op) {
 		}
 
 		at, exchanged := first[in.Token]
-		if since := ops[i].Trace.Time.Sub(at); exchanged && since >= time.Duration(sessions.Grace)*time.Millisecond {
-			res.Looked[examinedAfterGrace]++
+		if since := ops[i].Trace.Time.Sub(at); exchanged && since >= time.Duration(sessions.DefaultGrace)*time.Millisecond {
+			res.Examined[examinedAfterGrace]++
 			if out.Reason == "" {
 				report(res, &ops[i], "a refresh token is accepted %s after it was exchanged", since)
 			}
@@ -206,7 +206,7 @@ func judgeRefreshes(res *models.Judged, ops []history.Op) {
 }
 
 // judgeRotations checks that no refresh token is accepted after a rotation that began when the token was already issued.
-func judgeRotations(res *models.Judged, ops []history.Op) {
+func judgeRotations(res *models.CheckResult, ops []history.Op) {
 	issued := make(map[string]time.Duration)    // by refresh token
 	rotations := make(map[string][]*history.Op) // by session
 	for i := range ops {
@@ -226,7 +226,7 @@ func judgeRotations(res *models.Judged, ops []history.Op) {
 			continue
 		}
 
-		res.Looked[examinedAfterRotation]++
+		res.Examined[examinedAfterRotation]++
 		if out.Reason == "" {
 			report(res, &ops[i], "a refresh token from before a rotation is accepted")
 		}
@@ -235,7 +235,7 @@ func judgeRotations(res *models.Judged, ops []history.Op) {
 
 // judgeVersions checks that each version of a session's attributes is written only once, and that all readers of a
 // version see the value that was written.
-func judgeVersions(res *models.Judged, ops []history.Op) {
+func judgeVersions(res *models.CheckResult, ops []history.Op) {
 	type version struct {
 		session string
 		number  uint32
@@ -249,7 +249,7 @@ func judgeVersions(res *models.Judged, ops []history.Op) {
 		}
 
 		v := version{in.Session, out.Version}
-		res.Looked[examinedVersions]++
+		res.Examined[examinedVersions]++
 		if other := writes[v]; other != nil {
 			report(res, &ops[i], "version %d of the attributes was written twice, also by %s", v.number, other.Process)
 		}
@@ -273,7 +273,7 @@ func judgeVersions(res *models.Judged, ops []history.Op) {
 
 // judgeSaved checks that deleted sessions are neither found nor saved again, and that saved sessions are found until
 // they are deleted.
-func judgeSaved(res *models.Judged, ops []history.Op) {
+func judgeSaved(res *models.CheckResult, ops []history.Op) {
 	// These are the first acknowledged save, the first acknowledged deletion, and the call of the first deletion.
 	type tokenTimes struct{ saved, dropped, firstDropCall time.Duration }
 	byToken := make(map[string]*tokenTimes)
@@ -311,14 +311,14 @@ func judgeSaved(res *models.Judged, ops []history.Op) {
 		}
 
 		if times.dropped < op.Call {
-			res.Looked[examinedAfterDrop]++
+			res.Examined[examinedAfterDrop]++
 			if in.Kind == KindSave || out.Found {
 				report(res, op, "a saved session exists, but its deletion had been acknowledged at %s", times.dropped)
 			}
 		}
 
 		if in.Kind == KindFind && times.saved < op.Call && op.Return < times.firstDropCall {
-			res.Looked[examinedSavedReads]++
+			res.Examined[examinedSavedReads]++
 			if !out.Found {
 				report(res, op, "a session that was saved at %s is not found, but nobody deleted it", times.saved)
 			}

@@ -14,7 +14,7 @@ import (
 
 // opAt returns a successful operation that is called at millisecond at and takes one millisecond. The other helpers whose
 // names end in At build specific operations with it.
-func opAt(at int, in Op, out Answer) history.Op {
+func opAt(at int, in Op, out Response) history.Op {
 	call := time.Duration(at) * time.Millisecond
 	return history.Op{Process: "p", Call: call, Return: call + time.Millisecond, Outcome: history.Definite, Input: in, Output: out}
 }
@@ -30,61 +30,61 @@ func withLostResponse(op history.Op) history.Op {
 const testUser = independentUserPrefix + "0"
 
 func loginAt(at int, id string) history.Op {
-	return opAt(at, Op{Kind: KindLogin, User: testUser}, Answer{Session: id})
+	return opAt(at, Op{Kind: KindLogin, User: testUser}, Response{Session: id})
 }
 
 // limitedLoginAt returns a login that allows two sessions and evicts the oldest.
 func limitedLoginAt(at int, id string) history.Op {
-	return opAt(at, Op{Kind: KindLogin, User: testUser, Most: 2, Evict: true}, Answer{Session: id})
+	return opAt(at, Op{Kind: KindLogin, User: testUser, MaxSessions: 2, Evict: true}, Response{Session: id})
 }
 
 func validAt(at int, id string) history.Op {
-	return opAt(at, Op{Kind: KindValidate, User: testUser, Session: id}, Answer{Session: id, Valid: true})
+	return opAt(at, Op{Kind: KindValidate, User: testUser, Session: id}, Response{Session: id, Valid: true})
 }
 
 func invalidAt(at int, id, reason string) history.Op {
-	return opAt(at, Op{Kind: KindValidate, User: testUser, Session: id}, Answer{Reason: reason})
+	return opAt(at, Op{Kind: KindValidate, User: testUser, Session: id}, Response{Reason: reason})
 }
 
 // cachedValidAt returns a successful validation that allows a cached response up to maxStale old.
 func cachedValidAt(at int, id string, maxStale time.Duration) history.Op {
-	return opAt(at, Op{Kind: KindValidate, User: testUser, Session: id, Stale: maxStale}, Answer{Session: id, Valid: true})
+	return opAt(at, Op{Kind: KindValidate, User: testUser, Session: id, MaxStale: maxStale}, Response{Session: id, Valid: true})
 }
 
 func revokeAt(at int, id string, n int) history.Op {
-	return opAt(at, Op{Kind: KindRevoke, User: testUser, Session: id}, Answer{N: n})
+	return opAt(at, Op{Kind: KindRevoke, User: testUser, Session: id}, Response{EndedCount: n})
 }
 
 func getAt(at int, id string, found bool, ended string) history.Op {
-	return opAt(at, Op{Kind: KindGet, User: testUser, Session: id}, Answer{Found: found, Ended: ended})
+	return opAt(at, Op{Kind: KindGet, User: testUser, Session: id}, Response{Found: found, EndReason: ended})
 }
 
 func refreshAt(at int, id, token, next, reason string) history.Op {
-	op := opAt(at, Op{Kind: KindRefresh, User: testUser, Session: id, Token: token}, Answer{Refresh: next, Reason: reason})
+	op := opAt(at, Op{Kind: KindRefresh, User: testUser, Session: id, Token: token}, Response{Refresh: next, Reason: reason})
 	op.Trace.Time = time.UnixMilli(int64(at))
 	return op
 }
 
 func setAt(at int, id string, from *uint32, version uint32, value string) history.Op {
-	return opAt(at, Op{Kind: KindSet, User: testUser, Session: id, Version: from, Value: value}, Answer{Session: id, Version: version})
+	return opAt(at, Op{Kind: KindSet, User: testUser, Session: id, Version: from, Value: value}, Response{Session: id, Version: version})
 }
 
 func savedAt(at int, kind string, found bool) history.Op {
-	return opAt(at, Op{Kind: kind, Token: "t"}, Answer{Found: found})
+	return opAt(at, Op{Kind: kind, Token: "t"}, Response{Found: found})
 }
 
 // The responses to clients are enough to find violations; no log is needed.
 func TestJudgeSessionsDetectsWrongResponses(t *testing.T) {
 	logout := func(at int, id string, everywhere bool, n int) history.Op {
-		return opAt(at, Op{Kind: KindLogout, User: testUser, Session: id, Everywhere: everywhere}, Answer{N: n})
+		return opAt(at, Op{Kind: KindLogout, User: testUser, Session: id, Everywhere: everywhere}, Response{EndedCount: n})
 	}
 
 	revokeUser := func(at int, except string) history.Op {
-		return opAt(at, Op{Kind: KindRevokeUser, User: testUser, Except: except}, Answer{N: 1})
+		return opAt(at, Op{Kind: KindRevokeUser, User: testUser, Except: except}, Response{EndedCount: 1})
 	}
 
 	list := func(at int, ids ...string) history.Op {
-		return opAt(at, Op{Kind: KindList, User: testUser}, Answer{List: ids})
+		return opAt(at, Op{Kind: KindList, User: testUser}, Response{SessionIDs: ids})
 	}
 
 	forged := validAt(10, "a")
@@ -92,40 +92,40 @@ func TestJudgeSessionsDetectsWrongResponses(t *testing.T) {
 
 	readAt := func(at int, version uint32, value string) history.Op {
 		op := validAt(at, "a")
-		op.Output = Answer{Session: "a", Valid: true, Version: version, Value: value}
+		op.Output = Response{Session: "a", Valid: true, Version: version, Value: value}
 		return op
 	}
 
 	eraseAt := func(at int) history.Op {
-		return opAt(at, Op{Kind: KindErase, User: testUser}, Answer{})
+		return opAt(at, Op{Kind: KindErase, User: testUser}, Response{})
 	}
 
 	historyAt := func(at int, pairs ...string) history.Op {
-		var out Answer
+		var out Response
 		for i := 0; i < len(pairs); i += 2 {
-			out.List, out.Ends = append(out.List, pairs[i]), append(out.Ends, pairs[i+1])
+			out.SessionIDs, out.EndReasons = append(out.SessionIDs, pairs[i]), append(out.EndReasons, pairs[i+1])
 		}
 		return opAt(at, Op{Kind: KindHistory, User: testUser}, out)
 	}
 
 	loginOf := func(at int, id, login string) history.Op {
-		return opAt(at, Op{Kind: KindLogin, User: testUser, Login: login}, Answer{Session: id})
+		return opAt(at, Op{Kind: KindLogin, User: testUser, Login: login}, Response{Session: id})
 	}
 
 	logoutWholeLoginAt := func(at int, id, login string, n int) history.Op {
-		return opAt(at, Op{Kind: KindLogout, User: testUser, Session: id, Login: login, WholeLogin: true}, Answer{N: n})
+		return opAt(at, Op{Kind: KindLogout, User: testUser, Session: id, Login: login, WholeLogin: true}, Response{EndedCount: n})
 	}
 
 	revokeLoginAt := func(at int, login string) history.Op {
-		return opAt(at, Op{Kind: KindRevokeUser, User: testUser, Login: login}, Answer{N: 1})
+		return opAt(at, Op{Kind: KindRevokeUser, User: testUser, Login: login}, Response{EndedCount: 1})
 	}
 
 	deviceLimitedLoginAt := func(at int, id, device string) history.Op {
-		return opAt(at, Op{Kind: KindLogin, User: testUser, Device: device, MostDevices: 2, Evict: true}, Answer{Session: id})
+		return opAt(at, Op{Kind: KindLogin, User: testUser, Device: device, MaxDevices: 2, Evict: true}, Response{Session: id})
 	}
 
 	devicesAt := func(at int, devices ...string) history.Op {
-		return opAt(at, Op{Kind: KindList, User: testUser}, Answer{List: []string{"a", "b", "c"}[:len(devices)], Devices: devices})
+		return opAt(at, Op{Kind: KindList, User: testUser}, Response{SessionIDs: []string{"a", "b", "c"}[:len(devices)], Devices: devices})
 	}
 
 	fullHistory := []history.Op{loginAt(0, "a"), revokeAt(2, "a", 1)}
@@ -212,7 +212,7 @@ func TestJudgeSessionsDetectsWrongResponses(t *testing.T) {
 			}
 
 			for _, v := range j.Violations {
-				if v.Kind != models.BrokenSession {
+				if v.Kind != models.KindSession {
 					t.Errorf("unexpected violation of kind %s", v.Kind)
 				}
 			}

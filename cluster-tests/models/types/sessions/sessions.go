@@ -43,7 +43,7 @@ func InBursts(size int) models.Type {
 // token that was issued.
 type model struct {
 	sessionsByKey map[sessions.Key]*session // this map and plaintexts are shared by the shards that result from splits
-	slots         fsm.Slots
+	slots         fsm.SlotRange
 	hasStatsRow   bool // the shard's statistics row exists
 	users         map[sessions.UserKey]*userSessions
 	saved         map[sessions.Hash]*savedSession
@@ -107,7 +107,9 @@ const (
 )
 
 // schedule schedules a sweep of key at time t, or after recheckMs if that is earlier.
-func schedule(m *models.Moment, key string, t fsm.Time) { m.Expire(key, min(t, m.Now+recheckMs)) }
+func schedule(m *models.ExecContext, key string, t fsm.Time) {
+	m.ScheduleSweep(key, min(t, m.Now+recheckMs))
+}
 
 // accessEnd returns when the access token expires, by the idle timeout or the absolute timeout.
 func (sess *session) accessEnd() fsm.Time {
@@ -139,13 +141,13 @@ func (sess *session) tokenVerdict(h sessions.Hash, t fsm.Time) sessions.Verdict 
 	token := sess.access.of[h]
 	switch {
 	case !token.accepted(t) && slices.Contains(sess.exchanged, h):
-		return sessions.RotatedAway
+		return sessions.Superseded
 	case !token.accepted(t):
 		return sessions.UnknownToken
 	case t >= sess.until || t >= token.end:
-		return sessions.TimeOver
+		return sessions.LifetimeExpired
 	case t >= sess.accessEnd():
-		return sessions.IdleTooLong
+		return sessions.IdleExpired
 	case sess.stepUp:
 		return sessions.StepUp
 	}
@@ -183,14 +185,14 @@ func (s *model) user(k sessions.UserKey) *userSessions {
 }
 
 // endSession ends a session that has not been ended before.
-func (s *model) endSession(m *models.Moment, sess *session, reason sessions.Reason) {
+func (s *model) endSession(m *models.ExecContext, sess *session, reason sessions.Reason) {
 	s.emit(m, sdksessions.EventEnded, sess.key, reason.String())
 	s.hasStatsRow = true
 	u := s.user(sess.key.User)
 	u.live = slices.DeleteFunc(u.live, func(other *session) bool { return other == sess })
 	sess.endReason = reason
 	sess.endedAt = m.Now
-	sess.endCommittedAt = m.Told
+	sess.endCommittedAt = m.CommittedBy
 	sess.version = 0
 
 	if reason == sessions.Erased {
@@ -221,7 +223,7 @@ func storedKey(prefix byte, k sessions.Key) string { return string(k.Append([]by
 func savedKey(h sessions.Hash) string { return "x" + string(h[:]) }
 
 // Sweep implements models.Sweeper.
-func (s *model) Sweep(m *models.Moment, key string) {
+func (s *model) Sweep(m *models.ExecContext, key string) {
 	rest := []byte(key[1:])
 	if key[0] == 'x' {
 		saved := s.saved[sessions.Hash(rest)]

@@ -123,9 +123,9 @@ func (fz *fuzzer) token(choices []sessions.Hash) sessions.Hash {
 func (fz *fuzzer) create() {
 	req := &sessions.CreateRequest{
 		User: fz.user(), Kind: rapid.SampledFrom([]sessions.Kind{sessions.Web, sessions.Mobile, sessions.API}).Draw(fz.t, "kind"),
-		Idle: fz.drawMillis("idle", 0, minute, hour), Life: fz.drawMillis("life", minute, hour, day), RefreshLife: fz.drawMillis("refresh", 0, 0, minute, day, 30*day),
+		IdleTimeout: fz.drawMillis("idle", 0, minute, hour), AccessTTL: fz.drawMillis("life", minute, hour, day), RefreshTTL: fz.drawMillis("refresh", 0, 0, minute, day, 30*day),
 		Device: rapid.Uint64Range(0, 3).Draw(fz.t, "device"), Login: rapid.Uint64Range(0, 2).Draw(fz.t, "group"),
-		Sessions: rapid.Uint32Range(0, 4).Draw(fz.t, "sessions"), Devices: rapid.Uint32Range(0, 3).Draw(fz.t, "devices"),
+		MaxSessions: rapid.Uint32Range(0, 4).Draw(fz.t, "sessions"), MaxDevices: rapid.Uint32Range(0, 3).Draw(fz.t, "devices"),
 		Evict: rapid.Bool().Draw(fz.t, "evict"), Profile: []byte("profile"), Access: fz.secret(),
 	}
 
@@ -134,7 +134,7 @@ func (fz *fuzzer) create() {
 	}
 
 	ts := &testSession{access: []sessions.Hash{req.Access}, profile: req.Profile, attributes: req.Attributes}
-	if req.RefreshLife > 0 {
+	if req.RefreshTTL > 0 {
 		req.Family, req.Refresh = fz.secret(), fz.secret()
 		ts.family = req.Family
 		ts.refresh = []sessions.Hash{req.Refresh}
@@ -160,24 +160,24 @@ func (fz *fuzzer) touch() {
 func (fz *fuzzer) refresh() {
 	ts := fz.drawSession()
 	req := &sessions.RefreshRequest{
-		Session: ts.Key, Family: ts.family, Token: fz.token(ts.refresh), Access: fz.secret(), Next: fz.secret(),
-		Grace: [3]fsm.Millis{0, 2 * sessions.Grace, sessions.MaxGrace},
+		Session: ts.Key, Family: ts.family, Token: fz.token(ts.refresh), Access: fz.secret(), NextRefresh: fz.secret(),
+		Grace: [3]fsm.Millis{0, 2 * sessions.DefaultGrace, sessions.MaxGrace},
 	}
 
 	if sess := fz.model.sessionsByKey[ts.Key]; sess != nil && rapid.IntRange(0, 3).Draw(fz.t, "again") == 0 {
-		req.Again = sess.issued + fsm.Time(fz.drawMillis("at", -1, 0, 1))
+		req.FirstAttemptAt = sess.issued + fsm.Time(fz.drawMillis("at", -1, 0, 1))
 	}
 	if rapid.IntRange(0, 9).Draw(fz.t, "family") == 0 {
 		req.Family = fz.drawSession().family
 	}
 	if res := fz.do(sessions.OpRefresh, req); res.Code == fsm.OK && mustDecode[sessions.RefreshResult](fz, res).Verdict == sessions.Valid {
-		ts.access, ts.refresh = append(ts.access, req.Access), append(ts.refresh, req.Next)
+		ts.access, ts.refresh = append(ts.access, req.Access), append(ts.refresh, req.NextRefresh)
 	}
 }
 
 func (fz *fuzzer) rotate() {
 	ts := fz.drawSession()
-	req := &sessions.RotateRequest{Session: ts.Key, Token: fz.token(ts.access), Access: fz.secret(), Proved: rapid.Bool().Draw(fz.t, "proved")}
+	req := &sessions.RotateRequest{Session: ts.Key, Token: fz.token(ts.access), Access: fz.secret(), StepUpDone: rapid.Bool().Draw(fz.t, "proved")}
 	if mustDecode[sessions.RefreshResult](fz, fz.do(sessions.OpRotate, req)).Verdict == sessions.Valid {
 		ts.access = append(ts.access, req.Access)
 	}
@@ -196,7 +196,7 @@ func (fz *fuzzer) reissue() {
 		req.Refresh = fz.secret()
 	}
 
-	if res := fz.do(sessions.OpReissue, req); res.Code == fsm.OK && mustDecode[sessions.Done](fz, res).Found {
+	if res := fz.do(sessions.OpReissue, req); res.Code == fsm.OK && mustDecode[sessions.FoundResult](fz, res).Found {
 		ts.access = append(ts.access, req.Access)
 		if req.Refresh != (sessions.Hash{}) {
 			ts.refresh = append(ts.refresh, req.Refresh)
@@ -234,9 +234,9 @@ func (fz *fuzzer) purge() { fz.do(sessions.OpPurgeUser, &sessions.PurgeUserReque
 
 func (fz *fuzzer) setAttributes() {
 	ts := fz.drawSession()
-	req := &sessions.SetAttributesRequest{Session: ts.Key, Version: rapid.Uint64Range(0, 3).Draw(fz.t, "version"), Sealed: []byte("other")}
+	req := &sessions.SetAttributesRequest{Session: ts.Key, Version: rapid.Uint64Range(0, 3).Draw(fz.t, "version"), Ciphertext: []byte("other")}
 	if fz.do(sessions.OpSetAttributes, req).Code == fsm.OK {
-		ts.attributes = req.Sealed
+		ts.attributes = req.Ciphertext
 	}
 }
 
@@ -249,7 +249,7 @@ func (fz *fuzzer) mark() {
 	ts := fz.drawSession()
 	act := rapid.SampledFrom([]sessions.RiskAction{sessions.Flag, sessions.RequireStepUp, sessions.EndSession}).Draw(fz.t, "act")
 	req := &sessions.MarkRequest{Session: ts.Key, Signal: sessions.Burst, Action: act, Profile: fz.profile()}
-	if mustDecode[sessions.Done](fz, fz.do(sessions.OpMark, req)).Found && len(req.Profile) > 0 {
+	if mustDecode[sessions.FoundResult](fz, fz.do(sessions.OpMark, req)).Found && len(req.Profile) > 0 {
 		ts.profile = req.Profile
 	}
 }
@@ -262,7 +262,7 @@ func (fz *fuzzer) amend() {
 	}
 
 	req := &sessions.AmendRequest{Session: ts.Key, Unflag: rapid.Bool().Draw(fz.t, "unflag"), Profile: fz.profile()}
-	if mustDecode[sessions.Done](fz, fz.do(sessions.OpAmend, req)).Found && len(req.Profile) > 0 {
+	if mustDecode[sessions.FoundResult](fz, fz.do(sessions.OpAmend, req)).Found && len(req.Profile) > 0 {
 		ts.profile = req.Profile
 	}
 }
@@ -275,7 +275,7 @@ func (fz *fuzzer) save() {
 
 	fz.saved = append(fz.saved, h)
 	until := fz.Now + fsm.Time(fz.drawMillis("until", -1, 0, minute, hour, day, 2*sessions.MaxLife))
-	fz.do(sessions.OpSave, &sessions.SaveRequest{Token: h, Until: until, Sealed: []byte{byte(len(fz.saved))}})
+	fz.do(sessions.OpSave, &sessions.SaveRequest{Token: h, Until: until, Ciphertext: []byte{byte(len(fz.saved))}})
 }
 
 func (fz *fuzzer) drop() {
@@ -313,8 +313,8 @@ func (fz *fuzzer) checkGet(ts *testSession) {
 	}
 
 	want := sessions.Info{
-		Session: ts.Key, Verdict: sessions.Valid, Kind: sess.kind, Flagged: sess.flagged, StepUp: sess.stepUp, Created: sess.created, Seen: sess.lastSeen,
-		Until: sess.accessEnd(), RefreshUntil: sess.refreshUntil, Idle: sess.idleTimeout, Login: sess.loginID, Profile: ts.profile, Version: sess.version, Attributes: ts.attributes,
+		Session: ts.Key, Verdict: sessions.Valid, Kind: sess.kind, Flagged: sess.flagged, StepUp: sess.stepUp, Created: sess.created, LastSeen: sess.lastSeen,
+		Until: sess.accessEnd(), RefreshUntil: sess.refreshUntil, IdleTimeout: sess.idleTimeout, Login: sess.loginID, Profile: ts.profile, Version: sess.version, Attributes: ts.attributes,
 	}
 	if !bytes.Equal(i.Append(nil), want.Append(nil)) {
 		fz.t.Fatalf("get at %d: got %+v, want %+v", fz.Now, i, want)
@@ -337,11 +337,11 @@ func (fz *fuzzer) checkLists(u sessions.UserKey) {
 	}
 
 	req := (&sessions.ListRequest{User: u}).Append(nil)
-	if got := len(mustDecode[sessions.Infos](fz, fz.Read(sessions.OpList, req)).List); got != live {
+	if got := len(mustDecode[sessions.InfoPage](fz, fz.Read(sessions.OpList, req)).List); got != live {
 		fz.t.Fatalf("%d sessions are listed, want %d", got, live)
 	}
 
-	if got := len(mustDecode[sessions.Infos](fz, fz.Read(sessions.OpHistory, req)).List); got != past {
+	if got := len(mustDecode[sessions.InfoPage](fz, fz.Read(sessions.OpHistory, req)).List); got != past {
 		fz.t.Fatalf("%d sessions are in the history, want %d", got, past)
 	}
 }
@@ -388,7 +388,7 @@ func (fz *fuzzer) checkAll() {
 		got := mustDecode[sessions.Saved](fz, fz.Read(sessions.OpFindSaved, (&sessions.DropRequest{Token: h}).Append(nil)))
 		kept := fz.model.saved[h]
 		want := kept != nil && !kept.dropped && kept.until > fz.Now
-		if got.Found != want || (want && !bytes.Equal(got.Sealed, kept.ciphertext)) {
+		if got.Found != want || (want && !bytes.Equal(got.Ciphertext, kept.ciphertext)) {
 			fz.t.Fatalf("saved session: got %+v, want %+v", got, kept)
 		}
 	}
@@ -398,7 +398,7 @@ func (fz *fuzzer) checkAll() {
 	}
 
 	fz.checkStats()
-	if broken := fz.Model.Broken(); len(broken) > 0 {
+	if broken := fz.Model.InvariantViolations(); len(broken) > 0 {
 		fz.t.Fatal(broken)
 	}
 }
@@ -414,7 +414,7 @@ func TestModelMatchesStateMachine(t *testing.T) {
 		}
 
 		for range rapid.IntRange(1, 60).Draw(t, "steps") {
-			fz.Now += fsm.Time(fz.drawMillis("step", 0, 0, 0, 1, second, sessions.Grace-1, sessions.Grace, minute, 20*minute, hour, day, 30*day))
+			fz.Now += fsm.Time(fz.drawMillis("step", 0, 0, 0, 1, second, sessions.DefaultGrace-1, sessions.DefaultGrace, minute, 20*minute, hour, day, 30*day))
 			actions[rapid.IntRange(0, len(actions)-1).Draw(t, "action")]()
 			ts := fz.drawSession()
 			fz.checkValidate(ts.Key, fz.token(ts.access))

@@ -16,7 +16,7 @@ func slotOf(key []byte) uint16 { return binary.BigEndian.Uint16(key) }
 // Divide implements models.Divider.
 func (s *model) Divide(at uint16) (models.Model, func(string) bool) {
 	child := &model{
-		sessionsByKey: s.sessionsByKey, plaintexts: s.plaintexts, slots: fsm.Slots{First: at, Last: s.slots.Last},
+		sessionsByKey: s.sessionsByKey, plaintexts: s.plaintexts, slots: fsm.SlotRange{First: at, Last: s.slots.Last},
 		users: models.Extract(s.users, func(k sessions.UserKey, _ *userSessions) bool { return slotOf(k[:]) >= at }),
 		saved: models.Extract(s.saved, func(h sessions.Hash, _ *savedSession) bool { return slotOf(h[:]) >= at }),
 	}

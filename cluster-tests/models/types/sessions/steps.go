@@ -93,9 +93,9 @@ func (c *clientGroup) erase(proc *models.Process) error {
 	c.untrackOldest(user)
 	sess := c.pick(proc, user)
 
-	err = c.do(proc, Op{Kind: KindErase, User: user}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+	err = c.do(proc, Op{Kind: KindErase, User: user}, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
 		n, err := s.EraseUser(ctx, user)
-		return Answer{N: n}, err
+		return Response{EndedCount: n}, err
 	})
 	if err != nil || sess == nil {
 		return err
@@ -117,7 +117,7 @@ func (c *clientGroup) erase(proc *models.Process) error {
 func (c *clientGroup) logoutAcrossServices(proc *models.Process) error {
 	user := c.userWithRole(multiServiceUser)
 	login := fmt.Sprint("login-", proc.Rand.IntN(loginCount))
-	var created [2]Answer
+	var created [2]Response
 	for i := range created {
 		var err error
 		if created[i], err = c.createInLogin(proc, user, login); err != nil {
@@ -282,8 +282,8 @@ func (c *clientGroup) refresh(proc *models.Process, sess *clientSession) error {
 	return err
 }
 
-func (c *clientGroup) exchange(proc *models.Process, sess *clientSession, token string) (Answer, error) {
-	return c.doWithResponse(proc, Op{Kind: KindRefresh, User: sess.user, Session: sess.id, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+func (c *clientGroup) exchange(proc *models.Process, sess *clientSession, token string) (Response, error) {
+	return c.doWithResponse(proc, Op{Kind: KindRefresh, User: sess.user, Session: sess.id, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
 		t, err := s.Refresh(ctx, token)
 		return tokensResponse(t), err
 	})
@@ -291,7 +291,7 @@ func (c *clientGroup) exchange(proc *models.Process, sess *clientSession, token 
 
 func (c *clientGroup) rotate(proc *models.Process, sess *clientSession) error {
 	token := pickToken(proc, sess.tokens)
-	out, err := c.doWithResponse(proc, Op{Kind: KindRotate, User: sess.user, Session: sess.id, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+	out, err := c.doWithResponse(proc, Op{Kind: KindRotate, User: sess.user, Session: sess.id, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
 		t, err := s.Rotate(ctx, token)
 		return tokensResponse(t), err
 	})
@@ -321,18 +321,18 @@ func (c *clientGroup) logoutWithScopes(proc *models.Process, sess *clientSession
 		in.Login = sess.login
 	}
 
-	return c.do(proc, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+	return c.do(proc, in, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
 		n, err := s.Logout(ctx, token, scopes...)
-		return Answer{N: n}, err
+		return Response{EndedCount: n}, err
 	})
 }
 
 func (c *clientGroup) revoke(proc *models.Process, sess *clientSession) error {
-	return c.do(proc, Op{Kind: KindRevoke, User: sess.user, Session: sess.id}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+	return c.do(proc, Op{Kind: KindRevoke, User: sess.user, Session: sess.id}, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
 		found, err := s.Revoke(ctx, sess.id)
-		out := Answer{}
+		out := Response{}
 		if found {
-			out.N = 1
+			out.EndedCount = 1
 		}
 		return out, err
 	})
@@ -342,9 +342,9 @@ func (c *clientGroup) revoke(proc *models.Process, sess *clientSession) error {
 func (c *clientGroup) revokeUser(proc *models.Process, sess *clientSession, except, login string) error {
 	in := Op{Kind: KindRevokeUser, User: sess.user, Except: except, Login: login}
 	options := []sessions.RevokeOption{sessions.Except(except), sessions.OfLogin(login)}
-	return c.do(proc, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+	return c.do(proc, in, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
 		n, err := s.RevokeUser(ctx, sess.user, options...)
-		return Answer{N: n}, err
+		return Response{EndedCount: n}, err
 	})
 }
 
@@ -357,16 +357,16 @@ func (c *clientGroup) setAttribute(proc *models.Process, sess *clientSession) er
 		change.IfVersion = &sess.version
 	}
 
-	return c.do(proc, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+	return c.do(proc, in, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
 		a, err := s.SetAttributes(ctx, sess.id, change)
-		return Answer{Session: sess.id, Version: a.Version, Value: in.Value}, err
+		return Response{Session: sess.id, Version: a.Version, Value: in.Value}, err
 	})
 }
 
 func (c *clientGroup) save(proc *models.Process, token string) error {
 	value := c.unique("data", proc)
-	return c.do(proc, Op{Kind: KindSave, Token: token, Value: value}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
-		return Answer{}, s.Saved().Save(ctx, sessions.KeyOf(token), []byte(value), time.Now().Add(longTTL))
+	return c.do(proc, Op{Kind: KindSave, Token: token, Value: value}, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
+		return Response{}, s.Saved().Save(ctx, sessions.KeyOf(token), []byte(value), time.Now().Add(longTTL))
 	})
 }
 
@@ -396,9 +396,9 @@ func (c *clientGroup) savedSessionStep(proc *models.Process) error {
 	case n < 8:
 		return c.save(proc, token)
 	default:
-		return c.do(proc, Op{Kind: KindDrop, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+		return c.do(proc, Op{Kind: KindDrop, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Response, error) {
 			found, err := s.Saved().Drop(ctx, sessions.KeyOf(token))
-			return Answer{Found: found}, err
+			return Response{Found: found}, err
 		})
 	}
 }

@@ -29,9 +29,9 @@ func (e Event) String() string {
 
 // WatchedEvent is an event that a watch received from a shard. Seen is the history time of its arrival.
 type WatchedEvent struct {
-	Seen  time.Duration `json:"seen_ns"`
-	Shard uint32        `json:"shard"`
-	Why   string        `json:"why,omitempty"` // the error, if the watch lost its stream from the shard
+	ReceivedAt time.Duration `json:"seen_ns"`
+	Shard      uint32        `json:"shard"`
+	LostReason string        `json:"why,omitempty"` // the error, if the watch lost its stream from the shard
 	Event
 }
 
@@ -55,12 +55,12 @@ func startWatch(proc *models.Process) *watch {
 }
 
 func newWatchedEvent(seen time.Duration, e sdksessions.Event) WatchedEvent {
-	event := WatchedEvent{Seen: seen, Shard: e.Shard, Event: Event{Kind: e.Kind, Session: e.SessionID, Reason: e.Reason, Index: e.Index}}
+	event := WatchedEvent{ReceivedAt: seen, Shard: e.Shard, Event: Event{Kind: e.Kind, Session: e.SessionID, Reason: e.Reason, Index: e.Index}}
 	if e.Index != 0 {
 		event.At = e.At.UnixMilli()
 	}
 	if e.Err != nil {
-		event.Why = e.Err.Error()
+		event.LostReason = e.Err.Error()
 	}
 	return event
 }
@@ -84,7 +84,7 @@ const (
 // span is an interval during which the watch followed a shard, from EventFollowed until EventLost or the end of the watch.
 type span struct{ from, to time.Duration }
 
-func (ls *lifetimes) judgeWatches(res *models.Judged, ops []history.Op) {
+func (ls *lifetimes) judgeWatches(res *models.CheckResult, ops []history.Op) {
 	for i := range ops {
 		if events, is := ops[i].Output.([]WatchedEvent); is {
 			ls.judgeWatch(res, events, ops[i].Call)
@@ -95,9 +95,9 @@ func (ls *lifetimes) judgeWatches(res *models.Judged, ops []history.Op) {
 // judgeWatch checks the events of a watch without the log. A shard's events must arrive in log order. A session's creation
 // must be its first event, and its end must be its last. If the watch followed a shard from before a login until maxSilence
 // after the creation or end was acknowledged, it must have received that event.
-func (ls *lifetimes) judgeWatch(res *models.Judged, events []WatchedEvent, end time.Duration) {
+func (ls *lifetimes) judgeWatch(res *models.CheckResult, events []WatchedEvent, end time.Duration) {
 	violate := func(format string, args ...any) {
-		res.Violations = append(res.Violations, models.Violationf(models.BrokenWatch, format, args...))
+		res.Violations = append(res.Violations, models.Violationf(models.KindWatch, format, args...))
 	}
 
 	followed := make(map[uint32][]span)
@@ -110,16 +110,16 @@ func (ls *lifetimes) judgeWatch(res *models.Judged, events []WatchedEvent, end t
 		following := len(spans) > 0 && spans[len(spans)-1].to == end
 		switch {
 		case e.Kind == sdksessions.EventFollowed && !following:
-			followed[e.Shard] = append(spans, span{e.Seen, end})
+			followed[e.Shard] = append(spans, span{e.ReceivedAt, end})
 		case e.Kind == sdksessions.EventLost && following:
-			spans[len(spans)-1].to = e.Seen
+			spans[len(spans)-1].to = e.ReceivedAt
 		case e.Kind == sdksessions.EventLost && !seenBefore && len(followed) > 0: // a split has created the shard
 			followed[e.Shard] = nil
 		case e.Kind == sdksessions.EventFollowed || e.Kind == sdksessions.EventLost:
 			violate("shard %d is %s twice", e.Shard, e.Kind)
 		default:
 			if following {
-				res.Looked[examinedEvents]++
+				res.Examined[examinedEvents]++
 			}
 			if e.Index < index[e.Shard] {
 				violate("shard %d: %s arrives after entry %d", e.Shard, e.Event, index[e.Shard])
@@ -138,7 +138,7 @@ func (ls *lifetimes) judgeWatch(res *models.Judged, events []WatchedEvent, end t
 				return s.from <= life.login.Call && acknowledged+maxSilence <= s.to
 			})
 			if required {
-				res.Looked[examinedRequiredEvents]++
+				res.Examined[examinedRequiredEvents]++
 			}
 			if required && !events {
 				violate("shard %d: no event says that session %s was %s, which was acknowledged at %s", life.login.Shard(), id, kind, acknowledged)
@@ -146,7 +146,7 @@ func (ls *lifetimes) judgeWatch(res *models.Judged, events []WatchedEvent, end t
 		}
 
 		events(sdksessions.EventCreated, life.login.Return)
-		if life.endedBy != never && !life.login.Input.(Op).Brief { // a brief session may have expired instead, and ends with the next sweep
+		if life.endedBy != never && !life.login.Input.(Op).ShortLived { // a brief session may have expired instead, and ends with the next sweep
 			events(sdksessions.EventEnded, life.endedBy)
 		}
 	}
@@ -159,7 +159,7 @@ var reasonBySignal = map[sessions.RiskSignal]string{
 }
 
 // emit records an event that watchers should receive.
-func (s *model) emit(m *models.Moment, kind sdksessions.EventKind, k sessions.Key, reason string) {
+func (s *model) emit(m *models.ExecContext, kind sdksessions.EventKind, k sessions.Key, reason string) {
 	s.events = append(s.events, Event{Kind: kind, Session: idOfSession(k), Reason: reason, At: int64(m.Now), Index: m.Index})
 }
 
@@ -177,19 +177,19 @@ func (s *model) judgeWatch(shard uint32, events []WatchedEvent) (violations []mo
 			gapless = false
 		case e.Kind == sdksessions.EventLost:
 			if gapless && s.sharesEntryWithPrevious(next) {
-				violations = append(violations, models.Violationf(models.BrokenWatch, "%s is missing before the shard is lost", s.events[next]))
+				violations = append(violations, models.Violationf(models.KindWatch, "%s is missing before the shard is lost", s.events[next]))
 			}
 			followed = false
 			gapless = false
 		default:
 			i, found := s.findEvent(next, e.Event)
 			if !found {
-				violations = append(violations, models.Violationf(models.BrokenWatch, "%s arrives at %s, but the log does not have it there", e.Event, e.Seen))
+				violations = append(violations, models.Violationf(models.KindWatch, "%s arrives at %s, but the log does not have it there", e.Event, e.ReceivedAt))
 				continue
 			}
 
 			if i > next && (gapless || s.sharesEntryWithPrevious(i)) {
-				violations = append(violations, models.Violationf(models.BrokenWatch, "%s is missing before %s", s.events[i-1], e.Event))
+				violations = append(violations, models.Violationf(models.KindWatch, "%s is missing before %s", s.events[i-1], e.Event))
 			}
 
 			next = i + 1

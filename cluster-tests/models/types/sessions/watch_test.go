@@ -13,7 +13,7 @@ const watchedShard = 1
 
 // eventAt returns an event that a watch received at second at.
 func eventAt(at int, kind sessions.EventKind, id string, index uint64) WatchedEvent {
-	return WatchedEvent{Seen: time.Duration(at) * time.Second, Shard: watchedShard, Event: Event{Kind: kind, Session: id, Index: index}}
+	return WatchedEvent{ReceivedAt: time.Duration(at) * time.Second, Shard: watchedShard, Event: Event{Kind: kind, Session: id, Index: index}}
 }
 
 // Without the log, the events of a watch must be in order and include everything that was acknowledged.
@@ -31,7 +31,7 @@ func TestJudgeWatchDetectsMissingAndReorderedEvents(t *testing.T) {
 	begin := loginAt(1000, "a")
 	begin.Trace.Shard = watchedShard
 	brief := begin
-	brief.Input = Op{Kind: KindLogin, User: testUser, Brief: true}
+	brief.Input = Op{Kind: KindLogin, User: testUser, ShortLived: true}
 
 	ends := []history.Op{begin, revokeAt(2000, "a", 1)}
 	for _, test := range []struct {
@@ -71,7 +71,7 @@ func TestJudgeWatchDetectsMissingAndReorderedEvents(t *testing.T) {
 			}
 
 			for _, v := range j.Violations {
-				if v.Kind != models.BrokenWatch {
+				if v.Kind != models.KindWatch {
 					t.Errorf("unexpected violation of kind %s", v.Kind)
 				}
 			}
@@ -87,7 +87,7 @@ func TestJudgeWatchCountsOnlyEventsWhileShardIsFollowed(t *testing.T) {
 	}
 
 	j := judgeSessions([]history.Op{{Call: time.Minute, Outcome: history.Definite, Input: Op{Kind: KindWatch}, Output: events}})
-	if n := j.Looked[examinedEvents]; n != 1 {
+	if n := j.Examined[examinedEvents]; n != 1 {
 		t.Errorf("examined %d events, want 1", n)
 	}
 }

@@ -27,12 +27,12 @@ const typeName, index = "suggest", "load"
 
 // The kinds of violations.
 const (
-	Shown      = "removed phrase shown" // a phrase is returned after its ban or deletion should have taken effect
-	Missing    = "phrase missing"       // a node lacks a phrase for longer than max_stale
-	Miscounted = "searches miscounted"  // a report is lost, or counts twice
+	RemovedButShown = "removed phrase shown" // a phrase is returned after its ban or deletion should have taken effect
+	Missing         = "phrase missing"       // a node lacks a phrase for longer than max_stale
+	Miscounted      = "searches miscounted"  // a report is lost, or counts twice
 )
 
-// examinedResults is a key of models.Judged.Looked.
+// examinedResults is a key of models.CheckResult.Examined.
 const examinedResults = "responses checked for removed phrases"
 
 // maxStale is the default of the index's max_stale setting. clockSlack allows for clock drift.
@@ -51,7 +51,7 @@ func Type() models.Type {
 	}
 
 	// A ban or a deletion waits for all nodes, so this workload needs more clients than others to reach its share of the operations.
-	return models.Type{Name: typeName, ID: pb.TypeID, Machine: machine.Type, Sim: loadWith(1), Chaos: loadWith(4 * models.RealCallers)}
+	return models.Type{Name: typeName, ID: pb.TypeID, Machine: machine.Type, Sim: loadWith(1), Chaos: loadWith(4 * models.ChaosCallers)}
 }
 
 // phrase records what the cluster has guaranteed about a phrase. A zero time means no guarantee yet.
@@ -76,7 +76,7 @@ type load struct {
 	bans     int
 	// The number of counted searches must be between reportsAcked and reportsSent.
 	reportsAcked, reportsSent int
-	result                    models.Judged
+	result                    models.CheckResult
 }
 
 // opInput is the Input of an operation.
@@ -133,7 +133,7 @@ func (l *load) step(proc *models.Process) error {
 		}
 	}
 
-	return proc.Together(3, func(proc *models.Process, _ int) error { // the queries may reach different nodes
+	return proc.Concurrently(3, func(proc *models.Process, _ int) error { // the queries may reach different nodes
 		return proc.Do(opInput{"query", prefixOf(group)}, func(ctx context.Context) (any, error) { return l.query(ctx, proc, group) })
 	})
 }
@@ -167,7 +167,7 @@ func (l *load) importGroup(proc *models.Process) error {
 }
 
 // send calls a gRPC method with the SDK's retry logic, and reports whether the response has a warning trailer.
-func send[Q, R any](ctx context.Context, proc *models.Process, effect conn.Effect, method func(pb.SuggestClient, context.Context, Q, ...grpc.CallOption) (R, error), req Q) (hasWarning bool, _ error) {
+func send[Q, R any](ctx context.Context, proc *models.Process, effect conn.RetryPolicy, method func(pb.SuggestClient, context.Context, Q, ...grpc.CallOption) (R, error), req Q) (hasWarning bool, _ error) {
 	c := proc.Client.Conn().(*conn.Conn)
 	return conn.Call(ctx, c, effect, func(ctx context.Context, req Q, options ...grpc.CallOption) (bool, error) {
 		var trailer metadata.MD
@@ -191,9 +191,9 @@ func (l *load) remove(proc *models.Process, group, i int) error {
 	var hasWarning bool
 	err := proc.Do(opInput{what, p.text}, func(ctx context.Context) (_ any, err error) {
 		if what == "ban" {
-			hasWarning, err = send(ctx, proc, conn.Keyed, pb.SuggestClient.PutRule, &pb.SuggestRule{Index: index, Name: p.text, Action: pb.Ban, Words: []string{p.text}})
+			hasWarning, err = send(ctx, proc, conn.Deduplicated, pb.SuggestClient.PutRule, &pb.SuggestRule{Index: index, Name: p.text, Action: pb.Ban, Words: []string{p.text}})
 		} else {
-			hasWarning, err = send(ctx, proc, conn.Keyed, pb.SuggestClient.DeletePhrases, &pb.DeleteSuggestPhrasesRequest{Index: index, Texts: []string{p.text}})
+			hasWarning, err = send(ctx, proc, conn.Deduplicated, pb.SuggestClient.DeletePhrases, &pb.DeleteSuggestPhrasesRequest{Index: index, Texts: []string{p.text}})
 		}
 		return hasWarning, err
 	})
@@ -218,8 +218,8 @@ func (l *load) reportSearch(proc *models.Process) error {
 	event := &sdk.Event{Type: sdk.Searched, Text: reportedPhrase, User: fmt.Sprint("user", proc.Rand.IntN(5))}
 	key := rand.Text()
 	report := func(ctx context.Context) (any, error) {
-		ctx = conn.WithHeader(ctx, "idempotency-key", key) // conn.Keyed would generate a new key for each call
-		return send(ctx, proc, conn.Lasting, pb.SuggestClient.Report, &pb.SuggestEvents{Index: index, Events: []*sdk.Event{event}})
+		ctx = conn.WithHeader(ctx, "idempotency-key", key) // conn.Deduplicated would generate a new key for each call
+		return send(ctx, proc, conn.ReplaySafe, pb.SuggestClient.Report, &pb.SuggestEvents{Index: index, Events: []*sdk.Event{event}})
 	}
 	if err := proc.Do(opInput{"report", reportedPhrase}, report); err != nil {
 		return err
@@ -255,13 +255,13 @@ func (l *load) query(ctx context.Context, proc *models.Process, group int) (int,
 }
 
 // judge checks the result of a query against what was guaranteed when the query began.
-func judge(expected []phrase, began time.Time, resp []*sdk.Suggestion) models.Judged {
-	res := models.Judged{Looked: map[string]int{examinedResults: 1}}
+func judge(expected []phrase, began time.Time, resp []*sdk.Suggestion) models.CheckResult {
+	res := models.CheckResult{Examined: map[string]int{examinedResults: 1}}
 	reached := func(t time.Time) bool { return !t.IsZero() && !began.Before(t) }
 	for _, p := range expected {
 		switch isShown := slices.ContainsFunc(resp, func(s *sdk.Suggestion) bool { return s.Text == p.text }); {
 		case isShown && reached(p.goneFrom):
-			res.Violations = append(res.Violations, models.Violationf(Shown, "%s is returned %v after its removal", p.text, began.Sub(p.goneFrom)))
+			res.Violations = append(res.Violations, models.Violationf(RemovedButShown, "%s is returned %v after its removal", p.text, began.Sub(p.goneFrom)))
 		case !isShown && reached(p.shownFrom) && !p.removalStarted:
 			res.Violations = append(res.Violations, models.Violationf(Missing, "%s is missing %v after its import", p.text, began.Sub(p.shownFrom)+maxStale+clockSlack))
 		}
@@ -270,7 +270,7 @@ func judge(expected []phrase, began time.Time, resp []*sdk.Suggestion) models.Ju
 }
 
 // Finish implements models.Finisher.
-func (l *load) Finish(ctx context.Context, proc *models.Process) models.Judged {
+func (l *load) Finish(ctx context.Context, proc *models.Process) models.CheckResult {
 	var err error
 	if len(l.imported) > 0 {
 		err = sleep.For(ctx, time.Second) // in a healthy cluster, imports reach every node within this time

@@ -20,7 +20,7 @@ func TestJudgeDetectsEachViolationKind(t *testing.T) {
 		"an import is on its way":       {phrase{shownFrom: later}, nil, ""},
 		"a removal had no answer":       {phrase{shownFrom: now, removalStarted: true}, nil, ""},
 		"a removal had a warning":       {phrase{goneFrom: later, removalStarted: true}, shown, ""},
-		"a removed phrase is answered":  {phrase{goneFrom: now, removalStarted: true}, shown, Shown},
+		"a removed phrase is answered":  {phrase{goneFrom: now, removalStarted: true}, shown, RemovedButShown},
 		"an imported phrase is missing": {phrase{shownFrom: now}, nil, Missing},
 	} {
 		got := ""

@@ -56,7 +56,7 @@ func (s *Shell) RunAt(ctx context.Context, addr string, args ...string) (stdout,
 func (s *Shell) Must(t *testing.T, args ...string) string {
 	t.Helper()
 	out, errs, code := s.Run(t, args...)
-	if code != cli.ExitDone {
+	if code != cli.ExitOK {
 		t.Fatalf("holdfast %s: exit code %d\n%s%s", strings.Join(args, " "), code, out, errs)
 	}
 	return out
@@ -90,7 +90,7 @@ func (s *Shell) CheckExit(t *testing.T, want int, wantErrors map[string]string) 
 	t.Helper()
 	for line, wantText := range wantErrors {
 		out, errs, code := s.Run(t, strings.Fields(line)...)
-		if code != want || !strings.Contains(errs, wantText) || (code != cli.ExitDone && !strings.Contains("\n"+errs, "\nholdfast: ")) {
+		if code != want || !strings.Contains(errs, wantText) || (code != cli.ExitOK && !strings.Contains("\n"+errs, "\nholdfast: ")) {
 			t.Errorf("holdfast %s: exit code %d, want %d and an error with %q\n%s%s", line, code, want, wantText, out, errs)
 		}
 	}

@@ -29,16 +29,16 @@ func unitKey(req *pb.UnitEvent) string { return runKey(req.Run) + string(req.Uni
 
 // borrowRows returns the run and unit rows that an event refers to. unit is nil if the unit has not been exposed.
 func borrowRows(tx *fsm.Tx, req *pb.UnitEvent) (run *pb.RunRow, unit *pb.UnitRow, err error) {
-	if req.Slot == nil && tx.Slots() != (fsm.Half{}).Slots() { // after a split, the unit may belong to another shard
+	if req.Slot == nil && tx.Slots() != (fsm.SplitState{}).Slots() { // after a split, the unit may belong to another shard
 		return nil, nil, fsm.Errorf(fsm.Moved, "the shard has split, and the call does not name its slot")
 	}
 
-	run, runErr := runs.Borrow(tx, runKey(req.Run))
+	run, runErr := runs.GetNoCopy(tx, runKey(req.Run))
 	if run == nil {
 		run = &pb.RunRow{}
 	}
 
-	unit, err = units.Borrow(tx, unitKey(req))
+	unit, err = units.GetNoCopy(tx, unitKey(req))
 	return run, unit, cmp.Or(runErr, err)
 }
 
@@ -51,8 +51,8 @@ func storeRows(tx *fsm.Tx, req *pb.UnitEvent, run *pb.RunRow, unit *pb.UnitRow) 
 		unit.Arm = 0
 	}
 
-	runs.Keep(tx, runKey(req.Run), run)
-	units.Keep(tx, unitKey(req), unit)
+	runs.PutNoCopy(tx, runKey(req.Run), run)
+	units.PutNoCopy(tx, unitKey(req), unit)
 }
 
 // variantOf returns the variant to which a unit was first exposed. A row has either the variant's name or an index into
@@ -133,7 +133,7 @@ func totals(v *fsm.View, req *pb.ExperimentRun) (*pb.RunRow, error) {
 // drop implements OpDrop. It replaces a run with a tombstone, and sweepRun deletes the run's units in the background.
 func drop(tx *fsm.Tx, req *pb.ExperimentRun) (*pb.Acknowledged, error) {
 	key := runKey(req.Run)
-	runs.Keep(tx, key, &pb.RunRow{DroppedMs: int64(tx.Now())})
+	runs.PutNoCopy(tx, key, &pb.RunRow{DroppedMs: int64(tx.Now())})
 	tx.ExpireAt(append([]byte{runs.Prefix}, key...), tx.Now())
 	return &pb.Acknowledged{}, nil
 }
@@ -165,7 +165,7 @@ func sweepRun(tx *fsm.Tx, key []byte) error {
 	switch tombstoneExpiry := fsm.Time(run.DroppedMs + Day); {
 	case len(keys) == unitsPerSweep:
 		run.Swept = []byte(keys[len(keys)-1])
-		runs.Keep(tx, id, run)
+		runs.PutNoCopy(tx, id, run)
 		tx.ExpireAt(key, tx.Now()+1)
 	case tx.Now() < tombstoneExpiry:
 		tx.ExpireAt(key, tombstoneExpiry)

@@ -41,7 +41,7 @@ func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 		if err != nil || len(row.Variants) == 0 || slices.ContainsFunc(row.Variants, lengthsDiffer) {
 			return cmp.Or(err, fmt.Errorf("%w: usage of a flag", fsm.ErrCorrupt))
 		}
-		served.Keep(tx, string(key[1:]), row)
+		served.PutNoCopy(tx, string(key[1:]), row)
 		return nil
 	case len(key) == 1+runKeyBytes && key[0] == runs.Prefix:
 		return loadRun(tx, from, string(key[1:]), value)
@@ -49,7 +49,7 @@ func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 		return loadUnit(tx, string(key[1:]), value)
 	}
 
-	return message.ErrKey
+	return message.ErrUnknownKey
 }
 
 // loadRun merges a run's row from a source shard into this shard. Only one target shard (from.Heir) adds the source's totals,
@@ -62,7 +62,7 @@ func loadRun(tx *fsm.Tx, from fsm.Origin, key string, value []byte) error {
 	}
 
 	if dropped := max(source.DroppedMs, run.GetDroppedMs()); dropped != 0 {
-		runs.Keep(tx, key, &pb.RunRow{DroppedMs: dropped})
+		runs.PutNoCopy(tx, key, &pb.RunRow{DroppedMs: dropped})
 		return nil
 	}
 
@@ -74,7 +74,7 @@ func loadRun(tx *fsm.Tx, from fsm.Origin, key string, value []byte) error {
 		}
 
 		run.SourceVariants = append(run.SourceVariants, a.Variant)
-		if arm := ensureArm(run, a.Variant); from.Heir {
+		if arm := ensureArm(run, a.Variant); from.OwnsFirstSlot {
 			arm.Exposures += a.Exposures
 			for metric, n := range a.Conversions {
 				addConversions(arm, metric, n)
@@ -82,18 +82,18 @@ func loadRun(tx *fsm.Tx, from fsm.Origin, key string, value []byte) error {
 		}
 	}
 
-	if from.Heir {
+	if from.OwnsFirstSlot {
 		run.Crossovers += source.Crossovers
 	}
 
-	runs.Keep(tx, key, run)
+	runs.PutNoCopy(tx, key, run)
 	return nil
 }
 
 // loadUnit stores a unit's row from a source shard, replacing its arm index with the name of the variant.
 func loadUnit(tx *fsm.Tx, key string, value []byte) error {
 	unit, unitErr := units.Decode(value)
-	run, err := runs.Borrow(tx, key[:runKeyBytes])
+	run, err := runs.GetNoCopy(tx, key[:runKeyBytes])
 	if err := cmp.Or(unitErr, err); err != nil || run.GetDroppedMs() != 0 {
 		return err
 	}
@@ -107,11 +107,11 @@ func loadUnit(tx *fsm.Tx, key string, value []byte) error {
 	}
 
 	if unit.Slot == nil { // a row without a slot may be a leftover from an earlier restore, so it never overwrites another
-		if other, err := units.Borrow(tx, key); err != nil || other != nil {
+		if other, err := units.GetNoCopy(tx, key); err != nil || other != nil {
 			return err
 		}
 	}
 
-	units.Keep(tx, key, unit)
+	units.PutNoCopy(tx, key, unit)
 	return nil
 }

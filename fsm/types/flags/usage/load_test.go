@@ -33,13 +33,13 @@ func sumOfTotals(t *testing.T, c messagetest.Cluster) map[string]uint32 {
 }
 
 func TestUnitsAreCountedOnceAfterMovingBetweenShards(t *testing.T) {
-	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
+	messagetest.TestRowMigration(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
 		reference := messagetest.NewCluster(t, Type(), 1) // a single shard whose rows never move
 		random := rand.New(rand.NewPCG(1, 1))
 		return func(c messagetest.Cluster) {
 			compareOp := func(slot uint16, op uint8, req interface{ MarshalVT() ([]byte, error) }) {
 				body, _ := req.MarshalVT()
-				if got, want := c.At(slot).Call(op, body), reference[0].Call(op, body); got.Err() != nil || string(got.Body) != string(want.Body) {
+				if got, want := c.ShardAt(slot).Call(op, body), reference[0].Call(op, body); got.Err() != nil || string(got.Body) != string(want.Body) {
 					t.Fatalf("operation %d {%v}: got %v, want %v", op, req, got, want)
 				}
 			}
@@ -47,7 +47,7 @@ func TestUnitsAreCountedOnceAfterMovingBetweenShards(t *testing.T) {
 			for range 150 {
 				n := random.Uint32N(64)
 				req := &pb.UnitEvent{Run: 1, Unit: []byte{byte(n)}, Variant: fmt.Sprint(random.IntN(4)), Metric: random.Uint32N(3)}
-				if !c[0].Inherited {
+				if !c[0].LegacyRows {
 					req.Slot = new(n << 10)
 				}
 
@@ -68,7 +68,7 @@ func TestUnitsAreCountedOnceAfterMovingBetweenShards(t *testing.T) {
 				}
 			}
 
-			if rows := dropped.Restore(3).Pass(RetentionDays * Day); rows != 0 {
+			if rows := dropped.Restore(3).Advance(RetentionDays * Day); rows != 0 {
 				t.Errorf("got %d rows after the retention period, want 0", rows)
 			}
 		}

@@ -6,15 +6,15 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// touches implements fsm.Type.Touches.
-func touches(_ uint8, request any) (fsm.Slots, bool) {
+// touches implements fsm.Type.CallSlots.
+func touches(_ uint8, request any) (fsm.SlotRange, bool) {
 	switch req := request.(type) {
 	case *pb.UnitEvent:
 		return fsm.OneSlot(uint16(req.GetSlot())), req.Slot != nil
 	case interface{ RoutingKey() string }:
 		return fsm.OneSlot(routing.Slot(req.RoutingKey())), true
 	}
-	return fsm.Slots{}, false
+	return fsm.SlotRange{}, false
 }
 
 // inherit implements fsm.Type.Inherit. The totals of a run stay with the parent. The child gets empty arms in the same

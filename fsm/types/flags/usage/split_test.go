@@ -18,7 +18,7 @@ func TestTouchesReturnsSlotExceptForWholeShardOps(t *testing.T) {
 
 	for _, op := range Type().Ops {
 		want := op.Number != OpDrop && op.Number != OpTotals
-		if got, ok := Type().Touches(op.Number, requests[op.Number]); ok != want || (ok && got != fsm.OneSlot(slot)) {
+		if got, ok := Type().CallSlots(op.Number, requests[op.Number]); ok != want || (ok && got != fsm.OneSlot(slot)) {
 			t.Errorf("%s: got %v, %v; want slot %d, %v", op.Name, got, ok, slot, want)
 		}
 	}

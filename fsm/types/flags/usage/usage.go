@@ -41,7 +41,7 @@ const (
 // Type returns the data type.
 func Type() fsm.Type {
 	return fsm.Type{
-		ID: TypeID, Name: "flags", Slot: rowSlot, Load: loadRow, Touches: touches, Inherit: inherit, Rewind: rewind,
+		ID: TypeID, Name: "flags", Slot: rowSlot, Load: loadRow, CallSlots: touches, Inherit: inherit, Rewind: rewind,
 		Ops: []fsm.Op{
 			message.Command(OpReport, "report_usage", report),
 			message.Command(OpExpose, "expose", expose),
@@ -61,7 +61,7 @@ func Type() fsm.Type {
 
 // served holds the daily evaluation counts of each flag. A row has at least one variant, and its variants are ordered from
 // least to most recently reported. The row expires RetentionDays after the last report.
-var served = message.Table[pb.UsageRow, *pb.UsageRow]{Prefix: 's', Until: func(row *pb.UsageRow) fsm.Time {
+var served = message.Table[pb.UsageRow, *pb.UsageRow]{Prefix: 's', ExpiresAt: func(row *pb.UsageRow) fsm.Time {
 	return fsm.Time(row.Variants[len(row.Variants)-1].LastMs + RetentionDays*Day)
 }}
 
@@ -69,13 +69,13 @@ var served = message.Table[pb.UsageRow, *pb.UsageRow]{Prefix: 's', Until: func(r
 func report(tx *fsm.Tx, req *pb.UsageReport) (*pb.Acknowledged, error) {
 	for _, s := range req.Served {
 		key := req.RoutingKey() + "/" + s.Key
-		row, err := served.Borrow(tx, key)
+		row, err := served.GetNoCopy(tx, key)
 		if err != nil {
 			return nil, err
 		}
 
 		// Only a new row needs Put, which also schedules its expiry.
-		save := served.Keep
+		save := served.PutNoCopy
 		if row == nil {
 			row = &pb.UsageRow{}
 			save = served.Put
@@ -123,7 +123,7 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	today := uint32(r.To / Day)
 	moveUsage := func(row *pb.UsageRow) {
 		for _, v := range row.Variants {
-			fsm.Move(r.Past, &v.LastMs)
+			fsm.RewindTimes(r.Past, &v.LastMs)
 			first := slices.IndexFunc(v.Days, func(day uint32) bool { return day >= today })
 			if first < 0 {
 				continue
@@ -138,7 +138,7 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 		}
 	}
 
-	return cmp.Or(served.Rewind(tx, key, moveUsage), runs.Rewind(tx, key, func(run *pb.RunRow) { fsm.Move(r.Past, &run.DroppedMs) }))
+	return cmp.Or(served.Rewind(tx, key, moveUsage), runs.Rewind(tx, key, func(run *pb.RunRow) { fsm.RewindTimes(r.Past, &run.DroppedMs) }))
 }
 
 // readUsage implements OpUsage. With Brief, it returns only the two most recently reported variants of each flag, without

@@ -15,7 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
 )
 
-func do[R any, PR message.Of[R], Q any, PQ message.Of[Q]](t *testing.T, s *messagetest.Shard, op uint8, req PQ) PR {
+func do[R any, PR message.Pointer[R], Q any, PQ message.Pointer[Q]](t *testing.T, s *messagetest.Shard, op uint8, req PQ) PR {
 	t.Helper()
 	resp, err := messagetest.Do[R, PR](s, op, req)
 	if err != nil {

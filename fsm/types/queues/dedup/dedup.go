@@ -25,34 +25,34 @@ func key(slot uint16, p *pb.Parent) string {
 	return string(binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint16(nil, slot), p.Id))
 }
 
-// Shared reports whether the output of p is stored by this package rather than copied. p may be nil.
-func Shared(p *pb.Parent) bool {
+// IsShared reports whether the output of p is stored by this package rather than copied. p may be nil.
+func IsShared(p *pb.Parent) bool {
 	return p.GetState() == pb.State_COMPLETED && p.OutputBytes > maxCopied
 }
 
-// Hold adds a reference to the output of p, and stores the output if this is the first reference. The output must not change.
-func Hold(tx *fsm.Tx, slot uint16, p *pb.Parent) error {
+// Retain adds a reference to the output of p, and stores the output if this is the first reference. The output must not change.
+func Retain(tx *fsm.Tx, slot uint16, p *pb.Parent) error {
 	k := key(slot, p)
-	h, err := holders.Borrow(tx, k)
+	h, err := holders.GetNoCopy(tx, k)
 	if err != nil {
 		return err
 	}
 	if h == nil {
-		outputs.Keep(tx, k, p.Output)
+		outputs.PutNoCopy(tx, k, p.Output)
 	}
 
-	holders.Keep(tx, k, &pb.Holders{Count: h.GetCount() + 1})
+	holders.PutNoCopy(tx, k, &pb.Holders{Count: h.GetCount() + 1})
 	return nil
 }
 
 // Release drops a reference added by Hold, and deletes the output with the last reference.
 func Release(tx *fsm.Tx, slot uint16, p *pb.Parent) error {
 	k := key(slot, p)
-	switch h, err := holders.Borrow(tx, k); {
+	switch h, err := holders.GetNoCopy(tx, k); {
 	case h == nil:
 		return cmp.Or(err, fmt.Errorf("%w: the result of task %d has no holder", fsm.ErrCorrupt, p.Id))
 	case h.Count > 1:
-		holders.Keep(tx, k, &pb.Holders{Count: h.Count - 1})
+		holders.PutNoCopy(tx, k, &pb.Holders{Count: h.Count - 1})
 	default:
 		holders.Delete(tx, k)
 		outputs.Delete(tx, k)
@@ -60,12 +60,12 @@ func Release(tx *fsm.Tx, slot uint16, p *pb.Parent) error {
 	return nil
 }
 
-// Borrow returns the stored output of p without copying it. The caller must not change it.
-func Borrow(r message.Reader, slot uint16, p *pb.Parent) (*pb.Output, error) {
-	return outputs.Borrow(r, key(slot, p))
+// GetNoCopy returns the stored output of p without copying it. The caller must not change it.
+func GetNoCopy(r message.Reader, slot uint16, p *pb.Parent) (*pb.Output, error) {
+	return outputs.GetNoCopy(r, key(slot, p))
 }
 
-// Load stores a row restored from a backup. It returns message.ErrKey for rows of other packages.
+// Load stores a row restored from a backup. It returns message.ErrUnknownKey for rows of other packages.
 func Load(tx *fsm.Tx, key, value []byte) error {
 	switch key[0] {
 	case outputs.Prefix:
@@ -73,5 +73,5 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 	case holders.Prefix:
 		return holders.Load(tx, key, value)
 	}
-	return message.ErrKey
+	return message.ErrUnknownKey
 }

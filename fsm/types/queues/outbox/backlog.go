@@ -10,7 +10,7 @@ import (
 )
 
 // A channel is the stream of messages from one source slot to one target slot. Once its backlog reaches one of these limits,
-// CheckRoom rejects new tasks for it. Because each pair of slots has its own channel, an unavailable target does not delay other
+// CheckCapacity rejects new tasks for it. Because each pair of slots has its own channel, an unavailable target does not delay other
 // queues. Changing the limits requires a new feature level.
 const (
 	MaxWaiting      = 25_000
@@ -19,24 +19,24 @@ const (
 
 func sourceKey(slot uint16) string { return string(binary.BigEndian.AppendUint16(nil, slot)) }
 
-// CheckRoom returns an error if a channel is full. Send itself never rejects a message, because notifications must not be lost.
-func CheckRoom(tx *fsm.Tx, source, target uint16) error {
-	c, err := channels.Borrow(tx, key(uint32(source), uint32(target)))
+// CheckCapacity returns an error if a channel is full. Send itself never rejects a message, because notifications must not be lost.
+func CheckCapacity(tx *fsm.Tx, source, target uint16) error {
+	c, err := channels.GetNoCopy(tx, key(uint32(source), uint32(target)))
 	if c.GetWaiting() >= MaxWaiting || c.GetWaitingBytes() >= MaxWaitingBytes {
 		return fsm.Errorf(fsm.Exhausted, "%d earlier messages still wait for the shard of the target queue: try again later", c.Waiting)
 	}
 	return err
 }
 
-// Waiting returns the number of messages that wait in the channels of a slot.
-func Waiting(r message.Reader, source uint16) (uint64, error) {
-	all, err := sources.Borrow(r, sourceKey(source))
+// PendingCount returns the number of messages that wait in the channels of a slot.
+func PendingCount(r message.Reader, source uint16) (uint64, error) {
+	all, err := sources.GetNoCopy(r, sourceKey(source))
 	return all.GetWaiting(), err
 }
 
 // countSent adds m to the backlog counts of its channel and of its source slot.
 func countSent(tx *fsm.Tx, source uint16, c *pb.Channel, m *pb.Message) error {
-	if tx.Level() < fsm.SharesLevel {
+	if tx.Level() < fsm.FairShareLevel {
 		return nil
 	}
 	if c.Waiting == 0 {
@@ -45,8 +45,8 @@ func countSent(tx *fsm.Tx, source uint16, c *pb.Channel, m *pb.Message) error {
 
 	c.Waiting++
 	c.WaitingBytes += uint64(m.SizeVT())
-	n, err := Waiting(tx, source)
-	sources.Keep(tx, sourceKey(source), &pb.Channel{Waiting: n + 1})
+	n, err := PendingCount(tx, source)
+	sources.PutNoCopy(tx, sourceKey(source), &pb.Channel{Waiting: n + 1})
 	return err
 }
 
@@ -67,11 +67,11 @@ func countDelivered(tx *fsm.Tx, source uint16, c *pb.Channel, m *pb.Message) err
 		c.Since = 0
 	}
 
-	n, err := Waiting(tx, source)
+	n, err := PendingCount(tx, source)
 	if n <= 1 {
 		sources.Delete(tx, sourceKey(source))
 	} else {
-		sources.Keep(tx, sourceKey(source), &pb.Channel{Waiting: n - 1})
+		sources.PutNoCopy(tx, sourceKey(source), &pb.Channel{Waiting: n - 1})
 	}
 	return err
 }

@@ -24,8 +24,8 @@ const (
 	OpBacklog     = 101
 )
 
-// Event is the prefix of the event that announces a new message. The key of the message's channel follows it.
-const Event = "\x00o"
+// EventPrefix is the prefix of the event that announces a new message. The key of the message's channel follows it.
+const EventPrefix = "\x00o"
 
 const (
 	maxMessages = 128       // per delivery
@@ -72,14 +72,14 @@ func Ops(r Receiver) []fsm.Op {
 		message.Command(OpAcknowledge, "acknowledge", acknowledge).Essential(),
 		message.Query(OpRead, "read_outbox", read),
 		message.Scan(OpPending, "pending_channels", listPending).WholeShard(),
-		message.Scan(OpBacklog, "outbox_backlog", backlog).WholeShard().Since(fsm.SharesLevel),
+		message.Scan(OpBacklog, "outbox_backlog", backlog).WholeShard().Since(fsm.FairShareLevel),
 	}
 }
 
 // sharedParent returns the parent that m describes if package dedup stores its output, and otherwise nil. Such a message is stored
 // without the output. In a delivery, only the first message about the parent carries the output.
 func sharedParent(m *pb.Message) *pb.Parent {
-	if p := cmp.Or(m.GetNotice().GetParent(), m.GetFanOut().GetParent()); dedup.Shared(p) {
+	if p := cmp.Or(m.GetNotice().GetParent(), m.GetFanOut().GetParent()); dedup.IsShared(p) {
 		return p
 	}
 	return nil
@@ -88,7 +88,7 @@ func sharedParent(m *pb.Message) *pb.Parent {
 // Send stores a copy of m for delivery. m must fit into a frame.
 func Send(tx *fsm.Tx, source, target uint16, m *pb.Message) error {
 	k := key(uint32(source), uint32(target))
-	c, err := channels.Borrow(tx, k)
+	c, err := channels.GetNoCopy(tx, k)
 	if err != nil {
 		return err
 	}
@@ -99,12 +99,12 @@ func Send(tx *fsm.Tx, source, target uint16, m *pb.Message) error {
 	last := max(c.Sent, tx.Recoveries()*stride)
 	if c.Sent == c.Acknowledged { // otherwise the leader learns of the message from its next acknowledgment
 		c.Acknowledged = last
-		pending.Keep(tx, k, &pb.Cursor{})
-		tx.Emit([]byte(Event + k))
+		pending.PutNoCopy(tx, k, &pb.Cursor{})
+		tx.Emit([]byte(EventPrefix + k))
 	}
 
 	if p := sharedParent(m); p != nil {
-		if err := dedup.Hold(tx, source, p); err != nil {
+		if err := dedup.Retain(tx, source, p); err != nil {
 			return err
 		}
 		output := p.Output
@@ -113,7 +113,7 @@ func Send(tx *fsm.Tx, source, target uint16, m *pb.Message) error {
 	}
 
 	c.Sent = last + 1
-	channels.Keep(tx, k, c)
+	channels.PutNoCopy(tx, k, c)
 	messages.Put(tx, messageKey(k, c.Sent), m)
 	return countSent(tx, source, c, m)
 }
@@ -142,7 +142,7 @@ func read(v *fsm.View, req *pb.Cursor) (*pb.Delivery, error) {
 
 		if p := sharedParent(m); p != nil && !carried[p.Id] {
 			carried[p.Id] = true
-			if p.Output, err = dedup.Borrow(v, uint16(req.Source), p); err != nil {
+			if p.Output, err = dedup.GetNoCopy(v, uint16(req.Source), p); err != nil {
 				return nil, err
 			}
 		}
@@ -159,7 +159,7 @@ func read(v *fsm.View, req *pb.Cursor) (*pb.Delivery, error) {
 // deliver applies the messages that the target has not received yet, up to maxCopied, and returns its new position.
 func (r Receiver) deliver(tx *fsm.Tx, d *pb.Delivery) (*pb.Cursor, error) {
 	k := key(d.After.Target, d.After.Source)
-	inbox, err := inboxes.Borrow(tx, k)
+	inbox, err := inboxes.GetNoCopy(tx, k)
 	if err != nil {
 		return nil, err
 	}
@@ -197,21 +197,21 @@ func (r Receiver) deliver(tx *fsm.Tx, d *pb.Delivery) (*pb.Cursor, error) {
 		}
 	}
 
-	inboxes.Keep(tx, k, &pb.Cursor{Received: at.Received})
+	inboxes.PutNoCopy(tx, k, &pb.Cursor{Received: at.Received})
 	return at, nil
 }
 
 // acknowledge deletes the messages that the target has received.
 func acknowledge(tx *fsm.Tx, req *pb.Cursor) (*pb.Channel, error) {
 	k := key(req.Source, req.Target)
-	c, err := channels.Borrow(tx, k)
+	c, err := channels.GetNoCopy(tx, k)
 	if err != nil || c == nil {
 		return nil, err
 	}
 
 	for c.Acknowledged < min(req.Received, c.Sent) {
 		c.Acknowledged++
-		m, err := messages.Borrow(tx, messageKey(k, c.Acknowledged))
+		m, err := messages.GetNoCopy(tx, messageKey(k, c.Acknowledged))
 		if p := sharedParent(m); p != nil {
 			err = dedup.Release(tx, uint16(req.Source), p)
 		}
@@ -232,14 +232,14 @@ func acknowledge(tx *fsm.Tx, req *pb.Cursor) (*pb.Channel, error) {
 		pending.Delete(tx, k)
 	}
 
-	channels.Keep(tx, k, c)
+	channels.PutNoCopy(tx, k, c)
 	return c, nil
 }
 
 // skipGap advances c.Acknowledged over the sequence numbers that a recovery left unused; see stride.
 func skipGap(tx *fsm.Tx, k string, c *pb.Channel) error {
 	for c.Acknowledged/stride < c.Sent/stride {
-		if next, err := messages.Borrow(tx, messageKey(k, c.Acknowledged+1)); err != nil || next != nil {
+		if next, err := messages.GetNoCopy(tx, messageKey(k, c.Acknowledged+1)); err != nil || next != nil {
 			return err
 		}
 		c.Acknowledged = (c.Acknowledged/stride + 1) * stride
@@ -259,7 +259,7 @@ func listPending(v *fsm.View, req *pb.KeyPage) (*pb.KeyPage, error) {
 	return page, err
 }
 
-// Load stores a row restored from a backup. It returns message.ErrKey for rows of other packages.
+// Load stores a row restored from a backup. It returns message.ErrUnknownKey for rows of other packages.
 func Load(tx *fsm.Tx, key, value []byte) error {
 	switch key[0] {
 	case channels.Prefix:
@@ -272,10 +272,10 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 		return inboxes.Load(tx, key, value)
 	case pending.Prefix:
 		if len(key) == 1+2+2 {
-			tx.Emit(append([]byte(Event), key[1:]...))
+			tx.Emit(append([]byte(EventPrefix), key[1:]...))
 			return pending.Load(tx, key, value)
 		}
 	}
 
-	return message.ErrKey
+	return message.ErrUnknownKey
 }

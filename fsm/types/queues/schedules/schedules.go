@@ -24,8 +24,8 @@ const (
 	OpKeys   = 87
 )
 
-// Event is the prefix of the event that announces a changed or deleted schedule. The schedule's key follows it.
-const Event = "\x00s"
+// EventPrefix is the prefix of the event that announces a changed or deleted schedule. The schedule's key follows it.
+const EventPrefix = "\x00s"
 
 const pageSize = 5000
 
@@ -63,13 +63,13 @@ func get(r message.Reader, req *pb.ScheduleRef) (*pb.Schedule, error) {
 
 func store(tx *fsm.Tx, s *pb.Schedule) *pb.Schedule {
 	k := key(s.Slot, s.Name)
-	table.Keep(tx, k, s)
-	tx.Emit([]byte(Event + k))
+	table.PutNoCopy(tx, k, s)
+	tx.Emit([]byte(EventPrefix + k))
 	return s
 }
 
 func put(tx *fsm.Tx, s *pb.Schedule) (*pb.Schedule, error) {
-	old, err := table.Borrow(tx, key(s.Slot, s.Name))
+	old, err := table.GetNoCopy(tx, key(s.Slot, s.Name))
 	if err != nil {
 		return nil, err
 	}
@@ -95,7 +95,7 @@ func remove(tx *fsm.Tx, req *pb.ScheduleRef) (*pb.ScheduleRef, error) {
 
 	k := key(req.Slot, req.Name)
 	table.Delete(tx, k)
-	tx.Emit([]byte(Event + k))
+	tx.Emit([]byte(EventPrefix + k))
 	return req, nil
 }
 
@@ -143,7 +143,7 @@ func fire(tx *fsm.Tx, req *pb.MoveSchedule) (*pb.ScheduleRef, error) {
 	if n := len(req.Times); n > 0 && req.Times[n-1] > int64(tx.Now()) {
 		return nil, fsm.Errorf(fsm.Conflict, "schedule %s is not due yet", s.Name)
 	}
-	if err := outbox.CheckRoom(tx, uint16(s.Slot), uint16(s.QueueSlot)); err != nil {
+	if err := outbox.CheckCapacity(tx, uint16(s.Slot), uint16(s.QueueSlot)); err != nil {
 		return nil, err
 	}
 	if tx.Level() >= fsm.HealthLevel && !s.Rewound {
@@ -178,14 +178,14 @@ func fire(tx *fsm.Tx, req *pb.MoveSchedule) (*pb.ScheduleRef, error) {
 	return req.Schedule, nil
 }
 
-// Skipped records that the queue of a schedule has dropped a run.
-func Skipped(tx *fsm.Tx, slot uint16, run *pb.Origin) error {
+// RecordSkippedRun records that the queue of a schedule has dropped a run.
+func RecordSkippedRun(tx *fsm.Tx, slot uint16, run *pb.Origin) error {
 	k := key(uint32(slot), run.Schedule)
-	s, err := table.Borrow(tx, k)
+	s, err := table.GetNoCopy(tx, k)
 	if s != nil {
 		s.Skipped++
 		s.LastSkipped = max(s.LastSkipped, run.OccurrenceAt)
-		table.Keep(tx, k, s)
+		table.PutNoCopy(tx, k, s)
 	}
 	return err
 }
@@ -215,14 +215,14 @@ func Rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 		if now := int64(r.To); s.Next > now && max(s.Last, s.Updated, s.GapUntil) > now {
 			s.Next = now
 			s.Rewound = true
-			tx.Emit(append([]byte(Event), key[1:]...))
+			tx.Emit(append([]byte(EventPrefix), key[1:]...))
 		}
 
 		if now := int64(r.To); s.First > now { // it has only run while the time was wrong
 			s.First, s.GapFrom, s.GapUntil = now, now, s.First
 		}
 
-		fsm.Move(r.Past, &s.Updated, &s.LastSkipped)
+		fsm.RewindTimes(r.Past, &s.Updated, &s.LastSkipped)
 	})
 }
 
@@ -237,10 +237,10 @@ func keys(v *fsm.View, req *pb.KeyPage) (*pb.KeyPage, error) {
 	return page, err
 }
 
-// Load stores a schedule restored from a backup, and pauses it. It returns message.ErrKey for rows of other packages.
+// Load stores a schedule restored from a backup, and pauses it. It returns message.ErrUnknownKey for rows of other packages.
 func Load(tx *fsm.Tx, key, value []byte) error {
 	if key[0] != table.Prefix {
-		return message.ErrKey
+		return message.ErrUnknownKey
 	}
 
 	s, err := table.Decode(value)
@@ -254,6 +254,6 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 		s.Next = 0
 	}
 
-	table.Keep(tx, string(key[1:]), s)
+	table.PutNoCopy(tx, string(key[1:]), s)
 	return nil
 }

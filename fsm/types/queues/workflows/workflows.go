@@ -33,7 +33,7 @@ const Prefix = 0xE8
 // retentionMs is how long a workflow is kept after its last task has finished, in milliseconds.
 const retentionMs = 7 * 24 * 3600 * 1000
 
-var table = message.Table[pb.Workflow, *pb.Workflow]{Prefix: Prefix, Until: func(w *pb.Workflow) fsm.Time { return fsm.Time(w.ExpiresAt) }}
+var table = message.Table[pb.Workflow, *pb.Workflow]{Prefix: Prefix, ExpiresAt: func(w *pb.Workflow) fsm.Time { return fsm.Time(w.ExpiresAt) }}
 
 func key(slot uint16, id string) string { return string(binary.BigEndian.AppendUint16(nil, slot)) + id }
 
@@ -55,8 +55,8 @@ func Sweep(tx *fsm.Tx, key []byte) error { return table.Sweep(tx, key) }
 // Rewind moves the times of a workflow; see fsm.Type.Rewind. It ignores the rows of other packages.
 func Rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	return table.Rewind(tx, key, func(w *pb.Workflow) {
-		fsm.Move(r.Past, &w.CreatedAt)
-		fsm.Move(r.Deadline, &w.ExpiresAt)
+		fsm.RewindTimes(r.Past, &w.CreatedAt)
+		fsm.RewindTimes(r.Deadline, &w.ExpiresAt)
 	})
 }
 
@@ -83,13 +83,13 @@ func submit(tx *fsm.Tx, w *pb.Workflow) (*pb.Submitted, error) {
 	}
 
 	for _, m := range w.Members {
-		if err := outbox.CheckRoom(tx, uint16(w.Ref.Slot), uint16(m.Slot)); err != nil {
+		if err := outbox.CheckCapacity(tx, uint16(w.Ref.Slot), uint16(m.Slot)); err != nil {
 			return nil, err
 		}
 	}
 
 	w.CreatedAt = int64(tx.Now())
-	table.Keep(tx, keyOf(w.Ref), w)
+	table.PutNoCopy(tx, keyOf(w.Ref), w)
 	return &pb.Submitted{}, create(tx, w, 0)
 }
 
@@ -122,9 +122,9 @@ func create(tx *fsm.Tx, w *pb.Workflow, stage uint32) error {
 	return nil
 }
 
-// Created records the id of a task. After the last task of a stage, it begins the next stage or starts the workflow.
-func Created(tx *fsm.Tx, slot uint16, c *pb.MemberCreated) error {
-	w, err := table.Borrow(tx, key(slot, c.Workflow))
+// RecordTaskID records the id of a task. After the last task of a stage, it begins the next stage or starts the workflow.
+func RecordTaskID(tx *fsm.Tx, slot uint16, c *pb.MemberCreated) error {
+	w, err := table.GetNoCopy(tx, key(slot, c.Workflow))
 	if err != nil || w == nil {
 		return err
 	}
@@ -133,7 +133,7 @@ func Created(tx *fsm.Tx, slot uint16, c *pb.MemberCreated) error {
 	}
 
 	w.Members[c.Index].Id = c.Id
-	table.Keep(tx, keyOf(w.Ref), w)
+	table.PutNoCopy(tx, keyOf(w.Ref), w)
 
 	stage := w.Members[c.Index].Stage
 	switch {
@@ -174,10 +174,10 @@ func start(tx *fsm.Tx, w *pb.Workflow) error {
 	return nil
 }
 
-// Notice records the new state of one of a workflow's tasks. Once all tasks have finished, the workflow's retention period begins.
-func Notice(tx *fsm.Tx, slot uint16, n *pb.Notice) error {
+// RecordTaskState records the new state of one of a workflow's tasks. Once all tasks have finished, the workflow's retention period begins.
+func RecordTaskState(tx *fsm.Tx, slot uint16, n *pb.Notice) error {
 	k := key(slot, n.To.Workflow)
-	w, err := table.Borrow(tx, k)
+	w, err := table.GetNoCopy(tx, k)
 	if err != nil || int(n.To.Index) >= len(w.GetMembers()) || w.Members[n.To.Index].Id != n.Parent.Id {
 		return err // the task's workflow has expired, and another one may have its id
 	}
@@ -189,7 +189,7 @@ func Notice(tx *fsm.Tx, slot uint16, n *pb.Notice) error {
 		tx.ExpireAt(append([]byte{Prefix}, k...), fsm.Time(w.ExpiresAt))
 	}
 
-	table.Keep(tx, k, w)
+	table.PutNoCopy(tx, k, w)
 	return nil
 }
 
@@ -201,7 +201,7 @@ func cancel(tx *fsm.Tx, req *pb.WorkflowRef) (*pb.Empty, error) {
 
 	if !w.Started || tx.Level() >= fsm.RulesLevel {
 		w.Cancelled = true
-		table.Keep(tx, keyOf(req), w)
+		table.PutNoCopy(tx, keyOf(req), w)
 	}
 
 	if !w.Started {

@@ -46,7 +46,7 @@ func (c *checker) checkChanged(name Name) error {
 		return c.visit(item)
 	}
 
-	for _, dependent := range c.set.Users(name) {
+	for _, dependent := range c.set.Dependents(name) {
 		for _, u := range c.set.Get(dependent).refs {
 			if u.Name == name {
 				return errorf(dependent, u.pointer, "still uses %s; remove this reference first", name)
@@ -63,7 +63,7 @@ func (c *checker) checkDependents(name Name) error {
 	}
 
 	c.usersChecked[name] = true
-	for _, dependent := range c.set.Users(name) {
+	for _, dependent := range c.set.Dependents(name) {
 		if err := c.visit(c.set.Get(dependent)); err != nil {
 			return err
 		}

@@ -163,11 +163,11 @@ func (s *Set) Document() []byte { return s.document(schemaURL) }
 // ownerPrefix precedes the name of the set in a cache file. It is a fragment of the schema URL, so other readers ignore it.
 const ownerPrefix = schemaURL + "#set="
 
-// DocumentOf is like Document, and also records the name of the set.
-func (s *Set) DocumentOf(name string) []byte { return s.document(ownerPrefix + name) }
+// NamedDocument is like Document, and also records the name of the set.
+func (s *Set) NamedDocument(name string) []byte { return s.document(ownerPrefix + name) }
 
-// OwnerOf returns the name that DocumentOf has recorded in a document, or "".
-func OwnerOf(document []byte) string {
+// DocumentSetName returns the name that NamedDocument has recorded in a document, or "".
+func DocumentSetName(document []byte) string {
 	rest, marked := bytes.CutPrefix(document, []byte(`{"$schema":"`+ownerPrefix))
 	if !marked {
 		return ""

@@ -249,10 +249,10 @@ func (e *evaluation) decideWithBudget(f *flag, budget *int) decision {
 		return e.decide(f)
 	}
 
-	allowed := min(*budget, e.Left())
-	e.Spend(e.Left() - allowed)
+	allowed := min(*budget, e.StepsLeft())
+	e.Spend(e.StepsLeft() - allowed)
 	d := e.decide(f)
-	*budget -= allowed - e.Left()
+	*budget -= allowed - e.StepsLeft()
 	return d
 }
 
@@ -272,8 +272,8 @@ func (e *evaluation) decide(f *flag) decision {
 				e.Trace.Decide("rule", e.Trace.Branch(f.targeting))
 			}
 
-			name, _ := logic.Name(result)
-			splitVariant, ok := logic.Name(e.Drawn)
+			name, _ := logic.VariantName(result)
+			splitVariant, ok := logic.VariantName(e.SplitVariant)
 			e.split = e.depth == 0 && ok && splitVariant == name
 			return decision{name, ReasonTargetingMatch}
 		}

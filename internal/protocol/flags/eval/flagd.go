@@ -41,8 +41,8 @@ func (s *Set) Flagd() (document []byte, leftOut []string) {
 	return []byte(top.object()), leftOut
 }
 
-// LeftOut returns those of the given flags that Flagd omits. It ignores how much of the inlining budget other flags use.
-func (s *Set) LeftOut(keys []string) (leftOut []string) {
+// OmittedByFlagd returns those of the given flags that Flagd omits. It ignores how much of the inlining budget other flags use.
+func (s *Set) OmittedByFlagd(keys []string) (leftOut []string) {
 	budget := maxInlinedPerDocument
 	segments := map[*Item]any{}
 	for _, key := range keys {
@@ -208,7 +208,7 @@ func (t *translator) servesRule(item *Item, variant string) any {
 
 	results := []any{variant}
 	if v, err := jsonvalue.Parse([]byte(variant), 0); err == nil {
-		if name, _ := logic.Name(v); name == variant {
+		if name, _ := logic.VariantName(v); name == variant {
 			results = append(results, v) // true selects the variant "true"
 		}
 	}

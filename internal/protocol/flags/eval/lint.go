@@ -35,13 +35,13 @@ func (it *Item) Lint() error {
 // lintOutcome checks that a rule can give the name of a variant.
 func (it *Item) lintOutcome(rule any, pointer string) error {
 	op, argument, isOperation := logic.Operation(rule)
-	name, _ := logic.Name(rule)
+	name, _ := logic.VariantName(rule)
 	switch {
 	case rule == nil || rule == "":
 		return nil
 	case !isOperation && it.flag.variant(name) == nil:
 		return errorf(it.Name, pointer, "%s is not the name of a variant; the variants are %.256s", logic.Describe(rule), strings.Join(it.Variants(), ", "))
-	case logic.IsTest(op) && it.flag.variant("true") == nil && it.flag.variant("false") == nil:
+	case logic.IsPredicate(op) && it.flag.variant("true") == nil && it.flag.variant("false") == nil:
 		return errorf(it.Name, pointer, `%q gives true or false, which are not names of variants; write {"if": [CONDITION, "VARIANT"]}`, op)
 	}
 

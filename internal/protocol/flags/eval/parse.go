@@ -236,7 +236,7 @@ func (p *parser) rule(f field) *logic.Rule {
 		p.addReference(Name{Segment, ref.Name}, ref.Pointer)
 	}
 
-	p.item.dependsOnTime = p.item.dependsOnTime || rule.Timed
+	p.item.dependsOnTime = p.item.dependsOnTime || rule.DependsOnTime
 	return rule
 }
 
@@ -258,7 +258,7 @@ func (p *parser) annotations(o object) {
 	}
 
 	for _, key := range sortedKeys(metadata) {
-		if _, ok := logic.Name(metadata[key]); !ok {
+		if _, ok := logic.VariantName(metadata[key]); !ok {
 			p.failf(jsonvalue.Member("/metadata", key), "must be a boolean, a string or a number")
 		}
 	}
@@ -288,7 +288,7 @@ func (p *parser) segment(root field) {
 
 	if keys.value != nil {
 		p.item.rule = logic.Keys(attribute, optional[[]any](p, keys), p.item.rule)
-		p.item.dependsOnTime = p.item.rule.Timed
+		p.item.dependsOnTime = p.item.rule.DependsOnTime
 	} else if p.item.rule == nil {
 		p.failf("", "a segment needs keys, a rule, or both")
 	}

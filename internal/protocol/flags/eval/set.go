@@ -123,8 +123,8 @@ func (s *Set) All(kind Kind, after string) iter.Seq[*Item] {
 	}
 }
 
-// Users returns the items that refer to an item directly, sorted by kind and key.
-func (s *Set) Users(name Name) (users []Name) {
+// Dependents returns the items that refer to an item directly, sorted by kind and key.
+func (s *Set) Dependents(name Name) (users []Name) {
 	if s == nil {
 		return nil
 	}
@@ -148,8 +148,8 @@ func (s *Set) oldSplit() bool {
 	return settings != nil && settings.oldSplit
 }
 
-// Needed returns those of the named items that exist, together with their transitive dependencies.
-func (s *Set) Needed(names ...Name) map[Name]bool {
+// WithDependencies returns those of the named items that exist, together with their transitive dependencies.
+func (s *Set) WithDependencies(names ...Name) map[Name]bool {
 	needed := make(map[Name]bool)
 	for queue := slices.Clone(names); len(queue) > 0; queue = queue[1:] {
 		if item := s.Get(queue[0]); item != nil && !needed[item.Name] {
@@ -170,7 +170,7 @@ func (s *Set) Prunable(inDocument func(Name) bool) (deleted []*Item, killed []Na
 		}
 	}
 
-	needed := s.Needed(killed...)
+	needed := s.WithDependencies(killed...)
 	for _, kind := range []Kind{Segment, Flag} {
 		for item := range s.All(kind, "") {
 			if !inDocument(item.Name) && !needed[item.Name] {

@@ -81,7 +81,7 @@ func TestWithLeavesEarlierSetsUnchanged(t *testing.T) {
 				if got := names(slices.Collect(set.All(Flag, want[0]))); !slices.EqualFunc(got, want[1:], hasKey) {
 					t.Errorf("All: got %v, want %v", got, want[1:])
 				}
-				if got := set.Users(Name{Segment, "s"}); !slices.EqualFunc(got, want, hasKey) {
+				if got := set.Dependents(Name{Segment, "s"}); !slices.EqualFunc(got, want, hasKey) {
 					t.Errorf("Users: got %v, want %v", got, want)
 				}
 			}

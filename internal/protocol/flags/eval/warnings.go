@@ -34,7 +34,7 @@ func (it *Item) Warnings() (warnings []string) {
 		if rollout["variant"] == fields["defaultVariant"] {
 			warnings = append(warnings, "the rollout changes nothing, because its variant is the default variant")
 		}
-		if !slices.ContainsFunc(results, func(rule any) bool { _, isName := logic.Name(rule); return !isName || rule == "" }) {
+		if !slices.ContainsFunc(results, func(rule any) bool { _, isName := logic.VariantName(rule); return !isName || rule == "" }) {
 			warnings = append(warnings, "the rollout reaches no client, because the targeting decides for all; remove its last branch")
 		}
 	}
@@ -73,7 +73,7 @@ func isTest(rule any) bool {
 	if op == "and" || op == "or" {
 		return len(args) > 0 && !slices.ContainsFunc(args, func(arg any) bool { return !isTest(arg) })
 	}
-	return op == "$ref" || logic.IsTest(op)
+	return op == "$ref" || logic.IsPredicate(op)
 }
 
 // ruleWarnings returns the warnings for a rule. isCondition is true if the rule's result is used as a boolean.

@@ -36,12 +36,12 @@ type Return struct {
 type Grant struct {
 	ID      uint64
 	Granted uint32
-	// Valid is the duration of the lease, counted from when the request was sent.
-	Valid time.Duration
+	// TTL is the duration of the lease, counted from when the request was sent.
+	TTL time.Duration
 	// Leasable is false if the limits cannot be leased, so that the shard must decide on each request.
 	Leasable bool
-	// Retry is the time after which tokens may be available again, if none were granted.
-	Retry time.Duration
+	// RetryAfter is the time after which tokens may be available again, if none were granted.
+	RetryAfter time.Duration
 	// Fallback says how to decide while the cluster cannot be reached.
 	Fallback Fallback
 }
@@ -65,8 +65,8 @@ type Fallback struct {
 	Burst  uint32
 }
 
-// Asker sends a lease request for a key to the cluster.
-type Asker[K comparable] func(ctx context.Context, key K, req Request) (Grant, error)
+// RequestFunc sends a lease request for a key to the cluster.
+type RequestFunc[K comparable] func(ctx context.Context, key K, req Request) (Grant, error)
 
 // ErrNotLeasable is returned for keys whose limits cannot be leased.
 var ErrNotLeasable = errors.New("lease: these limits cannot be leased")
@@ -74,10 +74,10 @@ var ErrNotLeasable = errors.New("lease: these limits cannot be leased")
 // Decision is the result of Take.
 type Decision struct {
 	Allowed bool
-	// Left is the number of leased tokens that are left. The limit itself may have more.
-	Left uint32
-	// Retry is the time after which a denied request may succeed.
-	Retry time.Duration
+	// Remaining is the number of leased tokens that are left. The limit itself may have more.
+	Remaining uint32
+	// RetryAfter is the time after which a denied request may succeed.
+	RetryAfter time.Duration
 	// Fallback is true if the cluster could not be reached.
 	Fallback bool
 }
@@ -107,7 +107,7 @@ const (
 
 // Table holds the leases of many keys. Its methods are safe for concurrent use.
 type Table[K comparable] struct {
-	requestLease Asker[K]
+	requestLease RequestFunc[K]
 	hash         func(K) uint64
 	ttl          time.Duration
 
@@ -151,7 +151,7 @@ type grant struct {
 }
 
 // New returns a table. hash distributes the keys over the lock stripes. Close must be called to stop it.
-func New[K comparable](ask Asker[K], hash func(K) uint64) *Table[K] {
+func New[K comparable](ask RequestFunc[K], hash func(K) uint64) *Table[K] {
 	t := &Table[K]{requestLease: ask, hash: hash, ttl: DefaultTTL, keyAdded: make(chan struct{}, 1)}
 	for i := range t.stripes {
 		t.stripes[i].buckets = make(map[K]*bucket)
@@ -195,9 +195,9 @@ func (t *Table[K]) Take(ctx context.Context, key K, weight uint32) (Decision, er
 	}
 }
 
-// Now decides on a request without blocking. ok is false if that is impossible, for example because the key has no lease
+// TryTake decides on a request without blocking. ok is false if that is impossible, for example because the key has no lease
 // yet. Like Take, it requests a lease in the background when needed.
-func (t *Table[K]) Now(key K, weight uint32) (d Decision, ok bool) {
+func (t *Table[K]) TryTake(key K, weight uint32) (d Decision, ok bool) {
 	s := &t.stripes[t.hash(key)%numStripes]
 	now := time.Now()
 
@@ -213,9 +213,9 @@ func (t *Table[K]) Now(key K, weight uint32) (d Decision, ok bool) {
 	return d, done && err == nil
 }
 
-// Unreachable decides on a request by the key's last known fallback, and returns false if there is none. Callers use it
+// TakeFallback decides on a request by the key's last known fallback, and returns false if there is none. Callers use it
 // for keys that cannot be leased, after their own check has failed to reach the cluster.
-func (t *Table[K]) Unreachable(key K, weight uint32) (Decision, bool) {
+func (t *Table[K]) TakeFallback(key K, weight uint32) (Decision, bool) {
 	s := &t.stripes[t.hash(key)%numStripes]
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -253,14 +253,14 @@ func (b *bucket) take(now time.Time, weight uint32) (d Decision, err error, done
 	if left >= weight {
 		b.taken += uint64(weight)
 		b.use(weight)
-		return Decision{Allowed: true, Left: left - weight}, nil, true
+		return Decision{Allowed: true, Remaining: left - weight}, nil, true
 	}
 
 	switch {
 	case now.Before(b.notLeasableUntil):
 		return Decision{}, ErrNotLeasable, true
 	case now.Before(b.deniedUntil):
-		return Decision{Left: left, Retry: max(b.retryAt.Sub(now), time.Millisecond)}, nil, true
+		return Decision{Remaining: left, RetryAfter: max(b.retryAt.Sub(now), time.Millisecond)}, nil, true
 	case now.Before(b.backoffUntil):
 		d, err := b.decideByFallback(now, weight)
 		return d, err, true
@@ -272,7 +272,7 @@ func (b *bucket) take(now time.Time, weight uint32) (d Decision, err error, done
 // available removes expired leases and returns the number of tokens in the others.
 func (b *bucket) available(now time.Time) uint32 {
 	expired := 0
-	for expired < len(b.grants) && !inject.On(inject.SpendLate) && !now.Before(b.grants[expired].expiresAt) {
+	for expired < len(b.grants) && !inject.On(inject.SpendExpiredLease) && !now.Before(b.grants[expired].expiresAt) {
 		expired++
 	}
 
@@ -365,14 +365,14 @@ func (b *bucket) handleResponse(g Grant, err error, sent time.Time, weight uint3
 	}
 
 	if g.Granted > 0 {
-		b.add(grant{id: g.ID, left: g.Granted, expiresAt: sent.Add(g.Valid - clockDriftMargin)})
+		b.add(grant{id: g.ID, left: g.Granted, expiresAt: sent.Add(g.TTL - clockDriftMargin)})
 	}
 
 	// The shard grants at most half of the free tokens, so about g.Granted are still free. If those would cover the
 	// check, the next take requests another lease. Otherwise, cache the denial.
 	if uint64(b.available(now))+uint64(g.Granted) < uint64(weight) {
-		b.retryAt = now.Add(g.Retry)
-		b.deniedUntil = now.Add(min(max(g.Retry, time.Millisecond), maxDenialTTL))
+		b.retryAt = now.Add(g.RetryAfter)
+		b.deniedUntil = now.Add(min(max(g.RetryAfter, time.Millisecond), maxDenialTTL))
 	}
 }
 
@@ -394,10 +394,10 @@ func (b *bucket) decideByFallback(now time.Time, weight uint32) (Decision, error
 	case Allow:
 		return Decision{Allowed: true, Fallback: true}, nil
 	case Deny:
-		return Decision{Retry: failureBackoff, Fallback: true}, nil
+		return Decision{RetryAfter: failureBackoff, Fallback: true}, nil
 	case Local:
 		allowed, retry := b.local.take(now, weight, b.fallback)
-		return Decision{Allowed: allowed, Retry: retry, Fallback: true}, nil
+		return Decision{Allowed: allowed, RetryAfter: retry, Fallback: true}, nil
 	}
 	return Decision{}, b.err
 }

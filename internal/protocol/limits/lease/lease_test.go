@@ -109,7 +109,7 @@ func (shard *fakeShard) decide(key string, req Request) Grant {
 	}
 
 	left := shard.length - time.Duration(time.Now().UnixNano()%int64(shard.length))
-	g := Grant{Leasable: true, Valid: min(req.TTL, left), Retry: left, Fallback: Fallback{Mode: Deny}}
+	g := Grant{Leasable: true, TTL: min(req.TTL, left), RetryAfter: left, Fallback: Fallback{Mode: Deny}}
 	if g.Granted = min(req.Want, shard.limit-k.used); g.Granted > 0 {
 		shard.next++
 		g.ID = shard.next
@@ -261,7 +261,7 @@ func TestDenialIsCachedBriefly(t *testing.T) {
 			}
 		}
 
-		if d := take(t, table); d.Allowed || d.Retry <= 0 {
+		if d := take(t, table); d.Allowed || d.RetryAfter <= 0 {
 			t.Fatalf("beyond the limit: got %+v, want denied with a retry time", d)
 		}
 
@@ -379,7 +379,7 @@ func TestNowNeverWaits(t *testing.T) {
 		defer table.Close(t.Context())
 
 		begin := time.Now()
-		if d, ok := table.Now("k", 1); ok {
+		if d, ok := table.TryTake("k", 1); ok {
 			t.Errorf("without a lease: got %+v, want no decision", d)
 		}
 		if time.Since(begin) != 0 {
@@ -387,7 +387,7 @@ func TestNowNeverWaits(t *testing.T) {
 		}
 
 		time.Sleep(20 * time.Millisecond) // the requested lease has arrived
-		if d, ok := table.Now("k", 1); !ok || !d.Allowed {
+		if d, ok := table.TryTake("k", 1); !ok || !d.Allowed {
 			t.Errorf("with a lease: got %+v, %v; want allowed", d, ok)
 		}
 	})
@@ -442,7 +442,7 @@ func TestFallbackDecidesWhileShardIsUnreachable(t *testing.T) {
 					d := take(t, table)
 					if d.Allowed {
 						allowed++
-					} else if d.Retry <= 0 {
+					} else if d.RetryAfter <= 0 {
 						t.Fatalf("got %+v, want a retry time", d)
 					}
 

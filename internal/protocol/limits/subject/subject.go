@@ -20,9 +20,9 @@ const (
 	wildcard = "*"
 )
 
-// Fit returns the value unchanged if it is valid. If it is too long, is not UTF-8 or has a NUL character, Fit returns
+// Normalize returns the value unchanged if it is valid. If it is too long, is not UTF-8 or has a NUL character, Normalize returns
 // a prefix and a hash of the whole value.
-func Fit(value string) string {
+func Normalize(value string) string {
 	if len(value) <= MaxBytes && utf8.ValidString(value) && strings.IndexByte(value, 0) < 0 {
 		return value
 	}
@@ -35,7 +35,7 @@ func Client(name string) string {
 	if name == wildcard {
 		return hashedForm(name)
 	}
-	return Fit(name)
+	return Normalize(name)
 }
 
 // hashedForm returns a sanitized prefix of value, followed by "~" and a hash of the whole value.

@@ -10,7 +10,7 @@ import (
 
 func TestValidValuesAreUnchanged(t *testing.T) {
 	for _, v := range []string{"", "alice", "/api/orders?x=1", "é😀", strings.Repeat("a", subject.MaxBytes)} {
-		if got := subject.Fit(v); got != v {
+		if got := subject.Normalize(v); got != v {
 			t.Errorf("Fit(%q) = %q, want it unchanged", v, got)
 		}
 	}
@@ -20,11 +20,11 @@ func TestInvalidValuesAreReplaced(t *testing.T) {
 	long := strings.Repeat("/login/é", 100)
 	seen := make(map[string]string)
 	for _, v := range []string{long, long + "x", "a\x00", "a\xff", "a\xfe", "a?\x00", strings.Repeat("\xff", 10_000)} {
-		got := subject.Fit(v)
+		got := subject.Normalize(v)
 		if len(got) > subject.MaxBytes || !utf8.ValidString(got) || strings.Contains(got, "\x00") || got == v {
 			t.Errorf("Fit(%.20q) = %q, want another valid value", v, got)
 		}
-		if got != subject.Fit(v) {
+		if got != subject.Normalize(v) {
 			t.Errorf("Fit(%.20q) returns different values", v)
 		}
 		if other, taken := seen[got]; taken {
@@ -33,10 +33,10 @@ func TestInvalidValuesAreReplaced(t *testing.T) {
 		seen[got] = v
 	}
 
-	if got := subject.Fit(long); !strings.HasPrefix(got, "/login/é/login/") {
+	if got := subject.Normalize(long); !strings.HasPrefix(got, "/login/é/login/") {
 		t.Errorf("Fit of a long path = %q, want it to keep the prefix", got)
 	}
-	if got := subject.Client("*"); got == "*" || subject.Fit("*") != "*" {
+	if got := subject.Client("*"); got == "*" || subject.Normalize("*") != "*" {
 		t.Errorf("Client(*) = %q, want another value", got)
 	}
 }

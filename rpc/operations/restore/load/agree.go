@@ -13,18 +13,18 @@ import (
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// ErrDisagree is wrapped by the error for a backup whose rows are inconsistent with each other. Such rows would halt a shard.
-var ErrDisagree = errors.New("the rows of the backup do not agree")
+// ErrInconsistent is wrapped by the error for a backup whose rows are inconsistent with each other. Such rows would halt a shard.
+var ErrInconsistent = errors.New("the rows of the backup do not agree")
 
 // checkRows checks that the rows of each data type are consistent with each other, such as a queue and its tasks. It checks the
 // types with the given IDs, or all types if none are given. The caller must have verified the checksums.
 func checkRows(ctx context.Context, b *backup.Backup, types ...uint8) error {
-	inShards, inCatalog := serve.States(all.Types)
+	inShards, inCatalog := serve.StateMachines(all.Types)
 	states := slices.Concat(inShards, inCatalog, []fsm.Type{catalog.Type(all.Types.SettingOwners()...)})
 	for _, shard := range b.Shards {
 		for _, state := range states {
 			stored := slices.IndexFunc(shard.Types, func(t backup.Type) bool { return t.ID == state.ID })
-			chosen := len(types) == 0 || slices.Contains(types, state.ID) || state.Shared != nil
+			chosen := len(types) == 0 || slices.Contains(types, state.ID) || state.RestoreHooks != nil
 			if stored < 0 || !chosen || state.Check == nil {
 				continue
 			}
@@ -34,8 +34,8 @@ func checkRows(ctx context.Context, b *backup.Backup, types ...uint8) error {
 				return err
 			}
 
-			if err := state.CheckBackup(rows, fsm.Slots{First: shard.First, Last: shard.Last}, fsm.Time(shard.Time)); err != nil {
-				return fmt.Errorf("%w: shard %d, %s: %.300s", ErrDisagree, shard.ID, state.Name, err.Error())
+			if err := state.CheckBackup(rows, fsm.SlotRange{First: shard.First, Last: shard.Last}, fsm.Time(shard.Time)); err != nil {
+				return fmt.Errorf("%w: shard %d, %s: %.300s", ErrInconsistent, shard.ID, state.Name, err.Error())
 			}
 		}
 	}

@@ -56,7 +56,7 @@ func (s *source) loadDryRun(ctx context.Context, level int) error {
 }
 
 func (r *dryRun) open() error {
-	inShards, inCatalog := serve.States(all.Types)
+	inShards, inCatalog := serve.StateMachines(all.Types)
 	inCatalog = append(inCatalog, catalog.Type(all.Types.SettingOwners()...))
 
 	for group, types := range [][]fsm.Type{inCatalog, inShards} {
@@ -79,7 +79,7 @@ func (r *dryRun) close() {
 
 // LoadRows implements loader.
 func (r *dryRun) LoadRows(_ context.Context, req *pb.LoadRowsRequest, _ ...grpc.CallOption) (*pb.LoadRowsResponse, error) {
-	from := fsm.Origin{First: uint16(req.SourceSlot), Heir: req.Group != serve.CatalogGroup}
+	from := fsm.Origin{First: uint16(req.SourceSlot), OwnsFirstSlot: req.Group != serve.CatalogGroup}
 	load := fsm.Load{Attempt: req.Attempt, Number: req.Number, More: req.More, Rows: req.Rows, From: from}
 	return &pb.LoadRowsResponse{}, r.apply(req.Group, load.Call())
 }
@@ -103,7 +103,7 @@ func (r *dryRun) apply(group uint32, call fsm.Call) error {
 	entry := fsm.Entry{Kind: fsm.Commands, Time: r.now, Level: r.level, Frames: []fsm.Frame{{Calls: []fsm.Call{call}}}}
 	outcomes, err := m.Apply([]fsm.LogEntry{{Index: m.Applied().Index + 1, Data: entry.Append(nil)}})
 	if err == nil {
-		_, err = serve.Only(outcomes[0].Frames[0])
+		_, err = serve.SingleResult(outcomes[0].Frames[0])
 	}
 	if err != nil {
 		// The cause is not wrapped, so that withRetry does not treat it as a transient error.

@@ -37,11 +37,11 @@ const (
 	maxInFlight = 8
 )
 
-// UnfinishedError wraps an error that interrupted a restore. The data types being restored may still be fenced, that is, unavailable
+// InterruptedError wraps an error that interrupted a restore. The data types being restored may still be fenced, that is, unavailable
 // to clients.
-type UnfinishedError struct{ error }
+type InterruptedError struct{ error }
 
-func (e *UnfinishedError) Error() string {
+func (e *InterruptedError) Error() string {
 	text := status.Convert(e.error).Message()
 	if strings.Contains(text, "has taken over") { // retrying or aborting would cancel the restore that took over
 		return text + ": see holdfast backup status, and wait for it"
@@ -49,7 +49,7 @@ func (e *UnfinishedError) Error() string {
 	return text + "; the restore is unfinished: run it again, or undo it with holdfast backup abort"
 }
 
-func (e *UnfinishedError) Unwrap() error { return e.error }
+func (e *InterruptedError) Unwrap() error { return e.error }
 
 // StepObjects is the step in which objects are checked.
 const StepObjects = "check objects"
@@ -61,7 +61,7 @@ type Options struct {
 	// Bucket is an additional bucket, in the format of --bucket. Objects that are missing from the target cluster's bucket are
 	// looked up there, and then in the bucket that the backup names.
 	Bucket string
-	// AcceptDamaged restores rows even if they are inconsistent; see ErrDisagree.
+	// AcceptDamaged restores rows even if they are inconsistent; see ErrInconsistent.
 	AcceptDamaged bool
 	// AcceptMissing skips checking that objects exist in the bucket and that the keys to decrypt objects and secrets are available.
 	AcceptMissing bool
@@ -99,18 +99,18 @@ func Run(ctx context.Context, conn grpc.ClientConnInterface, b *backup.Backup, o
 
 	attempt, err := withRetry(ctx, api.BeginRestore, &src.begin)
 	if isTransient(err) || status.Code(err) == codes.Canceled { // some groups may have begun
-		return Result{}, &UnfinishedError{err}
+		return Result{}, &InterruptedError{err}
 	}
 	if err != nil {
 		return Result{}, err
 	}
 	state, err := complete(ctx, api, attempt, src)
 	if err != nil {
-		return Result{}, &UnfinishedError{err}
+		return Result{}, &InterruptedError{err}
 	}
 
 	result := Result{Backup: b.ID, DeliveriesHeld: state.DeliveriesHeld, Objects: src.objects.needed(), OlderCluster: state.Level < fsm.IsolationLevel}
-	for _, t := range all.Types.Parts().With(src.types) {
+	for _, t := range all.Types.BackupParts().FilterByID(src.types) {
 		result.Types = append(result.Types, Size{t.Name, src.sizes[t.ID].Rows, src.sizes[t.ID].Bytes})
 	}
 	return result, nil
@@ -169,7 +169,7 @@ func (s *source) finishRequest(attempt *pb.RestoreAttempt) *pb.FinishRestoreRequ
 		return req
 	}
 
-	for _, part := range all.Types.Parts().With(s.types) {
+	for _, part := range all.Types.BackupParts().FilterByID(s.types) {
 		restored := &pb.RestoredType{Type: part.Name, Held: s.delivers[part.ID]}
 		for _, f := range s.objects.folders {
 			if f.typeID != part.ID {

@@ -139,7 +139,7 @@ func (c cluster) backup(edit func(key, value []byte) []byte) *backup.Backup {
 	synctest.Wait()
 
 	m, views := backup.Manifest{Created: time.Now(), ClusterID: "old", Level: fsm.Level, Bucket: c.bucket, Shards: []backup.Shard{{}}}, []kv.View{c.CatalogView()}
-	for _, s := range c.Map.Shards {
+	for _, s := range c.InitialTopology.Shards {
 		shard := c.Shards[s.ID]
 		must(t, shard.Machine.Flush())
 		m.Shards = append(m.Shards, backup.Shard{ID: s.ID, First: s.First, Last: s.Last, Index: shard.Machine.Applied().Index})
@@ -334,11 +334,11 @@ func TestAbortUnfencesShardThatLostRestoreCommit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := start(t, nil)
 		c.rest(newPolicy("kept"), ok)
-		types, err := all.Types.Parts().IDs([]string{"limits", "links"})
+		types, err := all.Types.BackupParts().IDs([]string{"limits", "links"})
 		must(t, err)
 
 		begin := fsm.Call{Op: fsm.OpBeginRestore, Body: fsm.Restore{Attempt: 1, Types: types}.Append(nil)}
-		_, err = c.Do(t.Context(), c.Map.Shards[0].ID, []fsm.Call{begin})
+		_, err = c.Do(t.Context(), c.InitialTopology.Shards[0].ID, []fsm.Call{begin})
 		must(t, err)
 		c.rest("GET links", "status 503")
 		_, err = Abort(t.Context(), c.Conn)
@@ -382,7 +382,7 @@ func TestSessionsStayConsistentAcrossRepeatedRestores(t *testing.T) {
 			b := c.backup(nil)
 			for _, typ := range all.Types {
 				if typ.State.Check != nil {
-					must(t, typ.State.Check(c.Of("ann").Store.View(), servetest.Now()))
+					must(t, typ.State.Check(c.ShardForKey("ann").Store.View(), servetest.Now()))
 				}
 			}
 
@@ -436,7 +436,7 @@ func TestDeliveriesWaitForResume(t *testing.T) {
 }
 
 func TestArbitraryRowKeysInBackupDoNotHaltReplica(t *testing.T) {
-	inShards, inCatalog := serve.States(all.Types)
+	inShards, inCatalog := serve.StateMachines(all.Types)
 	for _, typ := range slices.Concat(inShards, inCatalog) {
 		registry, err := fsm.New(typ)
 		must(t, err)
@@ -446,12 +446,12 @@ func TestArbitraryRowKeysInBackupDoNotHaltReplica(t *testing.T) {
 			for table := 'A'; table <= 'z'; table++ {
 				for _, size := range []int{0, 1, 2, 8, 15, 24, 32} {
 					key := fmt.Appendf(nil, "%s%c%c%s", index, typ.ID, table, strings.Repeat("k", size))
-					l := fsm.Load{Attempt: 1, Number: 1, From: fsm.Origin{Heir: true}, Rows: fsm.AppendRow(nil, key, nil)}
+					l := fsm.Load{Attempt: 1, Number: 1, From: fsm.Origin{OwnsFirstSlot: true}, Rows: fsm.AppendRow(nil, key, nil)}
 					restore := fsm.Entry{Time: 1, Level: fsm.Level, Frames: []fsm.Frame{{Calls: []fsm.Call{
 						{Op: fsm.OpBeginRestore, Body: step}, {Op: fsm.OpClear, Body: step}, l.Call(), {Op: fsm.OpCommitRestore, Body: step},
 					}}}}
 					sweep := fsm.Entry{Kind: fsm.Sweep, Time: 2, Level: fsm.Level}
-					m, err := fsm.Open(registry, fsmtest.NewMemory())
+					m, err := fsm.Open(registry, fsmtest.NewMemoryStore())
 					must(t, err)
 
 					if _, err := m.Apply([]fsm.LogEntry{{Index: 1, Data: restore.Append(nil)}, {Index: 2, Data: sweep.Append(nil)}}); err != nil {
@@ -489,7 +489,7 @@ func TestRejectedRestoreKeepsLogins(t *testing.T) {
 		conflictingWrites := map[string]string{newFlag: "flags"}
 
 		users := map[uint32]string{}
-		for i, c := 0, start(t, nil); len(users) < len(c.Map.Shards); i++ {
+		for i, c := 0, start(t, nil); len(users) < len(c.InitialTopology.Shards); i++ {
 			shard, _ := c.ShardOf(fmt.Sprint(i))
 			users[shard] = fmt.Sprint(i)
 		}

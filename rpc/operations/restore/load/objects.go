@@ -43,7 +43,7 @@ type inventory struct {
 
 func newInventory() inventory {
 	inv := inventory{typeNames: make(map[uint8]string)}
-	states, _ := serve.States(all.Types)
+	states, _ := serve.StateMachines(all.Types)
 	for _, t := range states {
 		if machine.UsedBy(&t) {
 			inv.typeNames[t.ID] = t.Name
@@ -103,7 +103,7 @@ func objectOf(ref machine.Reference) *pb.StoredObject {
 // inherited returns the source cluster's record of a folder that it had itself inherited through a restore. found is false if the
 // source cluster wrote the folder.
 func (s *source) inherited(f *folder) (_ fsm.ObjectSource, found bool) {
-	restored, _ := s.restored.Of(f.typeID)
+	restored, _ := s.restored.ForType(f.typeID)
 	i := slices.IndexFunc(restored.Sources, func(source fsm.ObjectSource) bool { return source.Folder == f.dir.Folder })
 	if i < 0 {
 		return fsm.ObjectSource{}, false
@@ -201,7 +201,7 @@ func (s *source) checkFolders(ctx context.Context, check checkFunc) (incomplete 
 
 	err := s.eachObject(ctx, func(f *folder, object *pb.StoredObject) error {
 		batches[f] = append(batches[f], object)
-		if len(batches[f]) < blobs.MaxChecked {
+		if len(batches[f]) < blobs.MaxCheckBatch {
 			return nil
 		}
 		return flush(f)

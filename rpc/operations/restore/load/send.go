@@ -46,7 +46,7 @@ func sendAll(ctx context.Context, api loader, attempt *pb.RestoreAttempt, src *s
 	s.requests, ctx = errgroup.WithContext(ctx)
 	s.requests.SetLimit(maxInFlight)
 
-	states, _ := serve.States(all.Types)
+	states, _ := serve.StateMachines(all.Types)
 	for _, t := range states {
 		s.slots[t.ID] = t.Slot
 	}

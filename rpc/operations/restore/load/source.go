@@ -29,7 +29,7 @@ type source struct {
 	*backup.Backup
 	Options
 
-	owners catalog.Owners
+	owners catalog.SettingOwners
 	types  []uint8
 	begin  pb.BeginRestoreRequest
 	sizes  [256]Size
@@ -91,9 +91,9 @@ func (s *source) scan(ctx context.Context) (err error) {
 	}
 	if s.begin.Types = s.Types; len(s.Types) == 0 {
 		// The cluster may still have the level of the backup, and would then not know the names of newer types.
-		s.begin.Types = all.Types.AtLevel(s.Level).Parts().Names()
+		s.begin.Types = all.Types.AtLevel(s.Level).BackupParts().Names()
 	}
-	if s.types, err = all.Types.Parts().IDs(s.begin.Types); err != nil {
+	if s.types, err = all.Types.BackupParts().IDs(s.begin.Types); err != nil {
 		return err
 	}
 	s.owners = all.Types.SettingOwners()
@@ -118,7 +118,7 @@ func (s *source) scan(ctx context.Context) (err error) {
 			s.restored = priorRestore
 		}
 
-		if slices.ContainsFunc(s.types, priorRestore.Fences) {
+		if slices.ContainsFunc(s.types, priorRestore.IsFenced) {
 			return fmt.Errorf("backup %s was made during a restore and is incomplete: choose another one with --id", s.ID)
 		}
 
@@ -137,7 +137,7 @@ func (s *source) examine(stored, value []byte) error {
 
 	switch stored[0] {
 	case state.TypeID:
-		sessions.EachSealed(key, value, s.sampleSession)
+		sessions.EachCiphertext(key, value, s.sampleSession)
 	case catalog.TypeID:
 		if kind, ok := catalog.SettingKind(key); ok && (chosen || typeID == 0) {
 			return s.examineSetting(typeID, kind, value)
@@ -199,7 +199,7 @@ func (s *source) sampleSession(sealed, associatedData []byte) {
 }
 
 // renewed returns the value to store for a row in the restored cluster. Settings that hold signing keys get new ones (see
-// serve.SettingKind.Renew), and all other rows are unchanged.
+// serve.SettingKind.RegenerateSecrets), and all other rows are unchanged.
 func renewed(stored, value []byte) ([]byte, error) {
 	name, isSetting := catalog.SettingKind(stored[1:])
 	if stored[0] != catalog.TypeID || !isSetting {
@@ -211,7 +211,7 @@ func renewed(stored, value []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	if setting.Value, err = all.Types.SettingKind(name).Renewed(setting.Value); err != nil {
+	if setting.Value, err = all.Types.SettingKind(name).WithNewSecrets(setting.Value); err != nil {
 		return nil, err
 	}
 	return catalog.Body[catalog.Setting]{V: setting}.Append(nil), nil

@@ -36,7 +36,7 @@ type Unchecked struct {
 }
 
 // Verify applies the checks of Run without a cluster. If it returns no error and nothing unchecked, the backup can be restored.
-// Errors wrap backup.ErrCorrupt, ErrDisagree or ErrMissing, unless the backup cannot be read.
+// Errors wrap backup.ErrCorrupt, ErrInconsistent or ErrMissing, unless the backup cannot be read.
 func Verify(ctx context.Context, b *backup.Backup, o VerifyOptions) (unchecked Unchecked, _ error) {
 	src := &source{Backup: b, Options: Options{Bucket: o.Bucket, Progress: o.Progress}}
 	if err := src.scan(ctx); err != nil {

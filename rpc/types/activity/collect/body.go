@@ -53,14 +53,14 @@ func readBody(r *http.Request, maxUnpacked int) ([]byte, error) {
 
 // gunzip decompresses a body and releases the memory reserved for the compressed bytes.
 func gunzip(ctx context.Context, packed []byte, limit int) (body []byte, _ error) {
-	defer budget.From(ctx).Add(-int64(len(packed)))
+	defer budget.FromContext(ctx).ForceReserve(-int64(len(packed)))
 
 	unpacker, err := gzip.NewReader(bytes.NewReader(packed))
 	if err == nil {
 		body, err = readAll(ctx, unpacker, limit)
 	}
 	if isDamaged := err != nil && !errors.Is(err, errTooLarge) && serve.KindOf(err) == serve.Internal; isDamaged {
-		return nil, segment.ErrUnreadable
+		return nil, segment.ErrMalformed
 	}
 	return body, err
 }
@@ -80,7 +80,7 @@ func drainBody(body io.Reader) {
 // reserve charges memory to the request. If the node has too little memory for a valid batch, the error must not be errTooLarge,
 // which would make the client discard its events.
 func reserve(ctx context.Context, size int) error {
-	return budget.From(ctx).Reserve(ctx, int64(size))
+	return budget.FromContext(ctx).Reserve(ctx, int64(size))
 }
 
 func readAll(ctx context.Context, from io.Reader, limit int) ([]byte, error) {

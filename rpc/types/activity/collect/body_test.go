@@ -26,9 +26,9 @@ func TestMaxSizeBodyFitsSmallestMemoryBudget(t *testing.T) {
 	}
 
 	read := func(budgetSize int64) ([]byte, error) {
-		claim := budget.New(budgetSize).Begin(access.Account{Name: "visitor", Public: true})
-		defer claim.End()
-		ctx := budget.With(t.Context(), claim)
+		claim := budget.New(budgetSize).NewReservation(access.Account{Name: "visitor", Public: true})
+		defer claim.Release()
+		ctx := budget.NewContext(t.Context(), claim)
 		return readBody(httptest.NewRequestWithContext(ctx, http.MethodPost, "/", bytes.NewReader(packed.Bytes())), maxBody)
 	}
 

@@ -106,7 +106,7 @@ func (c *Collector) Send(w http.ResponseWriter, r *http.Request) error {
 }
 
 func (c *Collector) receive(r *http.Request, kind string) (*store.Batch, error) {
-	a := &segment.Arrival{Received: time.Now().UnixMilli(), Type: kind, Agent: r.UserAgent(), Visitors: c.web.Visitors}
+	a := &segment.RequestInfo{Received: time.Now().UnixMilli(), Type: kind, Agent: r.UserAgent(), Visitors: c.web.Visitors}
 	a.Address, _ = forwarded.Parse(r.RemoteAddr) // non-TCP connections have no address
 	a.IsBrowser = strings.HasPrefix(a.Agent, "Mozilla/") && (len(r.PathValue("call")) == 1 || r.Header.Get("Origin") != "")
 	p, request, err := c.read(r, a)
@@ -125,7 +125,7 @@ func (c *Collector) receive(r *http.Request, kind string) (*store.Batch, error) 
 			return nil, errTooLarge
 		}
 
-		if batch.Size > reserved+budget.Small {
+		if batch.Size > reserved+budget.MaxSmallReservation {
 			if err := reserve(r.Context(), 2*(batch.Size-reserved)); err != nil {
 				return nil, err
 			}
@@ -142,7 +142,7 @@ func (c *Collector) receive(r *http.Request, kind string) (*store.Batch, error) 
 const chargedBytes = 1024
 
 // read reads and parses a request, checks the rate limit of its write key, and charges the request's size against that limit.
-func (c *Collector) read(r *http.Request, a *segment.Arrival) (p *project.Project, _ *segment.Request, err error) {
+func (c *Collector) read(r *http.Request, a *segment.RequestInfo) (p *project.Project, _ *segment.Request, err error) {
 	ctx := r.Context()
 	maxUnpacked := maxKeylessBody
 
@@ -190,7 +190,7 @@ func (c *Collector) read(r *http.Request, a *segment.Arrival) (p *project.Projec
 
 // charge returns a rateError if the write key is over its rate limit. Otherwise it charges the body's size against the limit.
 func charge(p *project.Project, body []byte) error {
-	if wait := p.Wait(); wait > 0 {
+	if wait := p.RetryAfter(); wait > 0 {
 		return rateError{wait}
 	}
 	p.Charge(len(body) / chargedBytes)
@@ -239,7 +239,7 @@ func (c *Collector) reject(w http.ResponseWriter, err error) error {
 		reason = reasonQuota
 		kind = serve.Exhausted
 		wait = time.Minute
-	case errors.Is(err, segment.ErrUnreadable):
+	case errors.Is(err, segment.ErrMalformed):
 		status = http.StatusBadRequest
 		reason = reasonUnreadable
 		kind = serve.Invalid

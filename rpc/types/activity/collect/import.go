@@ -54,8 +54,8 @@ func (c *Collector) Import(ctx context.Context, req *pb.ActivityImportRequest) (
 		return nil, err
 	}
 
-	a := &segment.Arrival{
-		Received: time.Now().UnixMilli(), Timestamp: timestamp, KeepsTimes: true,
+	a := &segment.RequestInfo{
+		Received: time.Now().UnixMilli(), Timestamp: timestamp, NoSkewCorrection: true,
 		Visitors: c.web.Visitors, DropProperties: p.Settings.DropProperties,
 	}
 
@@ -90,7 +90,7 @@ func shortHash(p *project.Project, text string) string {
 	return hex.EncodeToString(hash[:8])
 }
 
-func readSegmentLine(_ *project.Project, a *segment.Arrival, line string) (_ *event.Event, reason string) {
+func readSegmentLine(_ *project.Project, a *segment.RequestInfo, line string) (_ *event.Event, reason string) {
 	if request, err := segment.Parse([]byte(line), false); err == nil {
 		for e, reason := range request.Events(a) {
 			return e, reason
@@ -101,7 +101,7 @@ func readSegmentLine(_ *project.Project, a *segment.Arrival, line string) (_ *ev
 
 // readAccessLine converts an access log line to a page view. The device id is a keyed hash, because an unkeyed hash of an IP
 // address could be reversed by brute force.
-func readAccessLine(p *project.Project, a *segment.Arrival, line string) (_ *event.Event, reason string) {
+func readAccessLine(p *project.Project, a *segment.RequestInfo, line string) (_ *event.Event, reason string) {
 	e := &event.Event{MessageID: a.MessageID, Received: a.Received, Type: event.Page, Name: event.Page}
 	l, err := accesslog.Parse(strings.ToValidUTF8(line, "\uFFFD"))
 	if err != nil {
@@ -111,12 +111,12 @@ func readAccessLine(p *project.Project, a *segment.Arrival, line string) (_ *eve
 	e.DeviceTime = min(max(l.Time.UnixMilli(), 0), serve.MaxTimestampMillis)
 	e.Time, e.AnonymousID, e.Path = min(e.DeviceTime, a.Received), shortHash(p, l.Address+"\x00"+l.UserAgent), segment.PathOf(l.Path)
 	address, _ := forwarded.Parse(l.Address) // a host name has no country
-	segment.Describe(e, a.Visitors, address, l.UserAgent)
+	segment.Enrich(e, a.Visitors, address, l.UserAgent)
 
 	properties := map[string]any{"method": l.Method[:min(len(l.Method), 16)], "status": l.Status}
 	if from, err := url.Parse(l.Referrer); err == nil && from.Host != "" { // the rest of the URL may contain secrets
 		referrer := from.Scheme + "://" + from.Host + from.EscapedPath()
-		properties["referrer"] = referrer[:min(len(referrer), serve.MaxField)]
+		properties["referrer"] = referrer[:min(len(referrer), serve.MaxFieldBytes)]
 	}
 
 	if slices.Contains(a.DropProperties, "path") {

@@ -48,10 +48,10 @@ func TestAFileGivesBackItsEventsAndKnowsItsIDs(t *testing.T) {
 			rows++
 		}
 
-		has, _ := f.MayHave([]string{"other", part[len(part)-1].DeviceID()})
+		has, _ := f.MayContain([]string{"other", part[len(part)-1].DeviceID()})
 		falsePositives := 0
 		for i := range 1000 {
-			if mayHave, _ := f.MayHave([]string{fmt.Sprint("other", i)}); mayHave {
+			if mayHave, _ := f.MayContain([]string{fmt.Sprint("other", i)}); mayHave {
 				falsePositives++
 			}
 		}
@@ -68,7 +68,7 @@ func expectNulls(t *testing.T, f *File, events []*event.Event) {
 	for i, name := range event.ColumnNames() {
 		missing := int64(0)
 		for _, e := range events {
-			if column := event.Columns(1 << i); column&event.IDs != 0 && *e.Text(column) == "" {
+			if column := event.Columns(1 << i); column&event.IDColumns != 0 && *e.StringField(column) == "" {
 				missing++
 			}
 		}

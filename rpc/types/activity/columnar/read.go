@@ -35,8 +35,8 @@ func Open(r io.ReaderAt, size int64) (*File, error) {
 	return &File{int(f.NumRows()), groups[0].ColumnChunks()}, nil
 }
 
-// MayHave reports whether one of the ids may be a user id or an anonymous id in the file.
-func (f *File) MayHave(ids []string) (bool, error) {
+// MayContain reports whether one of the ids may be a user id or an anonymous id in the file.
+func (f *File) MayContain(ids []string) (bool, error) {
 	for i, chunk := range f.chunks {
 		if column := event.Columns(1 << i); column != event.UserID && column != event.AnonymousID {
 			continue
@@ -100,9 +100,9 @@ func (t *Table) All() iter.Seq[*event.Event] {
 			for _, c := range t.columns {
 				switch {
 				case c.texts != nil:
-					*e.Text(c.field) = c.texts[row]
+					*e.StringField(c.field) = c.texts[row]
 				case c.instants != nil:
-					*e.Instant(c.field) = c.instants[row]
+					*e.TimeField(c.field) = c.instants[row]
 				default:
 					e.Bot = c.flags[row]
 				}

@@ -21,10 +21,10 @@ const (
 	Properties
 
 	All = Properties<<1 - 1
-	// IDs are the columns that identify whom an event belongs to.
-	IDs = UserID | AnonymousID
-	// ForMarkers are the columns needed to match an event against tombstones.
-	ForMarkers = IDs | Time | DeviceTime | Received
+	// IDColumns are the columns that identify whom an event belongs to.
+	IDColumns = UserID | AnonymousID
+	// TombstoneColumns are the columns needed to match an event against tombstones.
+	TombstoneColumns = IDColumns | Time | DeviceTime | Received
 )
 
 // ColumnNames returns the column names used in files and queries. Index i holds the name of column 1<<i.
@@ -35,8 +35,8 @@ func ColumnNames() []string {
 	}
 }
 
-// Text returns a pointer to the field for a column, or nil if it is not a string column.
-func (e *Event) Text(column Columns) *string {
+// StringField returns a pointer to the field for a column, or nil if it is not a string column.
+func (e *Event) StringField(column Columns) *string {
 	switch column {
 	case MessageID:
 		return &e.MessageID
@@ -63,8 +63,8 @@ func (e *Event) Text(column Columns) *string {
 	return nil
 }
 
-// Instant returns a pointer to the field for a column, or nil if it is not a time column.
-func (e *Event) Instant(column Columns) *int64 {
+// TimeField returns a pointer to the field for a column, or nil if it is not a time column.
+func (e *Event) TimeField(column Columns) *int64 {
 	switch column {
 	case Time:
 		return &e.Time

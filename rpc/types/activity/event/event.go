@@ -152,15 +152,15 @@ func NewCodec() (*Codec, error) {
 	return &Codec{encoder, decoder}, err
 }
 
-// Weight returns the cost of flushing a page whose events have rawSize bytes. The fixed overhead accounts for reading the page's
+// FlushCost returns the cost of flushing a page whose events have rawSize bytes. The fixed overhead accounts for reading the page's
 // row.
-func Weight(rawSize int) int { return rawSize + 256 }
+func FlushCost(rawSize int) int { return rawSize + 256 }
 
-// Page returns the page for events that Append has encoded.
-func (c *Codec) Page(raw []byte) []byte { return c.encoder.EncodeAll(raw, []byte{pageFormat}) }
+// EncodePage returns the page for events that Append has encoded.
+func (c *Codec) EncodePage(raw []byte) []byte { return c.encoder.EncodeAll(raw, []byte{pageFormat}) }
 
-// Read appends the events of a page, and returns its Weight.
-func (c *Codec) Read(events []Event, page []byte) (_ []Event, weight int, _ error) {
+// DecodePage appends the events of a page, and returns its Weight.
+func (c *Codec) DecodePage(events []Event, page []byte) (_ []Event, weight int, _ error) {
 	if len(page) == 0 || page[0] != pageFormat {
 		return nil, 0, errDamaged
 	}
@@ -171,5 +171,5 @@ func (c *Codec) Read(events []Event, page []byte) (_ []Event, weight int, _ erro
 	}
 
 	events, err = decode(events, raw)
-	return events, Weight(len(raw)), err
+	return events, FlushCost(len(raw)), err
 }

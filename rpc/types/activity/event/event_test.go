@@ -26,8 +26,8 @@ func TestEncodingOfPageIsStable(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	page := codec.Page(e.Append(raw))
-	if got, _, err := codec.Read(nil, page); err != nil || !slices.Equal(got, []Event{e, e}) || page[0] != 1 {
+	page := codec.EncodePage(e.Append(raw))
+	if got, _, err := codec.DecodePage(nil, page); err != nil || !slices.Equal(got, []Event{e, e}) || page[0] != 1 {
 		t.Errorf("got %+v and %v from a page of format %d, want the event twice from format 1", got, err, page[0])
 	}
 }
@@ -37,7 +37,7 @@ func TestColumnsMapToEventFields(t *testing.T) {
 	fields := reflect.ValueOf(&e).Elem()
 	for i, name := range ColumnNames() {
 		field := fields.Field(i).Addr().Interface()
-		if isOwn := field == any(e.Text(1<<i)) || field == any(e.Instant(1<<i)) || 1<<i == Bot; !isOwn {
+		if isOwn := field == any(e.StringField(1<<i)) || field == any(e.TimeField(1<<i)) || 1<<i == Bot; !isOwn {
 			t.Errorf("column %d, %s, does not map to Event field %d", i, name, i)
 		}
 	}

@@ -11,8 +11,8 @@ import (
 // Timestamp converts one of an event's times.
 func Timestamp(ms int64) *timestamppb.Timestamp { return timestamppb.New(time.UnixMilli(ms)) }
 
-// Message converts the event to its API form.
-func (e *Event) Message() *pb.ActivityEvent {
+// ToProto converts the event to its API form.
+func (e *Event) ToProto() *pb.ActivityEvent {
 	return &pb.ActivityEvent{
 		MessageId: e.MessageID, Time: Timestamp(e.Time), DeviceTime: Timestamp(e.DeviceTime), Received: Timestamp(e.Received),
 		Type: e.Type, Event: e.Name, UserId: e.UserID, AnonymousId: e.AnonymousID, Path: e.Path, Country: e.Country,

@@ -83,7 +83,7 @@ func (j *job) cutoff() int64 {
 	if j.staleSettings { // the retention may have become longer
 		return math.MinInt64
 	}
-	return j.project.Cutoff(int64(j.replica.Now()))
+	return j.project.RetentionCutoff(int64(j.replica.Now()))
 }
 
 // flushOnce flushes the oldest open pages, if there are any.
@@ -94,7 +94,7 @@ func (j *job) flushOnce(ctx context.Context) error {
 			return err
 		}
 
-		markers, err := j.store.Markers(ctx, j.project, j.partition)
+		markers, err := j.store.Tombstones(ctx, j.project, j.partition)
 		if err != nil {
 			return err
 		}
@@ -141,7 +141,7 @@ func (l periodLength) periodOf(e *event.Event) int64 {
 		return math.MaxInt64
 	case age > twentyYears:
 		return math.MinInt64
-	case age < -day || age > machine.ClockSlack:
+	case age < -day || age > machine.ClockSkewTolerance:
 		return -monthOf(e.DeviceTime) / l.far
 	}
 	return e.DeviceTime / l.near

@@ -64,9 +64,9 @@ func Start(env serve.Env, projects *project.Set, s *store.Store) *Leader {
 	ctx, stop := context.WithCancel(context.Background())
 	l.stop = stop
 
-	l.stopWatch = leaderjob.WhenUsed(env.Node, project.Settings.Name, func() {
+	l.stopWatch = leaderjob.OnFirstUse(env.Node, project.Settings.Name, func() {
 		l.work.Go(func() {
-			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheckInterval}, l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLow)
+			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheckInterval}, l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLowOnSpace)
 		})
 	})
 	return l
@@ -106,7 +106,7 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 	t := &term{Leader: l, replica: r}
 	t.queue = leaderjob.NewQueue(ctx, func(reqCtx context.Context, id string) (time.Duration, error) {
 		if id == findAll {
-			return leaderjob.Done, t.scan(reqCtx)
+			return leaderjob.NoRequeue, t.scan(reqCtx)
 		}
 		return t.visit(ctx, id), nil // a rewrite takes longer than a request
 	})
@@ -131,7 +131,7 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 // scan queues all partitions of the shard for a visit.
 func (t *term) scan(ctx context.Context) error {
 	for after := new(state.Ids); ; {
-		page, err := calls.Ask[state.Ids](ctx, t.replica, store.Call(machine.OpPartitions, after))
+		page, err := calls.QueryReplica[state.Ids](ctx, t.replica, store.Call(machine.OpPartitions, after))
 		if err != nil {
 			return err
 		}
@@ -153,9 +153,9 @@ func (t *term) visit(ctx context.Context, id string) time.Duration {
 	p := stored.(*partitionSchedule)
 	wait, err := t.maintain(ctx, []byte(id), p)
 	switch code := serve.CodeOf(err); {
-	case ctx.Err() != nil, code == fsm.Moved, code == fsm.NotFound && wait == leaderjob.Done:
+	case ctx.Err() != nil, code == fsm.Moved, code == fsm.NotFound && wait == leaderjob.NoRequeue:
 		t.schedules.Delete(id)
-		return leaderjob.Done
+		return leaderjob.NoRequeue
 	case err == nil:
 		p.backoff = 0
 		return wait
@@ -168,15 +168,15 @@ func (t *term) visit(ctx context.Context, id string) time.Duration {
 	return p.backoff
 }
 
-// maintain flushes or rewrites a partition if that is due. If the partition cannot be read, it returns leaderjob.Done and the
+// maintain flushes or rewrites a partition if that is due. If the partition cannot be read, it returns leaderjob.NoRequeue and the
 // error.
 func (t *term) maintain(ctx context.Context, id []byte, p *partitionSchedule) (time.Duration, error) {
 	reqCtx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 
-	status, err := calls.Ask[state.Listed](reqCtx, t.replica, store.Call(machine.OpPartition, &state.Ref{Partition: id}))
+	status, err := calls.QueryReplica[state.Listed](reqCtx, t.replica, store.Call(machine.OpPartition, &state.Ref{Partition: id}))
 	if err != nil {
-		return leaderjob.Done, err
+		return leaderjob.NoRequeue, err
 	}
 
 	row := status.Partition
@@ -198,7 +198,7 @@ func (t *term) maintain(ctx context.Context, id []byte, p *partitionSchedule) (t
 		return wait, nil
 	}
 
-	owner, err := t.projects.Of(ctx, id)
+	owner, err := t.projects.ByPartition(ctx, id)
 	if owner == nil {
 		return flushAfter, err // if err is nil, the project is being deleted
 	}

@@ -40,7 +40,7 @@ func (j *job) rewrite(ctx context.Context, merges bool) error {
 		}
 	}
 
-	markers, err := j.store.Markers(ctx, j.project, j.partition)
+	markers, err := j.store.Tombstones(ctx, j.project, j.partition)
 	if err != nil {
 		return err
 	}
@@ -132,7 +132,7 @@ func mergeGroups(files []*state.File, merges bool) (lists [][]*state.File) {
 // rewriter holds the state that one rewrite applies to all files.
 type rewriter struct {
 	*job
-	markers      *store.Markers
+	markers      *store.Tombstones
 	expiredUntil int64
 	hasDeletions bool
 }
@@ -173,7 +173,7 @@ func (r *rewriter) isStale(ctx context.Context, f *state.File) (bool, error) {
 		return hasExpired, nil
 	}
 
-	table, err := r.store.Read(ctx, f, event.ForMarkers, nil)
+	table, err := r.store.Read(ctx, f, event.TombstoneColumns, nil)
 	if err != nil {
 		return false, err
 	}

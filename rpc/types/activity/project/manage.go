@@ -113,7 +113,7 @@ func (s *Set) checkShare(ctx context.Context) error {
 	if own.All() {
 		return nil
 	}
-	return s.settings.CheckShare(func(other serve.Setting[*pb.StoredActivityProject]) bool { return own.Owns(other.Name) })
+	return s.settings.CheckFairShare(func(other serve.Setting[*pb.StoredActivityProject]) bool { return own.Owns(other.Name) })
 }
 
 func warnAboutChanges(ctx context.Context, req, old *pb.ActivityProject) {

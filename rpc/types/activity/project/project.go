@@ -28,7 +28,7 @@ const secretSize = 32
 // Settings are the projects, by name.
 var Settings = serve.SettingKind[pb.StoredActivityProject, *pb.StoredActivityProject]{
 	Name: "activity project",
-	Valid: func(s *pb.StoredActivityProject) bool {
+	Validate: func(s *pb.StoredActivityProject) bool {
 		return s.Project != nil && len(s.Id) == pages.OwnerSize && len(s.Secret) == secretSize && s.Project.Partitions > 0 &&
 			s.Project.EventsPerSecond > 0 && checkSettings(s.Project) == nil
 	},
@@ -87,8 +87,8 @@ func (p *Project) Hash(purpose Purpose, text string) Hash {
 	return Hash(sum[:])
 }
 
-// Cutoff returns the time before which events have expired as of now. Both are Unix milliseconds.
-func (p *Project) Cutoff(now int64) int64 {
+// RetentionCutoff returns the time before which events have expired as of now. Both are Unix milliseconds.
+func (p *Project) RetentionCutoff(now int64) int64 {
 	days := time.Duration(p.Settings.GetRetentionDays())
 	if days == 0 {
 		return math.MinInt64
@@ -103,8 +103,8 @@ const (
 	maxDebt = time.Minute
 )
 
-// Wait returns how long the write key must wait before this node accepts another batch.
-func (p *Project) Wait() time.Duration {
+// RetryAfter returns how long the write key must wait before this node accepts another batch.
+func (p *Project) RetryAfter() time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return max(time.Until(p.paidUntil.Add(-burst)), 0)
@@ -215,9 +215,9 @@ func (s *Set) ByWriteKey(ctx context.Context, key string) (*Project, error) {
 	return nil, errWriteKey
 }
 
-// Of returns a partition's project with its latest settings, or nil if the project was deleted. If this node cannot get the latest
+// ByPartition returns a partition's project with its latest settings, or nil if the project was deleted. If this node cannot get the latest
 // settings, it returns an error together with its cached version of the project.
-func (s *Set) Of(ctx context.Context, partition []byte) (*Project, error) {
+func (s *Set) ByPartition(ctx context.Context, partition []byte) (*Project, error) {
 	err := s.settings.CatchUp(ctx)
 	return s.current().byID[string(pages.OwnerOf(partition))], err
 }

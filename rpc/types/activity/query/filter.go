@@ -49,7 +49,7 @@ func (p *planner) field(what, name string) field {
 	return f
 }
 
-func (f *field) isTime() bool { return new(event.Event).Instant(f.column) != nil }
+func (f *field) isTime() bool { return new(event.Event).TimeField(f.column) != nil }
 
 // member returns the first member of object with the given name.
 func member(object gjson.Result, name string) (found gjson.Result) {
@@ -73,10 +73,10 @@ func (f *field) value(e *event.Event) (text string, isNumber bool) {
 		return f.propertyOf(e)
 	case f.column == event.Bot:
 		return strconv.FormatBool(e.Bot), false
-	case e.Instant(f.column) != nil:
-		return strconv.FormatInt(*e.Instant(f.column), 10), true
+	case e.TimeField(f.column) != nil:
+		return strconv.FormatInt(*e.TimeField(f.column), 10), true
 	}
-	return *e.Text(f.column), false
+	return *e.StringField(f.column), false
 }
 
 func (f *field) propertyOf(e *event.Event) (text string, isNumber bool) {

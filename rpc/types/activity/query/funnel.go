@@ -27,7 +27,7 @@ type funnel struct {
 
 func planFunnel(p *planner, req *pb.ActivityQuestion) analysis {
 	f := &funnel{people: p.people, groups: p.grouping(req.GroupBy)}
-	f.window = cmp.Or(p.Millis("window_seconds", req.WindowSeconds, 0, check.Century), day)
+	f.window = cmp.Or(p.Millis("window_seconds", req.WindowSeconds, 0, check.MaxDurationSeconds), day)
 	if len(req.Steps) == 0 || len(req.Steps) > maxSteps {
 		p.Failf("the funnel has %d steps: give it 1 to %d", len(req.Steps), maxSteps)
 		return f

@@ -47,7 +47,7 @@ type Engine struct {
 func New(env serve.Env, s *store.Store) *Engine {
 	const minMemory, defaultMemory = 128 << 20, 1 << 30
 	const concurrency, maxWaiting = 2, 128
-	slots := querylimit.New(querylimit.Config{Work: "activity queries", Slots: concurrency, MaxPending: maxWaiting, Draining: env.Draining})
+	slots := querylimit.New(querylimit.Config{Noun: "activity queries", MaxConcurrent: concurrency, MaxPending: maxWaiting, Draining: env.Draining})
 	return &Engine{store: s, memory: max(cmp.Or(env.Memory, defaultMemory)/4, minMemory), limiter: slots}
 }
 
@@ -107,11 +107,11 @@ type Range struct{ From, To int64 }
 // RangeOf converts a range, of which either end may be nil.
 func RangeOf(c *check.Fields, from, to *timestamppb.Timestamp) Range {
 	r := Range{math.MinInt64, math.MaxInt64}
-	if from != nil && c.TimeUp("from", from) > 1 { // earlier times become 1, but events can have 0
-		r.From = c.TimeUp("from", from)
+	if from != nil && c.TimeCeil("from", from) > 1 { // earlier times become 1, but events can have 0
+		r.From = c.TimeCeil("from", from)
 	}
 	if to != nil {
-		r.To = c.TimeUp("to", to)
+		r.To = c.TimeCeil("to", to)
 	}
 	if r.From >= r.To {
 		c.Failf("from must be before to")
@@ -129,7 +129,7 @@ func (e *Engine) Query(ctx context.Context, p *project.Project, req *pb.Activity
 		return nil, serve.Invalidf("kind %.64q: use trend, funnel, paths, experiment or schema", req.Kind)
 	}
 
-	plan := &planner{columns: event.IDs | event.Time | event.Bot, people: newPeople()}
+	plan := &planner{columns: event.IDColumns | event.Time | event.Bot, people: newPeople()}
 	plan.rejectOtherFields(req, k)
 	s := &scan{Engine: e, project: p, people: plan.people, includesBots: req.IncludeBots}
 	s.Range, s.filter = RangeOf(&plan.Fields, req.From, req.To), plan.condition("", req.Filters)

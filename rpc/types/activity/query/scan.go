@@ -37,7 +37,7 @@ type scan struct {
 const weightCost, markerCost = 3, 160
 
 func (s *scan) run(ctx context.Context) error {
-	s.From = max(s.From, s.project.Cutoff(time.Now().UnixMilli()))
+	s.From = max(s.From, s.project.RetentionCutoff(time.Now().UnixMilli()))
 	lists := make([]*state.Listed, len(s.project.Partitions))
 	err := store.EachPartition(ctx, s.project, func(ctx context.Context, i int, partition []byte) (err error) {
 		lists[i], err = s.store.List(ctx, partition)
@@ -96,7 +96,7 @@ func (s *scan) partition(ctx context.Context, partition []byte, listed *state.Li
 		return err
 	}
 
-	markers, err := s.store.Markers(ctx, s.project, partition)
+	markers, err := s.store.Tombstones(ctx, s.project, partition)
 	if err != nil {
 		return err
 	}
@@ -110,14 +110,14 @@ func (s *scan) partition(ctx context.Context, partition []byte, listed *state.Li
 		return err
 	}
 
-	if err := s.add(ctx, slices.Values(open.Events), new(store.Markers)); err != nil {
+	if err := s.add(ctx, slices.Values(open.Events), new(store.Tombstones)); err != nil {
 		return err
 	}
 
-	columns := s.columns | event.ForMarkers
+	columns := s.columns | event.TombstoneColumns
 	if listed.Partition.Applied == listed.Partition.Marked {
 		columns = s.columns
-		markers = new(store.Markers)
+		markers = new(store.Tombstones)
 	}
 
 	for table, err := range s.tables(ctx, s.inRange(listed.Files), columns, ids) {
@@ -153,7 +153,7 @@ func (s *scan) readLinks(ctx context.Context, partition []byte) (ids []string, _
 	return ids, err
 }
 
-func (s *scan) add(ctx context.Context, events iter.Seq[*event.Event], markers *store.Markers) error {
+func (s *scan) add(ctx context.Context, events iter.Seq[*event.Event], markers *store.Tombstones) error {
 	const checkEvery = 1024
 	seen := 0
 	for e := range events {

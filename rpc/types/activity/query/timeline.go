@@ -101,8 +101,8 @@ func parseSortKey(token string) (p sortKey, _ error) {
 
 // CheckID returns an error if id cannot be a person's id. Ids may contain any characters.
 func CheckID(id string) error {
-	if id == "" || len(id) > serve.MaxField || !utf8.ValidString(id) {
-		return serve.Invalidf("id must have 1 to %d bytes of UTF-8", serve.MaxField)
+	if id == "" || len(id) > serve.MaxFieldBytes || !utf8.ValidString(id) {
+		return serve.Invalidf("id must have 1 to %d bytes of UTF-8", serve.MaxFieldBytes)
 	}
 	return nil
 }
@@ -110,7 +110,7 @@ func CheckID(id string) error {
 func (t *timeline) add(e *event.Event, _ bool) {
 	if t.people.idOf(e) == t.id {
 		own := e.Clone()
-		t.events = append(t.events, own.Message())
+		t.events = append(t.events, own.ToProto())
 		t.bytes += 512 + own.Size()
 	}
 }

@@ -17,9 +17,9 @@ import (
 // Sizes in bytes.
 const (
 	maxEvent = 32 << 10
-	// MaxID also applies to the names of events.
-	MaxID   = 256
-	maxPath = 1024
+	// MaxIDLength also applies to the names of events.
+	MaxIDLength = 256
+	maxPath     = 1024
 
 	maxAddress, maxAgent = 64, 512
 )
@@ -37,14 +37,14 @@ const (
 	reasonTooDeep    = "its properties are nested more than 32 levels deep"
 )
 
-// Arrival describes how a request arrived, and the project settings that apply to it.
-type Arrival struct {
+// RequestInfo describes how a request arrived, and the project settings that apply to it.
+type RequestInfo struct {
 	// Received is in milliseconds since 1970.
 	Received int64
 	// Timestamp is the default event time, in milliseconds since 1970. 0 means Received.
 	Timestamp int64
-	// KeepsTimes disables the clock skew correction from sentAt. Imports set it.
-	KeepsTimes bool
+	// NoSkewCorrection disables the clock skew correction from sentAt. Imports set it.
+	NoSkewCorrection bool
 	// Type is the default event type.
 	Type string
 	// Address and Agent belong to the connection. They describe the visitor if IsBrowser is true, or if the event says so.
@@ -54,7 +54,7 @@ type Arrival struct {
 	// MessageID is the default message id. If it is empty, events without an id get a random one.
 	MessageID string
 
-	Visitors       *visitor.Reader
+	Visitors       *visitor.Classifier
 	DropProperties []string
 }
 
@@ -68,7 +68,7 @@ type message struct {
 
 // Events yields each event with its rejection reason, or "" if it is valid. It reuses a single Event. For a rejected event, only
 // the message id is valid.
-func (r *Request) Events(a *Arrival) iter.Seq2[*event.Event, string] {
+func (r *Request) Events(a *RequestInfo) iter.Seq2[*event.Event, string] {
 	return func(yield func(*event.Event, string) bool) {
 		shared := readContext(r.context)
 		skew := clockSkew(r.sentAt, a.Received)
@@ -165,7 +165,7 @@ func isPlaceholder(id string) bool {
 	return id == "None" || id == "nil" || id == "NaN" // with other capitalization, these are real names
 }
 
-func (m *message) setNames(e *event.Event, a *Arrival) (reason string) {
+func (m *message) setNames(e *event.Event, a *RequestInfo) (reason string) {
 	e.Type = cmp.Or(m.kind, a.Type)
 	e.Name = m.name
 
@@ -193,14 +193,14 @@ func (m *message) setNames(e *event.Event, a *Arrival) (reason string) {
 		return reasonNoName
 	case e.DeviceID() == "":
 		return reasonNoID
-	case max(len(e.Name), len(e.MessageID), len(e.UserID), len(e.AnonymousID)) > MaxID:
+	case max(len(e.Name), len(e.MessageID), len(e.UserID), len(e.AnonymousID)) > MaxIDLength:
 		return reasonLongID
 	}
 	return ""
 }
 
 // setTimes sets the device time and the corrected time, which adds skew milliseconds and is capped at the arrival time.
-func (m *message) setTimes(e *event.Event, a *Arrival, skew int64) (reason string) {
+func (m *message) setTimes(e *event.Event, a *RequestInfo, skew int64) (reason string) {
 	e.DeviceTime = cmp.Or(a.Timestamp, a.Received)
 	e.Time = min(e.DeviceTime, a.Received)
 
@@ -208,7 +208,7 @@ func (m *message) setTimes(e *event.Event, a *Arrival, skew int64) (reason strin
 	if isAbsent(timestamp) {
 		timestamp = m.original
 	}
-	if isAbsent(timestamp) && a.KeepsTimes {
+	if isAbsent(timestamp) && a.NoSkewCorrection {
 		timestamp = m.receivedAt
 	}
 	if isAbsent(timestamp) {
@@ -219,7 +219,7 @@ func (m *message) setTimes(e *event.Event, a *Arrival, skew int64) (reason strin
 	if e.DeviceTime, ok = parseTime(timestamp); !ok {
 		return reasonTimestamp
 	}
-	if a.KeepsTimes {
+	if a.NoSkewCorrection {
 		skew = 0
 	}
 
@@ -227,7 +227,7 @@ func (m *message) setTimes(e *event.Event, a *Arrival, skew int64) (reason strin
 	return ""
 }
 
-func (m *message) setContent(e *event.Event, a *Arrival, shared eventContext) (reason string) {
+func (m *message) setContent(e *event.Event, a *RequestInfo, shared eventContext) (reason string) {
 	if e.Properties, reason = CleanProperties(m.allProperties(e.Type), a.DropProperties); reason != "" {
 		return reason
 	}
@@ -291,7 +291,7 @@ func readContext(context gjson.Result) (v eventContext) {
 	return v
 }
 
-func (v eventContext) describe(e *event.Event, a *Arrival, shared eventContext) {
+func (v eventContext) describe(e *event.Event, a *RequestInfo, shared eventContext) {
 	agent := cmp.Or(v.agent, shared.agent)
 	var address netip.Addr
 	if a.IsBrowser || v.isDirect || shared.isDirect {
@@ -302,7 +302,7 @@ func (v eventContext) describe(e *event.Event, a *Arrival, shared eventContext) 
 		address, _ = netip.ParseAddr(text) // an invalid one has no country
 	}
 
-	Describe(e, a.Visitors, address, agent)
+	Enrich(e, a.Visitors, address, agent)
 
 	// A mobile app's user agent is that of its HTTP library, which looks like a bot.
 	hasAppAgent := e.Bot && (strings.Contains(agent, " CFNetwork/") || strings.HasPrefix(agent, "Dalvik/"))
@@ -313,8 +313,8 @@ func (v eventContext) describe(e *event.Event, a *Arrival, shared eventContext) 
 	}
 }
 
-// Describe sets the country, the device and the browser of an event. An event without an agent is not from a bot.
-func Describe(e *event.Event, visitors *visitor.Reader, address netip.Addr, agent string) {
+// Enrich sets the country, the device and the browser of an event. An event without an agent is not from a bot.
+func Enrich(e *event.Event, visitors *visitor.Classifier, address netip.Addr, agent string) {
 	e.Country = visitors.Country(address)
 	if agent != "" {
 		known := visitors.Agent(agent)

@@ -14,8 +14,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// ErrUnreadable is returned for a body that is not a JSON object, or for a batch that has no list of events.
-var ErrUnreadable = errors.New(`cannot read the JSON: send an object, which for a batch has the list "batch"`)
+// ErrMalformed is returned for a body that is not a JSON object, or for a batch that has no list of events.
+var ErrMalformed = errors.New(`cannot read the JSON: send an object, which for a batch has the list "batch"`)
 
 // MaxBatch is the maximum number of events in a request. Clients send a few thousand at most.
 const MaxBatch = 100_000
@@ -36,7 +36,7 @@ type Request struct {
 // events.
 func Parse(body []byte, isBatch bool) (*Request, error) {
 	if !jsontext.Value(body).IsValid(jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true)) {
-		return nil, ErrUnreadable
+		return nil, ErrMalformed
 	}
 
 	text := string(body)
@@ -46,7 +46,7 @@ func Parse(body []byte, isBatch bool) (*Request, error) {
 
 	r := &Request{Size: len(body), whole: gjson.Parse(text)}
 	if !r.whole.IsObject() {
-		return nil, ErrUnreadable
+		return nil, ErrMalformed
 	}
 
 	for name, value := range r.whole.ForEach {
@@ -64,7 +64,7 @@ func Parse(body []byte, isBatch bool) (*Request, error) {
 	}
 
 	if isBatch && !r.batch.IsArray() {
-		return nil, ErrUnreadable
+		return nil, ErrMalformed
 	}
 	return r, nil
 }

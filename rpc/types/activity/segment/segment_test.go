@@ -35,7 +35,7 @@ func FuzzParse(f *testing.F) {
 	f.Add([]byte(`{"batch":[{"type":"page","anonymousId":"d","timestamp":"0000-01-01T00:00:00Z","context":{"ip":"::1","page":{"path":"/?a"}}},null]}`))
 	f.Add([]byte(`{"batch":[{"type":"identify","userId":"u","context":{"traits":{"email":1,"email":2}}}],"context":{"direct":true}}`))
 
-	a := &Arrival{Received: 1_800_000_000_000, Visitors: new(visitor.Reader), DropProperties: []string{"email"}}
+	a := &RequestInfo{Received: 1_800_000_000_000, Visitors: new(visitor.Classifier), DropProperties: []string{"email"}}
 	f.Fuzz(func(t *testing.T, body []byte) {
 		request, err := Parse(body, true)
 		if err != nil {

@@ -21,8 +21,8 @@ type chunk struct {
 	size   int // of raw and links
 }
 
-// targetChunkBytes is the size at which a chunk stops taking events. One more event always fits into pages.MaxItem.
-const targetChunkBytes = pages.MaxItem / 2
+// targetChunkBytes is the size at which a chunk stops taking events. One more event always fits into pages.MaxItemBytes.
+const targetChunkBytes = pages.MaxItemBytes / 2
 
 // maxClockAheadMillis limits how far, in milliseconds, one device's clock can push the time of everyone's tombstones into the future.
 const maxClockAheadMillis = 5 * 60 * 1000
@@ -42,7 +42,7 @@ type Batch struct {
 
 // NewBatch returns an empty batch with the given arrival time.
 func NewBatch(p *project.Project, received int64) *Batch {
-	return &Batch{project: p, cutoff: p.Cutoff(received), chunks: make([][]*chunk, len(p.Partitions))}
+	return &Batch{project: p, cutoff: p.RetentionCutoff(received), chunks: make([][]*chunk, len(p.Partitions))}
 }
 
 // Add copies an event into the batch, or records it as rejected if reason is not empty. Add may also reject the event itself. It
@@ -142,6 +142,6 @@ func (s *Store) encode(partition string, chunks []*chunk) fsm.Call {
 		req.Latest = max(req.Latest, c.latest)
 	}
 
-	req.Page, req.Weight = s.codec.Page(raw), uint32(event.Weight(len(raw)))
+	req.Page, req.Weight = s.codec.EncodePage(raw), uint32(event.FlushCost(len(raw)))
 	return Call(machine.OpAppend, req)
 }

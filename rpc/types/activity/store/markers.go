@@ -11,8 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
 )
 
-// Markers holds the tombstones of one partition. It is not safe for concurrent use.
-type Markers struct {
+// Tombstones holds the tombstones of one partition. It is not safe for concurrent use.
+type Tombstones struct {
 	project *project.Project
 	byHash  map[project.Hash]*state.Marker
 
@@ -34,7 +34,7 @@ func subjectOf(e *event.Event) subject {
 	return subject{project.ForDevice, e.AnonymousID}
 }
 
-func (m *Markers) add(page *state.Listed) error {
+func (m *Tombstones) add(page *state.Listed) error {
 	for _, marker := range page.Markers {
 		if len(marker.Hash) == machine.HashSize {
 			m.byHash[project.Hash(marker.Hash)] = marker
@@ -43,15 +43,15 @@ func (m *Markers) add(page *state.Listed) error {
 	return nil
 }
 
-// Markers reads all tombstones of a partition.
-func (s *Store) Markers(ctx context.Context, p *project.Project, partition []byte) (*Markers, error) {
-	m := &Markers{project: p, byHash: make(map[project.Hash]*state.Marker)}
-	return m, s.Each(ctx, machine.OpMarkers, partition, nil, m.add)
+// Tombstones reads all tombstones of a partition.
+func (s *Store) Tombstones(ctx context.Context, p *project.Project, partition []byte) (*Tombstones, error) {
+	m := &Tombstones{project: p, byHash: make(map[project.Hash]*state.Marker)}
+	return m, s.Each(ctx, machine.OpTombstones, partition, nil, m.add)
 }
 
-// MarkersFor reads only the tombstones that may affect the given events.
-func (s *Store) MarkersFor(ctx context.Context, p *project.Project, partition []byte, events []event.Event) (*Markers, error) {
-	m := &Markers{project: p, byHash: make(map[project.Hash]*state.Marker)}
+// TombstonesFor reads only the tombstones that may affect the given events.
+func (s *Store) TombstonesFor(ctx context.Context, p *project.Project, partition []byte, events []event.Event) (*Tombstones, error) {
+	m := &Tombstones{project: p, byHash: make(map[project.Hash]*state.Marker)}
 	read := func(subjects map[subject]bool) error {
 		const perQuery = 4096
 		var hashes [][]byte
@@ -61,7 +61,7 @@ func (s *Store) MarkersFor(ctx context.Context, p *project.Project, partition []
 		}
 
 		for only := range slices.Chunk(hashes, perQuery) {
-			if err := s.Each(ctx, machine.OpMarkers, partition, only, m.add); err != nil {
+			if err := s.Each(ctx, machine.OpTombstones, partition, only, m.add); err != nil {
 				return err
 			}
 		}
@@ -88,10 +88,10 @@ func (s *Store) MarkersFor(ctx context.Context, p *project.Project, partition []
 }
 
 // Len returns the number of tombstones.
-func (m *Markers) Len() int { return len(m.byHash) }
+func (m *Tombstones) Len() int { return len(m.byHash) }
 
-// Apply returns the effect of the tombstones on e, and anonymizes e in place if required. It needs the columns event.ForMarkers.
-func (m *Markers) Apply(e *event.Event) machine.Fate {
+// Apply returns the effect of the tombstones on e, and anonymizes e in place if required. It needs the columns event.TombstoneColumns.
+func (m *Tombstones) Apply(e *event.Event) machine.ErasureEffect {
 	if len(m.byHash) == 0 {
 		return machine.Kept
 	}
@@ -99,12 +99,12 @@ func (m *Markers) Apply(e *event.Event) machine.Fate {
 		m.lastSubject, m.last = s, m.byHash[m.project.Hash(s.kind, s.id)]
 	}
 
-	fate := machine.FateOf(m.last, e.Time, e.DeviceTime, e.Received)
+	fate := machine.ErasureEffectOf(m.last, e.Time, e.DeviceTime, e.Received)
 	if fate != machine.Anonymized {
 		return fate
 	}
 
-	if ofAlias := m.byHash[m.project.Hash(project.ForUser, m.last.Alias)]; machine.FateOf(ofAlias, e.Time, e.DeviceTime, e.Received) == machine.Erased {
+	if ofAlias := m.byHash[m.project.Hash(project.ForUser, m.last.Alias)]; machine.ErasureEffectOf(ofAlias, e.Time, e.DeviceTime, e.Received) == machine.Erased {
 		return machine.Erased
 	}
 
@@ -114,7 +114,7 @@ func (m *Markers) Apply(e *event.Event) machine.Fate {
 	return fate
 }
 
-func (m *Markers) pseudonym(id string) string {
+func (m *Tombstones) pseudonym(id string) string {
 	if id == "" {
 		return ""
 	}

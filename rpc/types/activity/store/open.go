@@ -27,7 +27,7 @@ func (s *Store) ReadPages(ctx context.Context, partition []byte, from uint64, ma
 
 // Decode appends the events of a page, and returns its weight.
 func (s *Store) Decode(events []event.Event, page *pagestate.Page) (_ []event.Event, weight int, _ error) {
-	return s.codec.Read(events, page.Data)
+	return s.codec.DecodePage(events, page.Data)
 }
 
 // Unflushed holds the events of a partition's oldest open pages.
@@ -41,7 +41,7 @@ type Unflushed struct {
 
 // Unflushed reads the open pages of a listed partition. It stops after the page that reaches maxWeight, and calls pause between
 // steps so that the caller can throttle the work.
-func (s *Store) Unflushed(ctx context.Context, partition []byte, listed *state.Listed, markers *Markers, maxWeight int64, pause func()) (*Unflushed, error) {
+func (s *Store) Unflushed(ctx context.Context, partition []byte, listed *state.Listed, markers *Tombstones, maxWeight int64, pause func()) (*Unflushed, error) {
 	const bytesPerQuery, usualSize = 512 << 10, 140
 	u := &Unflushed{End: listed.Partition.Sealed}
 	events := make([]event.Event, 0, min(listed.Partition.OpenWeight, maxWeight)/usualSize)
@@ -84,7 +84,7 @@ func dedupKey(e *event.Event) xxh3.Uint128 {
 }
 
 // deduplicate keeps the first occurrence of each event, unless the event is erased or already in a file.
-func (s *Store) deduplicate(ctx context.Context, events []event.Event, files []*state.File, markers *Markers, pause func()) ([]*event.Event, error) {
+func (s *Store) deduplicate(ctx context.Context, events []event.Event, files []*state.File, markers *Tombstones, pause func()) ([]*event.Event, error) {
 	kept := make([]*event.Event, 0, len(events))
 	times := make([]int64, 0, len(events))
 
@@ -114,14 +114,14 @@ func (s *Store) deduplicate(ctx context.Context, events []event.Event, files []*
 	}
 
 	for _, f := range mayHaveDuplicates(files, times) {
-		table, err := s.Read(ctx, f, event.MessageID|event.DeviceTime|event.IDs, nil)
+		table, err := s.Read(ctx, f, event.MessageID|event.DeviceTime|event.IDColumns, nil)
 		if err != nil {
 			return nil, err
 		}
 
 		pause()
 		for e := range table.All() {
-			if index, isDuplicate := indexByKey[dedupKey(e)]; isDuplicate && index != erased && !inject.On(inject.KeepCopies) {
+			if index, isDuplicate := indexByKey[dedupKey(e)]; isDuplicate && index != erased && !inject.On(inject.KeepDuplicates) {
 				kept[index] = nil
 			}
 		}

@@ -32,7 +32,7 @@ type Store struct {
 
 	node      serve.Node
 	codec     *event.Codec
-	collector *pages.Collector[*chunk]
+	collector *pages.Batcher[*chunk]
 	quotas    quota.Tracker
 }
 
@@ -67,10 +67,10 @@ type request interface {
 }
 
 // Do executes a query or an idempotent command within serve.RequestTimeout.
-func Do[R any, P message.Of[R]](ctx context.Context, s *Store, op uint8, req request) (P, error) {
+func Do[R any, P message.Pointer[R]](ctx context.Context, s *Store, op uint8, req request) (P, error) {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
-	return calls.At[R, P](ctx, s.node, pagesfsm.SlotOf(req.GetPartition()), Call(op, req))
+	return calls.DoAtSlot[R, P](ctx, s.node, pagesfsm.SlotOf(req.GetPartition()), Call(op, req))
 }
 
 // EachPartition calls f for the partitions of a project, several at a time, until one call fails.
@@ -151,7 +151,7 @@ func readTable(r *blobs.ReaderAt, columns event.Columns, ids []string) (*columna
 	}
 
 	if len(ids) > 0 {
-		if mayHave, err := file.MayHave(ids); !mayHave || err != nil {
+		if mayHave, err := file.MayContain(ids); !mayHave || err != nil {
 			return nil, err
 		}
 	}

@@ -53,9 +53,9 @@ func Start(env serve.Env, blobStore *blobs.Store, spaces *space.Set, signer *sec
 	ctx, stop := context.WithCancel(context.Background())
 	l.stop = stop
 
-	l.stopWatch = leaderjob.WhenUsed(env.Node, secret.Settings.Name, func() {
+	l.stopWatch = leaderjob.OnFirstUse(env.Node, secret.Settings.Name, func() {
 		l.wg.Go(func() {
-			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheckInterval}, l.lead, blobStore.EmptyTrash, blobStore.PurgeWhenLow)
+			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheckInterval}, l.lead, blobStore.EmptyTrash, blobStore.PurgeWhenLowOnSpace)
 		})
 	})
 	return l
@@ -90,13 +90,13 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 	t := &term{Leader: l, replica: r}
 	t.files = leaderjob.NewQueue(ctx, func(ctx context.Context, id string) (time.Duration, error) {
 		if id == rescanKey {
-			return leaderjob.Done, t.scan(ctx)
+			return leaderjob.NoRequeue, t.scan(ctx)
 		}
-		return leaderjob.Done, t.process(ctx, id, false)
+		return leaderjob.NoRequeue, t.process(ctx, id, false)
 	})
 
 	t.deliveries = leaderjob.NewQueue(ctx, func(ctx context.Context, id string) (time.Duration, error) {
-		return leaderjob.Done, t.process(ctx, id, true)
+		return leaderjob.NoRequeue, t.process(ctx, id, true)
 	})
 
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
@@ -120,7 +120,7 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 // scan queues every file in the shard's outbox.
 func (t *term) scan(ctx context.Context) error {
 	for after := new(state.Ids); ; {
-		page, err := calls.Ask[state.Ids](ctx, t.replica, store.Call(machine.OpTodo, after))
+		page, err := calls.QueryReplica[state.Ids](ctx, t.replica, store.Call(machine.OpTodo, after))
 		if err != nil {
 			return err
 		}
@@ -129,7 +129,7 @@ func (t *term) scan(ctx context.Context) error {
 			t.files.Add(string(id))
 		}
 
-		if len(page.Ids) < machine.TodoPage {
+		if len(page.Ids) < machine.TodoPageSize {
 			return nil
 		}
 		after.Ids = page.Ids[len(page.Ids)-1:]
@@ -139,7 +139,7 @@ func (t *term) scan(ctx context.Context) error {
 // process performs the pending work for a file. If that includes a webhook delivery and mayDeliver is false, it moves the file to the
 // webhook queue.
 func (t *term) process(ctx context.Context, id string, mayDeliver bool) error {
-	row, err := calls.Ask[state.Appended](ctx, t.replica, store.Call(machine.OpRow, &state.Ref{File: []byte(id)}))
+	row, err := calls.QueryReplica[state.Appended](ctx, t.replica, store.Call(machine.OpRow, &state.Ref{File: []byte(id)}))
 	if serve.CodeOf(err) == fsm.Moved {
 		return nil // after a split, the new shard's leader handles the file
 	}

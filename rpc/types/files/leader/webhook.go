@@ -90,7 +90,7 @@ func (t *term) postEvent(ctx context.Context, settings *pb.FileSpace, f *state.F
 	id := data.FileID + "-" + f.Notice[len("file."):]
 	header := http.Header{"Content-Type": {"application/json"}, "Webhook-Id": {id}}
 	if key != nil {
-		header = webhook.Signed(key, id, body)
+		header = webhook.SignatureHeaders(key, id, body)
 	}
 	return t.webhooks.Post(ctx, settings.WebhookUrl, header, body)
 }

@@ -44,7 +44,7 @@ type Signer struct {
 
 // Open watches the signing keys until Close is called.
 func Open(env serve.Env) (*Signer, error) {
-	keeper, err := ticket.Keep(env, Settings)
+	keeper, err := ticket.NewKeeper(env, Settings)
 	return &Signer{keeper, env.Web.PublicURL}, err
 }
 
@@ -60,9 +60,9 @@ func derive(key []byte, purpose string, texts ...string) []byte {
 	return mac.Sum(nil)[:machine.IDSize]
 }
 
-// KeyOf returns the stored form of an idempotency key, scoped to the principal and to the file's space and owner. It returns nil if
+// IdempotencyKey returns the stored form of an idempotency key, scoped to the principal and to the file's space and owner. It returns nil if
 // key is empty.
-func (s *Signer) KeyOf(ctx context.Context, f *state.File, key string) []byte {
+func (s *Signer) IdempotencyKey(ctx context.Context, f *state.File, key string) []byte {
 	if key == "" {
 		return nil
 	}
@@ -89,8 +89,8 @@ func (s *Signer) verifyToken(purpose, given string, size int) (ids []byte, ok bo
 // UploadToken returns the signed token that follows UploadPath in an upload URL.
 func (s *Signer) UploadToken(file []byte) string { return token(s.SigningKey(), "upload", file) }
 
-// UploadOf verifies an upload token and returns its file id.
-func (s *Signer) UploadOf(token string) (file []byte, ok bool) {
+// VerifyUploadToken verifies an upload token and returns its file id.
+func (s *Signer) VerifyUploadToken(token string) (file []byte, ok bool) {
 	return s.verifyToken("upload", token, machine.IDSize)
 }
 
@@ -99,8 +99,8 @@ func (s *Signer) ShareURL(file, share []byte) string {
 	return s.baseURL + SharePath + token(s.SigningKey(), "share", []byte(string(file)+string(share)))
 }
 
-// ShareOf verifies the token that follows SharePath in a share URL, and returns the file id and share id.
-func (s *Signer) ShareOf(token string) (file, share []byte, ok bool) {
+// VerifyShareToken verifies the token that follows SharePath in a share URL, and returns the file id and share id.
+func (s *Signer) VerifyShareToken(token string) (file, share []byte, ok bool) {
 	ids, ok := s.verifyToken("share", token, machine.IDSize+ShareIDSize)
 	if !ok {
 		return nil, nil, false
@@ -171,8 +171,8 @@ func HolderOf(p *access.Principal) Holder {
 	return Holder{p.Details[0], maxBytes}
 }
 
-// Guest returns the principal to pass to serve.Trust after an upload URL has been verified. All uploads with the same space and
+// UploadURLPrincipal returns the principal to pass to serve.Trust after an upload URL has been verified. All uploads with the same space and
 // owner share one account.
-func Guest(space, owner string) *access.Principal {
+func UploadURLPrincipal(space, owner string) *access.Principal {
 	return &access.Principal{Name: "guest:" + space + "\x00" + owner, Public: true}
 }

@@ -63,7 +63,7 @@ func normalize(s *pb.FileSpace) error {
 
 	for i, t := range s.Types {
 		var err error
-		s.Types[i], err = NormalType(t)
+		s.Types[i], err = NormalizeType(t)
 		c.Add(err)
 	}
 
@@ -80,9 +80,9 @@ func normalize(s *pb.FileSpace) error {
 	return c.Err
 }
 
-// NormalType validates a media type or a pattern such as image/*, and returns its canonical form. Only types that can be detected from
+// NormalizeType validates a media type or a pattern such as image/*, and returns its canonical form. Only types that can be detected from
 // a file's content are valid.
-func NormalType(name string) (string, error) {
+func NormalizeType(name string) (string, error) {
 	name = strings.ToLower(name)
 	if family, isPattern := strings.CutSuffix(name, "/*"); isPattern && slices.Contains([]string{"application", "audio", "font", "image", "model", "text", "video"}, family) {
 		return name, nil

@@ -25,8 +25,8 @@ import (
 
 // Settings is the kind of catalog setting that stores the spaces, keyed by name.
 var Settings = serve.SettingKind[pb.StoredFileSpace, *pb.StoredFileSpace]{
-	Name: "space", Valid: func(s *pb.StoredFileSpace) bool { return s.Space != nil },
-	Delivers: func(s *pb.StoredFileSpace) bool { return s.Space.WebhookUrl != "" },
+	Name: "space", Validate: func(s *pb.StoredFileSpace) bool { return s.Space != nil },
+	CallsExternal: func(s *pb.StoredFileSpace) bool { return s.Space.WebhookUrl != "" },
 }
 
 // epochSize is the length of a space's epoch: a random string that distinguishes it from an earlier space of the same name.
@@ -205,7 +205,7 @@ func (s *Set) buildStored(ctx context.Context, space *pb.FileSpace, old *pb.Stor
 
 	// A tenant may create only its fair share of the maximum number of spaces.
 	if own := tenant.From(ctx, serve.Admin, secret.Area); old == nil && !own.All() {
-		if err := s.settings.CheckShare(func(other serve.Setting[*pb.StoredFileSpace]) bool { return own.Owns(other.Name) }); err != nil {
+		if err := s.settings.CheckFairShare(func(other serve.Setting[*pb.StoredFileSpace]) bool { return own.Owns(other.Name) }); err != nil {
 			return nil, err
 		}
 	}
@@ -297,7 +297,7 @@ func (s *Set) Effects(_ context.Context, matchesAuthor func(principal string) bo
 	for _, stored := range s.settings.All() {
 		if stored.Value.Space.WebhookUrl != "" && matchesAuthor(stored.Value.Author) {
 			effects = append(effects, serve.Effect{
-				Area: secret.Area, Kind: webhookKind, Name: stored.Name, By: stored.Value.Author, Paused: stored.Value.Space.WebhookPaused,
+				Area: secret.Area, Kind: webhookKind, Name: stored.Name, CreatedBy: stored.Value.Author, Paused: stored.Value.Space.WebhookPaused,
 				Pause: func(ctx context.Context) error {
 					return s.settings.Pause(ctx, stored.Name, func(next *pb.StoredFileSpace) { next.Space.WebhookPaused = true })
 				},
@@ -309,11 +309,11 @@ func (s *Set) Effects(_ context.Context, matchesAuthor func(principal string) bo
 
 const webhookKind = "webhook of a space"
 
-// HeldWork implements serve.Service.HeldWork. It omits the event count, which would require reading all files.
-func (s *Set) HeldWork(context.Context) (held []serve.HeldWork, _ error) {
+// HeldWork implements serve.Service.PausedWork. It omits the event count, which would require reading all files.
+func (s *Set) HeldWork(context.Context) (held []serve.PausedWork, _ error) {
 	for _, stored := range s.settings.All() {
 		if stored.Value.Space.WebhookUrl != "" {
-			held = append(held, serve.HeldWork{Kind: webhookKind, Name: stored.Name})
+			held = append(held, serve.PausedWork{Kind: webhookKind, Name: stored.Name})
 		}
 	}
 	return held, nil

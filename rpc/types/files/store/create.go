@@ -133,15 +133,15 @@ func (s *Store) resumeRetry(f, earlier *state.File) (*Upload, error) {
 	lengthDiffers := !f.Deferred && !earlier.Deferred && f.Size != earlier.Size
 	switch {
 	case lengthDiffers, f.Kind != earlier.Kind, !bytes.Equal(f.Fingerprint, earlier.Fingerprint):
-		return nil, ErrKeyUsed
+		return nil, ErrIdempotencyKeyReused
 	case machine.StateOf(earlier) == pb.Refused:
 		return nil, fileRejected(earlier.Reason)
 	}
 	return s.Resume(earlier), nil
 }
 
-// ErrKeyUsed is the error for a request that differs from an earlier one with its idempotency key, or with its partial uploads.
-var ErrKeyUsed = serve.Errorf(serve.Conflict, "the idempotency key or the partial uploads were already used for another file")
+// ErrIdempotencyKeyReused is the error for a request that differs from an earlier one with its idempotency key, or with its partial uploads.
+var ErrIdempotencyKeyReused = serve.Errorf(serve.Conflict, "the idempotency key or the partial uploads were already used for another file")
 
 // Join creates a file by concatenating complete partial uploads of the same space and owner, without copying their content. f.Key must
 // be derived from the list of partial uploads, so that a retry returns the same file.

@@ -48,8 +48,8 @@ func NewFile(space *pb.FileSpace, holder secret.Holder, d Description) (*state.F
 		c.Add(serve.Errorf(serve.PermissionDenied, "a ticket can only upload the files of its own user"))
 	}
 
-	f.ExpectedSha256 = Digest(&c, d.SHA256)
-	f.Metadata = Entries(&c, d.Metadata)
+	f.ExpectedSha256 = ParseDigest(&c, d.SHA256)
+	f.Metadata = ParseMetadata(&c, d.Metadata)
 	return f, c.Err
 }
 
@@ -66,8 +66,8 @@ func CheckName(name string) error {
 	return serve.CheckLongText("the name of the file", name, maxName)
 }
 
-// Digest checks and decodes a SHA-256 in hex, or "".
-func Digest(c *check.Fields, text string) []byte {
+// ParseDigest checks and decodes a SHA-256 in hex, or "".
+func ParseDigest(c *check.Fields, text string) []byte {
 	digest, err := hex.DecodeString(text)
 	if text != "" && (err != nil || len(digest) != sha256.Size) {
 		c.Failf("sha256 must be 64 hexadecimal digits")
@@ -75,8 +75,8 @@ func Digest(c *check.Fields, text string) []byte {
 	return digest
 }
 
-// Entries validates metadata, and returns its entries sorted by key.
-func Entries(c *check.Fields, metadata map[string]string) (entries []*state.Entry) {
+// ParseMetadata validates metadata, and returns its entries sorted by key.
+func ParseMetadata(c *check.Fields, metadata map[string]string) (entries []*state.Entry) {
 	c.AtMost("metadata", len(metadata), maxEntries, "entries")
 	size := 0
 	for _, key := range slices.Sorted(maps.Keys(metadata)) {

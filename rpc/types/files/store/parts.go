@@ -35,11 +35,11 @@ func (u *Upload) Write(ctx context.Context, body io.Reader) (int64, error) {
 	ctx, cancel := u.store.detach(ctx)
 	defer cancel()
 
-	claim := budget.From(ctx)
+	claim := budget.FromContext(ctx)
 	if err := claim.Reserve(ctx, readSize); err != nil {
 		return 0, err
 	}
-	defer claim.Add(-readSize)
+	defer claim.ForceReserve(-readSize)
 
 	start := u.File.Offset
 	chunk := make([]byte, readSize)
@@ -65,7 +65,7 @@ func (u *Upload) Write(ctx context.Context, body io.Reader) (int64, error) {
 type partWriter struct {
 	ctx     context.Context
 	upload  *Upload
-	claim   *budget.Claim
+	claim   *budget.Reservation
 	buffers buffers
 
 	lock      chan struct{} // a mutex that may be held during blocking calls; guards upload and the fields below
@@ -144,16 +144,16 @@ func pooled(capacity int) int64 { return int64(max(capacity-unpooledSize, 0)) }
 func (p *partWriter) reserve(capacity int) bool {
 	const pollInterval = 50 * time.Millisecond
 
-	tryReserve := p.claim.Try
+	tryReserve := p.claim.TryReserve
 	wait := bufferWaitTimeout
 	switch {
 	case len(p.data) >= minEarlyFlush:
-		tryReserve = p.claim.TrySpare
+		tryReserve = p.claim.TryReserveOptional
 		wait = 0
 	case p.data != nil:
 		// Only an upload that has a buffer is protected from eviction. Otherwise uploads without one could fill the public budget
 		// and deadlock.
-		defer p.claim.Busy()()
+		defer p.claim.MarkBusy()()
 		wait = flushInterval - time.Since(p.startedAt)
 	}
 
@@ -168,7 +168,7 @@ func (p *partWriter) reserve(capacity int) bool {
 	}
 
 	if !p.buffers.acquire(ctx, pooled(capacity)-pooled(cap(p.data))) {
-		p.claim.Add(-size)
+		p.claim.ForceReserve(-size)
 		return false
 	}
 	return true
@@ -188,11 +188,11 @@ func (p *partWriter) flush() {
 	if p.data == nil {
 		return
 	}
-	defer p.claim.Busy()()
+	defer p.claim.MarkBusy()()
 
 	p.timer.Stop()
 	p.err = cmp.Or(p.err, p.upload.append(p.ctx, p.data, nil))
 	p.buffers.release(pooled(cap(p.data)))
-	p.claim.Add(-int64(cap(p.data)))
+	p.claim.ForceReserve(-int64(cap(p.data)))
 	p.data = nil
 }

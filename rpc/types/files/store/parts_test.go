@@ -11,13 +11,13 @@ import (
 
 func TestReserveDoesNotEvictIfPartCanBeFlushed(t *testing.T) {
 	b := budget.New(192 << 20)
-	neighbor := b.Begin(access.Account{Name: "bob", Public: true})
-	neighbor.Add(b.Usage().PublicSize)
+	neighbor := b.NewReservation(access.Account{Name: "bob", Public: true})
+	neighbor.ForceReserve(b.Usage().PublicSize)
 	_, _, detach := neighbor.Attach(httptest.NewRecorder(), httptest.NewRequest(http.MethodGet, "/", nil))
 	defer detach()
-	defer neighbor.Idle()()
+	defer neighbor.MarkIdle()()
 
-	p := &partWriter{ctx: t.Context(), claim: b.Begin(access.Account{Name: "ann", Public: true}), data: make([]byte, minEarlyFlush)}
+	p := &partWriter{ctx: t.Context(), claim: b.NewReservation(access.Account{Name: "ann", Public: true}), data: make([]byte, minEarlyFlush)}
 	if grew := p.reserve(maxPartSize); grew || b.Usage().Evicted != 0 {
 		t.Errorf("reserve() = %v with %d evictions, want false with none", grew, b.Usage().Evicted)
 	}

@@ -29,7 +29,7 @@ func (s *Store) Usage(ctx context.Context, space string, days uint32) (*Usage, e
 			return err
 		}
 
-		machine.Merge(sum.Usage, totals.Usage)
+		machine.MergeUsage(sum.Usage, totals.Usage)
 		sum.PendingBytes += totals.PendingBytes
 		for _, d := range totals.Days {
 			machine.MergeDay(d, sum.Days[d.Day])

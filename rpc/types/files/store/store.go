@@ -78,14 +78,14 @@ func rejectf(status int, format string, args ...any) error {
 	return &RejectedError{Status: status, Reason: fmt.Sprintf(format, args...)}
 }
 
-// ErrOffset means that another request has changed the upload. The client must fetch the current offset and resume there.
-var ErrOffset = &RejectedError{Status: http.StatusConflict, Reason: "another request has changed the upload: ask for its offset, and resume there"}
+// ErrOffsetMismatch means that another request has changed the upload. The client must fetch the current offset and resume there.
+var ErrOffsetMismatch = &RejectedError{Status: http.StatusConflict, Reason: "another request has changed the upload: ask for its offset, and resume there"}
 
 // Call encodes a request for an operation of the files state machine.
 func Call(op uint8, req proto.Message) fsm.Call { return calls.New(pb.TypeID, op, req) }
 
 // Do executes a query or an idempotent command, with the timeout serve.RequestTimeout.
-func Do[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, req proto.Message) (P, error) {
+func Do[R any, P message.Pointer[R]](ctx context.Context, n serve.Node, op uint8, req proto.Message) (P, error) {
 	if !serve.AllHaveLevel(n, machine.Level) {
 		return nil, fsm.ErrTooNew
 	}
@@ -93,11 +93,11 @@ func Do[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, req
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 	slot, _ := machine.SlotOf(req)
-	return calls.At[R, P](ctx, n, slot, Call(op, req))
+	return calls.DoAtSlot[R, P](ctx, n, slot, Call(op, req))
 }
 
 // Step returns the serve.Step for a planned operation. finish converts the result to the response.
-func Step[R any, P message.Of[R]](op uint8, req proto.Message, finish func(P) proto.Message) serve.Step {
+func Step[R any, P message.Pointer[R]](op uint8, req proto.Message, finish func(P) proto.Message) serve.Step {
 	slot, _ := machine.SlotOf(req)
 	return calls.Step(slot, Call(op, req), finish)
 }

@@ -214,7 +214,7 @@ func (u *Upload) propose(ctx context.Context, req *state.Append) error {
 	case result.File == nil:
 		return errGone
 	case !result.Accepted:
-		return ErrOffset
+		return ErrOffsetMismatch
 	}
 
 	u.File = result.File
@@ -222,8 +222,8 @@ func (u *Upload) propose(ctx context.Context, req *state.Append) error {
 	return u.recordOutcome()
 }
 
-// Skip consumes the prefix of body that is already stored, and reports whether it matches the stored content.
-func (u *Upload) Skip(body io.Reader) (same bool, _ error) {
+// SkipStoredPrefix consumes the prefix of body that is already stored, and reports whether it matches the stored content.
+func (u *Upload) SkipStoredPrefix(body io.Reader) (same bool, _ error) {
 	f, sent := u.File, sha256.New()
 	if n, err := io.Copy(sent, io.LimitReader(body, f.Offset)); err != nil || n < f.Offset {
 		return false, err

@@ -56,7 +56,7 @@ func (s dataStore) NewUpload(ctx context.Context, info tusd.FileInfo) (tusd.Uplo
 }
 
 func (s dataStore) create(req *request, f *state.File, info tusd.FileInfo) (*store.Upload, error) {
-	f.Key = s.signer.KeyOf(req.ctx, f, req.key)
+	f.Key = s.signer.IdempotencyKey(req.ctx, f, req.key)
 	f.Size = info.Size
 	f.Deferred = info.SizeIsDeferred
 	if info.IsPartial {
@@ -83,7 +83,7 @@ func (s dataStore) join(req *request, f *state.File, tokens []string) (*store.Up
 // GetUpload implements tusd.DataStore.
 func (s dataStore) GetUpload(ctx context.Context, token string) (tusd.Upload, error) {
 	req := requestOf(ctx)
-	id, ok := s.signer.UploadOf(token)
+	id, ok := s.signer.VerifyUploadToken(token)
 	if !ok {
 		return nil, tusd.ErrNotFound
 	}
@@ -107,7 +107,7 @@ func (s dataStore) GetUpload(ctx context.Context, token string) (tusd.Upload, er
 
 	// Outside a create request, the upload URL is the credential. In a create request, the token names a partial upload to join.
 	if req.space == nil {
-		if err := serve.Trust(req.ctx, secret.Guest(f.Space, f.Owner)); err != nil {
+		if err := serve.Trust(req.ctx, secret.UploadURLPrincipal(f.Space, f.Owner)); err != nil {
 			return nil, toTusError(err)
 		}
 		req.setFileHeaders(f)

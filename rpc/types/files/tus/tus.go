@@ -86,7 +86,7 @@ func (s *Server) Create(w http.ResponseWriter, r *http.Request) error {
 	}
 
 	key := r.Header.Get(serve.HeaderIdempotency)
-	if err := cmp.Or(serve.CheckQuery(r, "owner"), serve.CheckKey(key), checkMetadata(r.Header.Get("Upload-Metadata"))); err != nil {
+	if err := cmp.Or(serve.CheckQuery(r, "owner"), serve.CheckIdempotencyKey(key), checkMetadata(r.Header.Get("Upload-Metadata"))); err != nil {
 		return err
 	}
 
@@ -139,7 +139,7 @@ func (s *Server) Continue(w http.ResponseWriter, r *http.Request) error {
 	}
 
 	token := r.PathValue("upload")
-	if _, ok := s.signer.UploadOf(token); !ok {
+	if _, ok := s.signer.VerifyUploadToken(token); !ok {
 		return serve.Errorf(serve.PermissionDenied, "the URL of the upload is incomplete, or was changed")
 	}
 	return s.serve(w, r, token, &request{})
@@ -197,7 +197,7 @@ func toTusError(err error) error {
 	if err == nil {
 		return nil
 	}
-	if errors.Is(err, store.ErrOffset) {
+	if errors.Is(err, store.ErrOffsetMismatch) {
 		return tusd.ErrMismatchOffset
 	}
 

@@ -18,7 +18,7 @@ import (
 
 // expose validates an exposure and returns the step that records it. Exposures are not counted while the flag is killed or
 // disabled.
-func (s *Service) expose(req *pb.ExposeRequest, _ serve.Who) (serve.Step, error) {
+func (s *Service) expose(req *pb.ExposeRequest, _ serve.RequestIdentity) (serve.Step, error) {
 	e, set, err := s.find(req.Project, req.Env, req.Key)
 	if err != nil {
 		return serve.Step{}, err
@@ -37,10 +37,10 @@ func (s *Service) expose(req *pb.ExposeRequest, _ serve.Who) (serve.Step, error)
 
 // uncounted returns a no-op step whose response says that the event was not counted.
 func uncounted(slot uint16) serve.Step {
-	return serve.Step{Slot: slot, Call: fsm.Noop(), Finish: func(serve.Done) (proto.Message, error) { return &pb.Recorded{}, nil }}
+	return serve.Step{Slot: slot, Call: fsm.Noop(), FastPath: func(serve.StepResult) (proto.Message, error) { return &pb.Recorded{}, nil }}
 }
 
-func (s *Service) convert(req *pb.ConvertRequest, _ serve.Who) (serve.Step, error) {
+func (s *Service) convert(req *pb.ConvertRequest, _ serve.RequestIdentity) (serve.Step, error) {
 	e, _, err := s.find(req.Project, req.Env, req.Key)
 	if err != nil {
 		return serve.Step{}, err

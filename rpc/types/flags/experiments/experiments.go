@@ -33,8 +33,8 @@ var metricName = regexp.MustCompile(`^[A-Za-z0-9_.-]{1,64}$`)
 
 // Settings is the kind of catalog setting in which experiments are stored.
 var Settings = serve.SettingKind[pb.StoredExperiment, *pb.StoredExperiment]{
-	Name:  "flag experiment",
-	Valid: func(e *pb.StoredExperiment) bool { return e.Experiment != nil },
+	Name:     "flag experiment",
+	Validate: func(e *pb.StoredExperiment) bool { return e.Experiment != nil },
 }
 
 type setting = serve.Setting[*pb.StoredExperiment]
@@ -62,9 +62,9 @@ func (s *Service) Close() { s.settings.Close() }
 func (s *Service) Ops() []serve.Op {
 	const list = pb.Experiments_ListExperiments_FullMethodName
 	return []serve.Op{
-		store.On[pb.StartExperimentRequest](serve.Handled("StartExperiment", 0, serve.Write, serve.ConfigChange, s.start).ComparedIn(list, "experiments")),
-		store.On[pb.ExperimentRequest](serve.Handled("StopExperiment", 0, serve.Write, serve.ConfigChange, s.stop).ComparedIn(list, "experiments")),
-		store.On[pb.ExperimentRequest](serve.Handled("DeleteExperiment", 0, serve.Write, serve.ConfigChange, s.delete).ComparedIn(list, "experiments")),
+		store.On[pb.StartExperimentRequest](serve.Handled("StartExperiment", 0, serve.Write, serve.ConfigChange, s.start).WithAuditDiffInList(list, "experiments")),
+		store.On[pb.ExperimentRequest](serve.Handled("StopExperiment", 0, serve.Write, serve.ConfigChange, s.stop).WithAuditDiffInList(list, "experiments")),
+		store.On[pb.ExperimentRequest](serve.Handled("DeleteExperiment", 0, serve.Write, serve.ConfigChange, s.delete).WithAuditDiffInList(list, "experiments")),
 		store.On[pb.ListExperimentsRequest](serve.Handled("ListExperiments", 0, serve.Read, serve.Traffic, s.list)),
 		store.On[pb.ResultsRequest](serve.Handled("GetResults", 0, serve.Read, serve.Traffic, s.results)),
 		store.On[pb.ExposeRequest](serve.Planned("Expose", state.OpExpose, serve.Write, serve.Traffic, s.expose)),
@@ -130,7 +130,7 @@ func (s *Service) start(ctx context.Context, req *pb.StartExperimentRequest) (*p
 	old, found := s.settings.Get(settingName(id, req.Key))
 	switch {
 	case !found:
-		if err := s.settings.CheckShare(ownedBy(tenant.From(ctx, access.Write, access.Flags))); err != nil {
+		if err := s.settings.CheckFairShare(ownedBy(tenant.From(ctx, access.Write, access.Flags))); err != nil {
 			return nil, err
 		}
 	case req.Restart || old.Value.Discarded:
@@ -205,7 +205,7 @@ func (s *Service) discard(ctx context.Context, e setting) (setting, error) {
 	err = serve.AllShards(ctx, s.node, func(ctx context.Context, shard uint32) error {
 		out, err := s.node.Do(ctx, shard, []fsm.Call{drop})
 		if err == nil {
-			_, err = serve.Only(out)
+			_, err = serve.SingleResult(out)
 		}
 		return err
 	})
@@ -246,7 +246,7 @@ func (s *Service) list(_ context.Context, req *pb.ListExperimentsRequest) (*pb.L
 	return resp, nil
 }
 
-// ownedBy returns the predicate with which Settings.CheckShare finds a tenant's experiments, or nil for an unrestricted
+// ownedBy returns the predicate with which Settings.CheckFairShare finds a tenant's experiments, or nil for an unrestricted
 // client.
 func ownedBy(caller tenant.Names) func(setting) bool {
 	if caller.All() {

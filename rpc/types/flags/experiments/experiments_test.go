@@ -63,7 +63,7 @@ func TestResultsAddUpAllShards(t *testing.T) {
 	}
 
 	for id, s := range c.Shards {
-		if s.Done(state.OpExpose) == 0 {
+		if s.CommandCount(state.OpExpose) == 0 {
 			t.Errorf("shard %d has no units", id)
 		}
 	}
@@ -94,14 +94,14 @@ func TestStopKeepsUnitsAndRestartDiscardsThem(t *testing.T) {
 	c.request(200, "PUT", "/f", `{"control":"off","metrics":["other"],"restart":true}`)
 
 	c.expose("ann", "on", true)
-	if n := c.Of("ann").Done(state.OpDrop); n != 1 {
+	if n := c.ShardForKey("ann").CommandCount(state.OpDrop); n != 1 {
 		t.Errorf("got %d drops, want 1", n)
 	}
 }
 
 func TestInterruptedDeleteExposesNoPartialResults(t *testing.T) {
 	c := newCluster(t)
-	c.Of("ann").Fault = servetest.Lost
+	c.ShardForKey("ann").Fault = servetest.Lost
 	c.request(504, "DELETE", "/f", "")
 	c.request(409, "GET", "/f", "")
 	c.expose("ann", "on", false)
@@ -153,7 +153,7 @@ func TestShardSplitsPreserveUnitCounts(t *testing.T) {
 	c.request(200, "DELETE", "/f", "")
 
 	for id, s := range c.Shards {
-		if s.Done(state.OpDrop) == 0 {
+		if s.CommandCount(state.OpDrop) == 0 {
 			t.Errorf("shard %d has not dropped the run", id)
 		}
 	}

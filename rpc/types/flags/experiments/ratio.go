@@ -86,7 +86,7 @@ func weightsOf(flag *eval.Item, e *pb.Experiment) map[string]float64 {
 		}
 
 		pair = append(pair, 1.0, 1.0) // pad, so that a missing weight defaults to 1
-		variant, isName := logic.Name(pair[0])
+		variant, isName := logic.VariantName(pair[0])
 		weight, isNumber := pair[1].(float64)
 		if !isName || !isNumber || flag.ValueOf(variant) == "" {
 			return nil

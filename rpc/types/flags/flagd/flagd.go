@@ -63,7 +63,7 @@ func selectorOf(ctx context.Context) string {
 // selectSet returns the ID of the set that a selector names. It fails if the selector is invalid, the client may not read the
 // set, or the node has no copy of the flags yet.
 func (s *service) selectSet(ctx context.Context, selector string) (store.ID, error) {
-	id, err := store.ParseSelector(store.SelectorOf(ctx, selector))
+	id, err := store.ParseSelector(store.SelectorOrDefault(ctx, selector))
 	if err == nil {
 		err = serve.Allow(ctx, id.String())
 	}

@@ -170,7 +170,7 @@ func affected(before, after *eval.Set) map[eval.Name]bool {
 	for i := 0; i < len(queue); i++ {
 		if name := queue[i]; !found[name] {
 			found[name] = true
-			queue = append(queue, after.Users(name)...)
+			queue = append(queue, after.Dependents(name)...)
 		}
 	}
 	return found

@@ -76,7 +76,7 @@ func (g Guard) Serve(w http.ResponseWriter, r *http.Request) error {
 		return serve.Invalidf("read the alert: %v", err)
 	}
 
-	if err := serve.CheckValid(r.Context()); err != nil {
+	if err := serve.CheckCredential(r.Context()); err != nil {
 		return err
 	}
 
@@ -220,7 +220,7 @@ func (g Guard) analyzeRelease(ctx context.Context, req *pb.GetRequest, flag *pb.
 		return releaseEffect{widened: true, narrowed: true, restored: restored}, err
 	}
 
-	for used := range set.Needed(current.Uses()...) {
+	for used := range set.WithDependencies(current.Uses()...) {
 		if set.Get(used).Revision >= release.Revision { // the change to this dependency may be what caused the alert
 			effect.dependencyChanged = set.Get(used).Revision > release.Revision
 			return effect, nil

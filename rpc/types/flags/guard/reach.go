@@ -84,7 +84,7 @@ func (b builder) variant(name string) *reach {
 func (b builder) rule(rule any, fallback *reach) *reach {
 	op, argument, _ := logic.Operation(rule)
 	args, _ := argument.([]any)
-	name, isName := logic.Name(rule)
+	name, isName := logic.VariantName(rule)
 	switch {
 	case rule == nil:
 		return fallback

@@ -30,9 +30,9 @@ var validName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,64}$`)
 
 // Settings is the kind of catalog setting in which webhooks are stored.
 var Settings = serve.SettingKind[pb.StoredWebhook, *pb.StoredWebhook]{
-	Name:     "flag webhook",
-	Valid:    func(w *pb.StoredWebhook) bool { return w.Webhook != nil },
-	Delivers: func(*pb.StoredWebhook) bool { return true },
+	Name:          "flag webhook",
+	Validate:      func(w *pb.StoredWebhook) bool { return w.Webhook != nil },
+	CallsExternal: func(*pb.StoredWebhook) bool { return true },
 }
 
 // Service implements holdfast.flags.v1.FlagWebhooks, and delivers changes.
@@ -71,9 +71,9 @@ func (s *Service) Close() {
 // Ops returns the operations.
 func (s *Service) Ops() []serve.Op {
 	return []serve.Op{
-		serve.Handled("PutWebhook", 0, serve.Admin, serve.ConfigChange, s.put).ComparedIn(pb.FlagWebhooks_ListWebhooks_FullMethodName, "webhooks"),
+		serve.Handled("PutWebhook", 0, serve.Admin, serve.ConfigChange, s.put).WithAuditDiffInList(pb.FlagWebhooks_ListWebhooks_FullMethodName, "webhooks"),
 		serve.Handled("ListWebhooks", 0, serve.Admin, serve.Traffic, s.list),
-		serve.Handled("DeleteWebhook", 0, serve.Admin, serve.ConfigChange, s.delete).ComparedIn(pb.FlagWebhooks_ListWebhooks_FullMethodName, "webhooks"),
+		serve.Handled("DeleteWebhook", 0, serve.Admin, serve.ConfigChange, s.delete).WithAuditDiffInList(pb.FlagWebhooks_ListWebhooks_FullMethodName, "webhooks"),
 	}
 }
 
@@ -229,7 +229,7 @@ func (s *Service) Effects(_ context.Context, by func(string) bool) (found []serv
 	for _, stored := range s.settings.All() {
 		if w := stored.Value.Webhook; by(w.Author) {
 			found = append(found, serve.Effect{
-				Area: access.Flags, Kind: "webhook", Name: stored.Name, By: w.Author, Paused: w.Paused,
+				Area: access.Flags, Kind: "webhook", Name: stored.Name, CreatedBy: w.Author, Paused: w.Paused,
 				Pause: func(ctx context.Context) error { return s.pause(ctx, stored.Name) },
 			})
 		}
@@ -237,14 +237,14 @@ func (s *Service) Effects(_ context.Context, by func(string) bool) (found []serv
 	return found, nil
 }
 
-// HeldWork implements serve.Service.HeldWork.
-func (s *Service) HeldWork(context.Context) (held []serve.HeldWork, _ error) {
+// HeldWork implements serve.Service.PausedWork.
+func (s *Service) HeldWork(context.Context) (held []serve.PausedWork, _ error) {
 	for _, stored := range s.settings.All() {
 		var revisions uint32
 		for _, b := range s.backlogs(stored.Value) {
 			revisions += b.latest - b.delivered
 		}
-		held = append(held, serve.HeldWork{Kind: "webhook", Name: stored.Name, Waiting: &revisions})
+		held = append(held, serve.PausedWork{Kind: "webhook", Name: stored.Name, Waiting: &revisions})
 	}
 	return held, nil
 }

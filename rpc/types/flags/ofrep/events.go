@@ -20,7 +20,7 @@ func (h *Handler) serveEvents(w http.ResponseWriter, r *http.Request) {
 	}
 
 	events := sse.Start(w)
-	ticker := time.NewTicker(sse.Heartbeat)
+	ticker := time.NewTicker(sse.HeartbeatInterval)
 	defer ticker.Stop()
 
 	sentRevision := int64(-1)
@@ -32,7 +32,7 @@ func (h *Handler) serveEvents(w http.ResponseWriter, r *http.Request) {
 			events.Send(uint64(revision), fmt.Sprintf(`{"type":"refetchEvaluation","etag":"%d"}`, revision))
 			sentRevision = revision
 		case heartbeatDue:
-			events.Beat()
+			events.SendHeartbeat()
 		}
 
 		if events.Flush() != nil {

@@ -53,7 +53,7 @@ func (h *Handler) forward(ctx context.Context, w http.ResponseWriter, req *reque
 	encoded, _ := json.Marshal(req) // cannot fail for this type
 	for !h.sets.Ready() {
 		var resp response
-		if body, ok := h.node.AskAny(forwardCtx, forwardTopic, encoded); ok && json.Unmarshal(body, &resp) == nil {
+		if body, ok := h.node.CallAny(forwardCtx, forwardTopic, encoded); ok && json.Unmarshal(body, &resp) == nil {
 			maps.Copy(w.Header(), resp.Headers)
 			w.WriteHeader(resp.Status)
 			_, _ = w.Write(resp.Body)

@@ -63,7 +63,7 @@ func deny(w http.ResponseWriter, r *http.Request, err error) {
 // authorizeSet returns the ID of the set that a selector names. If the selector is invalid or access is denied, it writes an
 // error response and returns false.
 func authorizeSet(w http.ResponseWriter, r *http.Request, selector string) (store.ID, bool) {
-	id, err := store.ParseSelector(store.SelectorOf(r.Context(), selector))
+	id, err := store.ParseSelector(store.SelectorOrDefault(r.Context(), selector))
 	if err != nil {
 		key, _ := keyOf(r)
 		writeError(w, http.StatusBadRequest, key, eval.CodeGeneral, err.Error())
@@ -83,7 +83,7 @@ type Sets interface {
 // Node is the part of serve.Node that OFREP uses.
 type Node interface {
 	Topology() *catalog.Topology
-	AskAny(ctx context.Context, topic string, request []byte) (resp []byte, ok bool)
+	CallAny(ctx context.Context, topic string, request []byte) (resp []byte, ok bool)
 	HandleGather(topic string, handler func(request []byte) ([]byte, error))
 }
 
@@ -156,13 +156,13 @@ func (h *Handler) serveEvaluation(w http.ResponseWriter, r *http.Request, key st
 		return
 	}
 
-	if err := serve.CheckValid(r.Context()); err != nil {
+	if err := serve.CheckCredential(r.Context()); err != nil {
 		deny(w, r, err)
 		return
 	}
 
 	if len(body) > smallBodyBytes {
-		if err := budget.From(r.Context()).Reserve(r.Context(), parseExpansion*int64(len(body))); err != nil {
+		if err := budget.FromContext(r.Context()).Reserve(r.Context(), parseExpansion*int64(len(body))); err != nil {
 			w.Header().Set("Retry-After", "1")
 			writeError(w, http.StatusTooManyRequests, key, eval.CodeGeneral, err.Error())
 			return

@@ -83,7 +83,7 @@ func (*fakeNode) Topology() *catalog.Topology { return nil }
 
 func (n *fakeNode) HandleGather(_ string, f func([]byte) ([]byte, error)) { n.forwarded = f }
 
-func (n *fakeNode) AskAny(_ context.Context, _ string, req []byte) ([]byte, bool) {
+func (n *fakeNode) CallAny(_ context.Context, _ string, req []byte) ([]byte, bool) {
 	resp, err := n.other.forwarded(req)
 	return resp, err == nil
 }

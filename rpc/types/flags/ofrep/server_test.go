@@ -51,7 +51,7 @@ func listen(t *testing.T, n *fakeNode, connections int) (s *rpc.Server, send fun
 	open()
 	l := memnet.Listen(1 << 16)
 	server := &http.Server{Handler: s.HTTP, ReadTimeout: 15 * time.Second, WriteTimeout: time.Minute, ConnContext: rpc.WithConnection}
-	go func() { _ = server.Serve(rpc.Bound(l, connections)) }()
+	go func() { _ = server.Serve(rpc.LimitListener(l, connections)) }()
 	t.Cleanup(func() { _ = server.Close() })
 
 	transport := &http.Transport{DisableKeepAlives: true, DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) { return l.DialContext(ctx) }}
@@ -120,9 +120,9 @@ func TestEventStreamOutlivesTimeoutsButNotShutdown(t *testing.T) {
 		next("1", 0)
 		time.AfterFunc(10*time.Minute+time.Second, func() { n.write(t, timed) })
 		next("2", 10*time.Minute+time.Second)
-		next("2", 10*time.Minute+sse.Heartbeat) // the set now depends on time
+		next("2", 10*time.Minute+sse.HeartbeatInterval) // the set now depends on time
 
-		s.EndHTTPStreams()
+		s.CloseHTTPStreams()
 		if rest, err := io.ReadAll(lines); err != nil || string(rest) != "\n" {
 			t.Errorf("got %q, %v, want the end of the stream", rest, err)
 		}

@@ -58,7 +58,7 @@ func (d *draft) affected() (flags []string) {
 		edited = append(edited, nameOf(e.Item))
 	}
 
-	for _, name := range reachable(edited, d.base.Users) {
+	for _, name := range reachable(edited, d.base.Dependents) {
 		switch name.Kind {
 		case eval.Flag:
 			flags = append(flags, d.commit.Set+"/"+name.Key)

@@ -323,7 +323,7 @@ func (s *Store) command(ctx context.Context, op uint8, req proto.Message) (*pb.R
 		return nil, err
 	}
 
-	if body, err = serve.Only(out); err != nil {
+	if body, err = serve.SingleResult(out); err != nil {
 		return nil, err
 	}
 

@@ -172,7 +172,7 @@ func (d *draft) remove(item *eval.Item) {
 // raiseIsolation raises the commit's isolation to the whole set if the item refers to other items or is referred to, because
 // validating references reads items that the commit does not edit.
 func (d *draft) raiseIsolation(item *eval.Item) {
-	if d.commit.Isolation != pb.Isolation_ISOLATION_SET && (len(item.Uses()) > 0 || len(d.base.Users(item.Name)) > 0) {
+	if d.commit.Isolation != pb.Isolation_ISOLATION_SET && (len(item.Uses()) > 0 || len(d.base.Dependents(item.Name)) > 0) {
 		d.commit.Isolation = pb.Isolation_ISOLATION_SET
 	}
 }

@@ -19,14 +19,14 @@ type setRequest[Q any] interface {
 
 // On scopes the authorization of an operation to the flag set that its request names.
 func On[Q any, P setRequest[Q]](o serve.Op) serve.Op {
-	return serve.On(o, func(req *Q) string { return NameOf(P(req).GetProject(), P(req).GetEnv()) })
+	return serve.On(o, func(req *Q) string { return GrantName(P(req).GetProject(), P(req).GetEnv()) })
 }
 
-// NameOf returns PROJECT/ENV, the name by which grants refer to a set. It does not validate its arguments.
-func NameOf(project, env string) string { return ID{project, cmp.Or(env, "default")}.String() }
+// GrantName returns PROJECT/ENV, the name by which grants refer to a set. It does not validate its arguments.
+func GrantName(project, env string) string { return ID{project, cmp.Or(env, "default")}.String() }
 
-// SelectorOf returns the given selector. If that is empty and the client may read exactly one set, it returns that set's selector.
-func SelectorOf(ctx context.Context, given string) string {
+// SelectorOrDefault returns the given selector. If that is empty and the client may read exactly one set, it returns that set's selector.
+func SelectorOrDefault(ctx context.Context, given string) string {
 	if given != "" {
 		return given
 	}

@@ -236,7 +236,7 @@ func (s *Store) Export(ctx context.Context, req *pb.ExportRequest) (*pb.ExportRe
 		return nil, err
 	}
 
-	if err := budget.From(ctx).Reserve(ctx, definitionBytes(set)); err != nil {
+	if err := budget.FromContext(ctx).Reserve(ctx, definitionBytes(set)); err != nil {
 		return nil, err
 	}
 	if !req.Flagd {

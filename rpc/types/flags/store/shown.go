@@ -16,7 +16,7 @@ type auditSchema struct{}
 
 // Mark implements change.Schema.
 func (d auditSchema) Mark(path []string, value any) options.AuditMark {
-	shown := len(path) > 0 && !d.Free(path) && slices.Contains(auditableFields, path[len(path)-1])
+	shown := len(path) > 0 && !d.HasDynamicKeys(path) && slices.Contains(auditableFields, path[len(path)-1])
 	if number, ok := value.(json.Number); ok {
 		f, _ := number.Float64()
 		isVariant := len(path) == 2 && path[0] == "variants"
@@ -29,8 +29,8 @@ func (d auditSchema) Mark(path []string, value any) options.AuditMark {
 	return options.AuditMark_HIDDEN
 }
 
-// Free implements change.Schema.
-func (auditSchema) Free(path []string) bool {
+// HasDynamicKeys implements change.Schema.
+func (auditSchema) HasDynamicKeys(path []string) bool {
 	inVariant := len(path) > 1 && path[0] == "variants"
 	return inVariant || slices.Contains(path, "metadata")
 }

@@ -281,7 +281,7 @@ func (s *Store) refresh() error {
 	}
 
 	// While a restore is loading the flags, the rows are incomplete and must not be published.
-	if restore.Fences(flags.TypeID) {
+	if restore.IsFenced(flags.TypeID) {
 		s.ready.Store(false)
 		return nil
 	}
@@ -334,7 +334,7 @@ func (s *Store) load(rows *fsm.View, id ID) (*publishedSet, error) {
 
 	var put []*eval.Item
 	var names, remove []eval.Name
-	err = flags.Newest(rows, id.String(), old.Revision(), func(stored string, v *pb.Version) {
+	err = flags.EachNewestVersion(rows, id.String(), old.Revision(), func(stored string, v *pb.Version) {
 		name := nameOf(stored)
 		names = append(names, name)
 		if v.Definition == "" {

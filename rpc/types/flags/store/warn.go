@@ -40,7 +40,7 @@ func (d *draft) warnOfEffects(next *eval.Set) {
 		keys[i] = strings.TrimPrefix(keys[i], d.commit.Set+"/")
 	}
 
-	for _, key := range next.LeftOut(slices.Compact(slices.Sorted(slices.Values(keys)))) {
+	for _, key := range next.OmittedByFlagd(slices.Compact(slices.Sorted(slices.Values(keys)))) {
 		leftOut = append(leftOut, eval.Name{Kind: eval.Flag, Key: key})
 	}
 
@@ -65,7 +65,7 @@ func (d *draft) warnOfDifferences(source *eval.Set, from ID, flag *eval.Item) {
 		d.warnf("%s has the split %s and %s has %s, so the same client can get different variants", from, inSource, d.commit.Set, inTarget)
 	}
 
-	differing := slices.SortedFunc(maps.Keys(source.Needed(flag.Uses()...)), func(a, b eval.Name) int { return cmp.Compare(storedName(a), storedName(b)) })
+	differing := slices.SortedFunc(maps.Keys(source.WithDependencies(flag.Uses()...)), func(a, b eval.Name) int { return cmp.Compare(storedName(a), storedName(b)) })
 	differing = slices.DeleteFunc(differing, func(name eval.Name) bool {
 		inTarget := d.base.Get(name)
 		inSource := source.Get(name)

@@ -176,7 +176,7 @@ func (w *watcher) missed(r *publishedSet) (items []*pb.Item, ok bool, err error)
 		return nil, false, nil
 	}
 
-	if inject.On(inject.ResumeShort) && len(names) > 0 {
+	if inject.On(inject.ResumeSkipsChange) && len(names) > 0 {
 		names = names[1:]
 	}
 	return delta(r.set, w.revision, names), true, nil

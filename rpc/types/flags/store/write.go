@@ -48,7 +48,7 @@ func (s *Store) Delete(ctx context.Context, req *pb.DeleteRequest, kind eval.Kin
 			return err
 		}
 
-		if users := d.base.Users(name); len(users) > 0 {
+		if users := d.base.Dependents(name); len(users) > 0 {
 			return fsm.Errorf(fsm.Conflict, "%s %q is used by %s: remove the references first", kind, name.Key, formatNames(users))
 		}
 

@@ -44,7 +44,7 @@ func (s *Service) listStale(ctx context.Context, req *pb.ListStaleRequest) (*pb.
 
 	resp := &pb.ListStaleResponse{NextPageToken: next}
 	for part := range slices.Chunk(keys, keysPerQuery) {
-		rows, err := serve.Ask[pb.UsageRows](ctx, s.node, state.TypeID, state.OpUsage, &pb.UsageQuery{Project: id.Project, Env: id.Env, Keys: part, Brief: true})
+		rows, err := serve.ExecuteDirect[pb.UsageRows](ctx, s.node, state.TypeID, state.OpUsage, &pb.UsageQuery{Project: id.Project, Env: id.Env, Keys: part, Brief: true})
 		if err != nil {
 			return nil, err
 		}
@@ -96,7 +96,7 @@ func (s *Service) unchangedFlags(id store.ID, set *eval.Set, flags iter.Seq[*eva
 
 	cutoffRevision, err := s.flags.LastRevisionBefore(id, examined, since)
 	for _, flag := range examined {
-		if flag.Revision <= cutoffRevision && flag.RolloutEnd().Before(since) && len(set.Users(flag.Name)) == 0 {
+		if flag.Revision <= cutoffRevision && flag.RolloutEnd().Before(since) && len(set.Dependents(flag.Name)) == 0 {
 			keys = append(keys, flag.Key)
 		}
 	}

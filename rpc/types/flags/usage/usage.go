@@ -92,8 +92,8 @@ func (s *Service) flush(ctx context.Context, timeout time.Duration) {
 		if ctx.Err() != nil {
 			return true
 		}
-		_, err := serve.Ask[pb.Acknowledged](ctx, s.node, state.TypeID, state.OpReport, req)
-		return err != nil && fsm.Safe(err)
+		_, err := serve.ExecuteDirect[pb.Acknowledged](ctx, s.node, state.TypeID, state.OpReport, req)
+		return err != nil && fsm.IsSafeToRetry(err)
 	})
 }
 
@@ -148,7 +148,7 @@ func (s *Service) getUsage(ctx context.Context, req *pb.UsageRequest) (*pb.Usage
 		return nil, err
 	}
 
-	rows, err := serve.Ask[pb.UsageRows](ctx, s.node, state.TypeID, state.OpUsage, &pb.UsageQuery{Project: id.Project, Env: id.Env, Keys: []string{req.Key}})
+	rows, err := serve.ExecuteDirect[pb.UsageRows](ctx, s.node, state.TypeID, state.OpUsage, &pb.UsageQuery{Project: id.Project, Env: id.Env, Keys: []string{req.Key}})
 	if err != nil {
 		return nil, err
 	}

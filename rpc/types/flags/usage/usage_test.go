@@ -92,7 +92,7 @@ func TestNodeReportsEvaluationsOnceDespiteFaults(t *testing.T) {
 	for _, fault := range []servetest.Fault{servetest.None, servetest.Rejected, servetest.ResponseLost} {
 		run(t, func(c cluster) {
 			c.put("f", "")
-			c.Of("p/default").Fault = fault
+			c.ShardForKey("p/default").Fault = fault
 			c.request(200, "POST", "/ofrep/v1/evaluate/flags/f", `{"context":{}}`)
 			c.request(200, "POST", "/ofrep/v1/evaluate/flags", `{"context":{}}`)
 

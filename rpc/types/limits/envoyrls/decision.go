@@ -44,7 +44,7 @@ func labelOf(chain []*yamlDescriptor) label {
 		l.dynamic = append(l.dynamic, y.ValueToMetric || chain[len(chain)-1].DetailedMetric)
 	}
 
-	l.path = subject.Fit(joinPairs(pairs, '_', '.'))
+	l.path = subject.Normalize(joinPairs(pairs, '_', '.'))
 	return l
 }
 

@@ -39,7 +39,7 @@ func repair(b []byte, m protoreflect.MessageDescriptor) []byte {
 		value, _ := protowire.ConsumeBytes(b[n:])
 		switch {
 		case field.Kind() == protoreflect.StringKind && !utf8.Valid(value):
-			value = []byte(subject.Fit(string(value)))
+			value = []byte(subject.Normalize(string(value)))
 		case field.Kind() == protoreflect.MessageKind:
 			value = repair(value, field.Message())
 		}

@@ -35,4 +35,4 @@ func Outranks(p *catalog.Policy, a *catalog.Assignment, q *catalog.Policy, b *ca
 }
 
 // NamesOverlap reports whether assignments with different names can apply to one request, such as an address and a network.
-func NamesOverlap(p *catalog.Policy) bool { return !CountsClients(p) || CountsAddresses(p) }
+func NamesOverlap(p *catalog.Policy) bool { return !CountsByClient(p) || CountsByIP(p) }

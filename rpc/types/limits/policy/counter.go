@@ -23,8 +23,8 @@ func (req *Request) appendCounter(b []byte, policy uint32, scope int) []byte {
 	return b
 }
 
-// Counter returns the name of the counter that a policy has for the request.
-func (req *Request) Counter(p *catalog.Policy) []byte {
+// CounterName returns the name of the counter that a policy has for the request.
+func (req *Request) CounterName(p *catalog.Policy) []byte {
 	scope, _ := scopeBits(p.Scope) // the scope of a policy is valid
 	return req.appendCounter(nil, p.Number, scope)
 }
@@ -47,8 +47,8 @@ func ParseCounter(name []byte) (key limits.Key, policy uint32, client string) {
 	return key, policy, client
 }
 
-// CountsClients reports whether each counter of a policy belongs to one client.
-func CountsClients(p *catalog.Policy) bool { return strings.HasPrefix(p.Scope, dimNames[0]) }
+// CountsByClient reports whether each counter of a policy belongs to one client.
+func CountsByClient(p *catalog.Policy) bool { return strings.HasPrefix(p.Scope, dimNames[0]) }
 
 // Owner returns the owner under which a client's counters are indexed, for policies whose scope has the client and other
 // fields.

@@ -151,9 +151,9 @@ func Params(p *catalog.Policy) (limits.Params, error) {
 	return params, params.Validate()
 }
 
-// DefaultBurst reports whether a policy has the default burst, which follows the rate. A policy written by an older version
+// UsesDefaultBurst reports whether a policy has the default burst, which follows the rate. A policy written by an older version
 // (see docs/operations/upgrade.md) may store the default explicitly.
-func DefaultBurst(p *catalog.Policy) bool {
+func UsesDefaultBurst(p *catalog.Policy) bool {
 	return p.Algorithm == limits.TokenBucket.String() && (p.Burst == 0 || (!p.BurstGiven && p.Burst == p.Rate))
 }
 
@@ -186,12 +186,12 @@ func (r *rule) paramsUnder(a *catalog.Assignment) limits.Params {
 	p := r.params
 	if a.Rate != 0 {
 		p.Rate = a.Rate
-		if DefaultBurst(r.policy) {
+		if UsesDefaultBurst(r.policy) {
 			p.Burst = a.Rate
 		}
 	}
 
-	if a.Burst != 0 && p.Algorithm.Bursts() {
+	if a.Burst != 0 && p.Algorithm.HasBurst() {
 		p.Burst = a.Burst
 	}
 	if p.Validate() != nil {

@@ -107,7 +107,7 @@ func (r *Resolver) refresh() error {
 		return err
 	}
 
-	if restore.Fences(limits.TypeID) {
+	if restore.IsFenced(limits.TypeID) {
 		r.restoring.Store(true)
 	} else {
 		defer r.restoring.Store(false) // deferred until the index has the restored policies
@@ -487,8 +487,8 @@ func (r *Resolver) Policy(number uint32) *catalog.Policy {
 	return nil
 }
 
-// Named returns the policy with the given name, or nil.
-func (r *Resolver) Named(name string) *catalog.Policy {
+// PolicyByName returns the policy with the given name, or nil.
+func (r *Resolver) PolicyByName(name string) *catalog.Policy {
 	if rule := r.index.Load().byName[name]; rule != nil {
 		return rule.policy
 	}

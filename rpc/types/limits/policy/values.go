@@ -14,8 +14,8 @@ import (
 // not count by client, it can also name a value that the policy counts by: an API key, a region or a resource. In a policy
 // that counts by ip, a name that is an address or a network matches the request's IP address, never its client ID.
 
-// Network parses the name in an assignment as an IP address or a CIDR network. It returns false if the name is neither.
-func Network(name string) (netip.Prefix, bool) {
+// ParseNetwork parses the name in an assignment as an IP address or a CIDR network. It returns false if the name is neither.
+func ParseNetwork(name string) (netip.Prefix, bool) {
 	text, _, hasLength := strings.Cut(name, "/")
 	a, err := netip.ParseAddr(text)
 	if err != nil {
@@ -35,10 +35,10 @@ func Network(name string) (netip.Prefix, bool) {
 	return n.Masked(), err == nil
 }
 
-// Spelling returns the canonical name under which a policy stores an address or a network. Other names are unchanged.
-func Spelling(p *catalog.Policy, name string) string {
-	switch network, ok := Network(name); {
-	case !ok || !CountsAddresses(p):
+// CanonicalName returns the canonical name under which a policy stores an address or a network. Other names are unchanged.
+func CanonicalName(p *catalog.Policy, name string) string {
+	switch network, ok := ParseNetwork(name); {
+	case !ok || !CountsByIP(p):
 		return name
 	case network.IsSingleIP():
 		return network.Addr().String()
@@ -47,8 +47,8 @@ func Spelling(p *catalog.Policy, name string) string {
 	}
 }
 
-// CountsAddresses reports whether the scope of a policy includes ip.
-func CountsAddresses(p *catalog.Policy) bool { return strings.Contains("+"+p.Scope+"+", "+ip+") }
+// CountsByIP reports whether the scope of a policy includes ip.
+func CountsByIP(p *catalog.Policy) bool { return strings.Contains("+"+p.Scope+"+", "+ip+") }
 
 // networks indexes the assignment names that are IP addresses or networks, for longest-prefix matching. It may contain names
 // that are only assigned to policies that do not count by ip.
@@ -61,7 +61,7 @@ type networks struct {
 
 // set adds name to the index if isAssigned returns true, and removes it otherwise. It ignores names that are not networks.
 func (n *networks) set(name string, isAssigned func() bool) {
-	network, ok := Network(name)
+	network, ok := ParseNetwork(name)
 	if !ok {
 		return
 	}
@@ -227,7 +227,7 @@ func (idx *index) matchesField(a *catalog.Assignment, field int) bool {
 	}
 
 	if rule.scope&dimIP != 0 {
-		if _, isNetwork := Network(a.Client); isNetwork {
+		if _, isNetwork := ParseNetwork(a.Client); isNetwork {
 			return field == dimIP
 		}
 	}

@@ -68,7 +68,7 @@ func (l Limit) params(prefix string) (limits.Params, error) {
 	}
 
 	switch {
-	case p.Burst != 0 && !p.Algorithm.Bursts():
+	case p.Burst != 0 && !p.Algorithm.HasBurst():
 		return p, fmt.Errorf("%sburst is only for token_bucket and leaky_bucket, not for %s", prefix, p.Algorithm)
 	case p.Burst == 0:
 		p.Burst = p.Algorithm.DefaultBurst(p.Rate)

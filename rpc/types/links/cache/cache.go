@@ -68,7 +68,7 @@ type shard struct {
 	refreshing atomic.Bool
 
 	mu             sync.Mutex    // held to change the fields below, and to add a link; Get reads the atomics without it
-	slots          fsm.Slots     // covers all cached links of the current generation
+	slots          fsm.SlotRange // covers all cached links of the current generation
 	revision       uint64        // links that changed up to this revision have been dropped
 	invalidations  uint64        // counts Invalidate calls, so that a refresh notices a concurrent one
 	confirmedUntil atomic.Int64  // when the confirmation expires, as a duration since Cache.start
@@ -154,13 +154,13 @@ func (c *Cache) lookup(k Key) (*Link, error) {
 		return nil, err
 	}
 
-	slot := shards.Home(out.Link)
+	slot := shards.HomeSlot(out.Link)
 	home, err := shards.Owner(c.node.Topology(), slot)
 	if err != nil {
 		return nil, err
 	}
 
-	l := Compact(out.Link)
+	l := FromStored(out.Link)
 	s := c.shard(home, out.Revision)
 
 	s.mu.Lock()
@@ -191,7 +191,7 @@ func (c *Cache) Forget(k Key) { c.table.remove(k) }
 
 // Invalidate revokes the confirmation of every shard that overlaps slots. Get misses for their links until a refresh that
 // starts after this call has finished.
-func (c *Cache) Invalidate(slots fsm.Slots) {
+func (c *Cache) Invalidate(slots fsm.SlotRange) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 

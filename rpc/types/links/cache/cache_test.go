@@ -92,10 +92,10 @@ func TestCacheRefreshesOnlyWhileVisited(t *testing.T) {
 			}
 		}
 
-		if got := n.Asked.Swap(0); got > 12 {
+		if got := n.QueryCount.Swap(0); got > 12 {
 			t.Errorf("got %d queries, want at most 12", got)
 		}
-		if time.Sleep(time.Hour); n.Asked.Load() != 0 || n.hit() {
+		if time.Sleep(time.Hour); n.QueryCount.Load() != 0 || n.hit() {
 			t.Error("an idle cache sent queries or used an old copy")
 		}
 	})
@@ -195,7 +195,7 @@ func TestMemoryIsBounded(t *testing.T) {
 
 func TestInheritedTargetsAreMadeCanonical(t *testing.T) {
 	for raw, want := range map[string]string{"HTTP://A.example:80/ü": "http://a.example/%C3%BC", "http://a@b.example/": ""} {
-		if l := cache.Compact(&pb.Link{LongUrl: raw}); l.Location[0] != want || l.Gone != (want == "") {
+		if l := cache.FromStored(&pb.Link{LongUrl: raw}); l.Location[0] != want || l.Gone != (want == "") {
 			t.Errorf("%s: got %q, gone %t; want %q", raw, l.Location[0], l.Gone, want)
 		}
 	}
@@ -206,10 +206,10 @@ func TestParentDoesNotConfirmLinksOfItsChild(t *testing.T) {
 		run(t, func(t *testing.T, n *node) {
 			n.hit()
 			slot := routing.Slot("docs")
-			n.SplitAt(n.Of("docs").ID, slot)
+			n.SplitAt(n.ShardForKey("docs").ID, slot)
 			n.change()
 
-			n.SetTopology(n.Map)
+			n.SetTopology(n.InitialTopology)
 			if invalidated {
 				n.cache.Invalidate(fsm.OneSlot(slot))
 			} else {
@@ -235,7 +235,7 @@ func TestRefreshDropsLinkReadFromParentBeforeSplit(t *testing.T) {
 		late.Go(func() { n.load(docs) })
 		synctest.Wait()
 
-		n.SplitAt(n.Of("docs").ID, routing.Slot("docs"))
+		n.SplitAt(n.ShardForKey("docs").ID, routing.Slot("docs"))
 		n.change()
 		late.Wait()
 		if n.hit(); n.hit() {

@@ -38,13 +38,13 @@ type Conditions struct {
 	Rules        []*pb.Rule // their targets include the UTM parameters
 }
 
-// Compact converts a stored link into its cached form. It takes ownership of stored.
-func Compact(stored *pb.Link) *Link {
+// FromStored converts a stored link into its cached form. It takes ownership of stored.
+func FromStored(stored *pb.Link) *Link {
 	ref := links.RefOf(stored)
 	l := &Link{
 		Ref:    pb.Ref{Domain: ref.Domain, FirstCode: ref.FirstCode, Id: ref.Id},
 		Status: uint16(cmp.Or(stored.RedirectStatus, http.StatusFound)), ForwardQuery: stored.ForwardQuery,
-		Gone: links.Off(stored) || stored.Expired,
+		Gone: links.Disabled(stored) || stored.Expired,
 	}
 
 	// The target of an inherited link may not be canonical.
@@ -73,8 +73,8 @@ func Compact(stored *pb.Link) *Link {
 	return l
 }
 
-// Open reports whether the link is switched on and has not expired.
-func (l *Link) Open(now time.Time) bool {
+// Usable reports whether the link is switched on and has not expired.
+func (l *Link) Usable(now time.Time) bool {
 	return !l.Gone && (l.Conditions == nil || l.Conditions.ExpiresAt.IsZero() || now.Before(l.Conditions.ExpiresAt))
 }
 

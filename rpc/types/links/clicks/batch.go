@@ -54,7 +54,7 @@ func newBatch() *batch { return &batch{index: make(map[groupKey]*group), done: m
 func (b *batch) canAdd() bool { return !b.sealed && b.bytes < maxBatchBytes }
 
 // add counts a click in its group. If the visitor key is nil, the click does not count towards unique visitors.
-func (b *batch) add(c *Click, visitors *visitor.Reader, key []byte) {
+func (b *batch) add(c *Click, visitors *visitor.Classifier, key []byte) {
 	agent := visitors.Agent(c.UserAgent)
 	t := groupKey{code: c.Link.FirstCode, id: c.Link.Id, hour: uint32(max(c.At.Unix(), 0) / 3600), bot: agent.Bot, values: [...]string{
 		links.Country:  visitors.Country(c.Addr),
@@ -98,7 +98,7 @@ func visitorMark(c *Click, key []byte) uint32 {
 	b := append(append(make([]byte, 0, 64), key...), addr[:]...)
 	b = binary.BigEndian.AppendUint64(b, xxh3.HashStringSeed(c.UserAgent, xxh3.HashString(c.Link.FirstCode)+c.Link.Id))
 	sum := sha256.Sum256(b)
-	return links.Mark(binary.BigEndian.Uint64(sum[:]))
+	return links.VisitorMark(binary.BigEndian.Uint64(sum[:]))
 }
 
 func (g *group) slot() uint16 { return routing.Slot(g.code) }

@@ -59,7 +59,7 @@ type Click struct {
 // Recorder counts each click at most once. It is safe for concurrent use.
 type Recorder struct {
 	node          serve.Node
-	visitors      *visitor.Reader
+	visitors      *visitor.Classifier
 	keys          *serve.Settings[pb.VisitorKey, *pb.VisitorKey]
 	retentionDays uint32
 	recorded      prometheus.Counter
@@ -75,19 +75,19 @@ type Recorder struct {
 	scheduled  bool // a goroutine will aggregate the queue
 	closed     bool
 
-	mu       sync.Mutex             // guards backlogs; acquired before queueMu
-	backlogs map[fsm.Slots][]*batch // unfinished batches, keyed by their shard's slot range; each backlog has one sender
+	mu       sync.Mutex                 // guards backlogs; acquired before queueMu
+	backlogs map[fsm.SlotRange][]*batch // unfinished batches, keyed by their shard's slot range; each backlog has one sender
 }
 
 // Open returns a Recorder. The retention is rounded up to whole days; 0 means DefaultRetention.
-func Open(env serve.Env, visitors *visitor.Reader, retention time.Duration) (*Recorder, error) {
+func Open(env serve.Env, visitors *visitor.Classifier, retention time.Duration) (*Recorder, error) {
 	keys, err := Settings.Open(env)
 	if err != nil {
 		return nil, err
 	}
 
 	r := &Recorder{
-		node: env.Node, visitors: visitors, keys: keys, backlogs: make(map[fsm.Slots][]*batch),
+		node: env.Node, visitors: visitors, keys: keys, backlogs: make(map[fsm.SlotRange][]*batch),
 		retentionDays: uint32((cmp.Or(retention, DefaultRetention)-1)/day + 1),
 		recorded: prometheus.NewCounter(prometheus.CounterOpts{
 			Name: "holdfast_link_clicks_recorded_total", Help: "Clicks that this node has committed to their shards.",
@@ -173,7 +173,7 @@ func (r *Recorder) run() {
 
 // aggregate moves the queued clicks into the backlogs of their shards. It returns a copy of the backlogs, taken before a
 // sender can finish any of the new batches.
-func (r *Recorder) aggregate(ctx context.Context) map[fsm.Slots][]*batch {
+func (r *Recorder) aggregate(ctx context.Context) map[fsm.SlotRange][]*batch {
 	r.queueMu.Lock()
 	n := len(r.queue)
 	r.queueMu.Unlock()
@@ -209,8 +209,8 @@ func (r *Recorder) aggregate(ctx context.Context) map[fsm.Slots][]*batch {
 }
 
 // copyBacklogs returns the unfinished batches. The caller holds mu.
-func (r *Recorder) copyBacklogs() map[fsm.Slots][]*batch {
-	backlogs := make(map[fsm.Slots][]*batch)
+func (r *Recorder) copyBacklogs() map[fsm.SlotRange][]*batch {
+	backlogs := make(map[fsm.SlotRange][]*batch)
 	for slots, backlog := range r.backlogs {
 		backlogs[slots] = slices.Clone(backlog)
 	}
@@ -234,7 +234,7 @@ func (r *Recorder) visitorKey(ctx context.Context) []byte {
 }
 
 // openBatch returns a batch that can take another click, or nil if the backlog is full. The caller must hold mu.
-func (r *Recorder) openBatch(slots fsm.Slots) *batch {
+func (r *Recorder) openBatch(slots fsm.SlotRange) *batch {
 	backlog := r.backlogs[slots]
 	switch n := len(backlog); {
 	case n == 0:
@@ -251,7 +251,7 @@ func (r *Recorder) openBatch(slots fsm.Slots) *batch {
 }
 
 // send commits the batches of one backlog until it is empty.
-func (r *Recorder) send(slots fsm.Slots) {
+func (r *Recorder) send(slots fsm.SlotRange) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
@@ -290,7 +290,7 @@ func (r *Recorder) deliver(b *batch) error {
 // commit executes a command. It retries only after errors that guarantee that the command had no effect.
 func (r *Recorder) commit(ctx context.Context, shard uint32, req *pb.RecordClicks) error {
 	for ctx.Err() == nil {
-		err := shards.Once(r.node).Do(ctx, shard, links.OpRecord, req, new(pb.Outcome))
+		err := shards.OneShot(r.node).Do(ctx, shard, links.OpRecord, req, new(pb.Outcome))
 		if err == nil || serve.CodeOf(err) == fsm.Moved || !serve.KindOf(err).Retryable || sleep.For(ctx, flushInterval) != nil {
 			return err
 		}
@@ -299,7 +299,7 @@ func (r *Recorder) commit(ctx context.Context, shard uint32, req *pb.RecordClick
 }
 
 // Flush waits until all currently pending clicks in a range of slots have been committed.
-func (r *Recorder) Flush(ctx context.Context, slots fsm.Slots) (err error) {
+func (r *Recorder) Flush(ctx context.Context, slots fsm.SlotRange) (err error) {
 	for backlogSlots, backlog := range r.aggregate(ctx) {
 		if shards.Overlap(backlogSlots, slots) {
 			err = cmp.Or(err, awaitBatches(ctx, backlog))
@@ -330,7 +330,7 @@ func (r *Recorder) Close() {
 	ctx, cancel := context.WithTimeout(r.ctx, closeTimeout)
 	defer cancel()
 
-	_ = r.Flush(ctx, fsm.Slots{Last: math.MaxUint16}) // the senders count lost clicks as dropped
+	_ = r.Flush(ctx, fsm.SlotRange{Last: math.MaxUint16}) // the senders count lost clicks as dropped
 	r.cancel()
 	r.wg.Wait()
 	r.keys.Close()

@@ -34,7 +34,7 @@ func withRecorder(t *testing.T, test func(fixture)) {
 		defer c.Close()
 
 		types := serve.Types{{Settings: []serve.AnySettingKind{Settings}}}
-		r, err := Open(serve.Env{Node: c, Types: types, Log: slog.Default()}, new(visitor.Reader), 0)
+		r, err := Open(serve.Env{Node: c, Types: types, Log: slog.Default()}, new(visitor.Classifier), 0)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -50,7 +50,7 @@ func withRecorder(t *testing.T, test func(fixture)) {
 // link creates a link and returns a click on it.
 func (f fixture) link(code string) Click {
 	f.Helper()
-	out, err := shards.Once(f.node).By(f.Context(), code, links.OpInsert, &pb.Insert{Link: &pb.Link{ShortCode: code}})
+	out, err := shards.OneShot(f.node).DoByCode(f.Context(), code, links.OpInsert, &pb.Insert{Link: &pb.Link{ShortCode: code}})
 	if err != nil {
 		f.Fatal(err)
 	}
@@ -92,7 +92,7 @@ func TestRecorderBatchesClicksThenGoesIdle(t *testing.T) {
 		}
 		f.wg.Wait()
 
-		if n := f.cluster.Of("a").Done(links.OpRecord); n != 1 {
+		if n := f.cluster.ShardForKey("a").CommandCount(links.OpRecord); n != 1 {
 			f.Errorf("got %d commands, want 1", n)
 		}
 	})
@@ -105,7 +105,7 @@ func TestRecorderRetriesOnlyRejectedCommands(t *testing.T) {
 	}{servetest.Rejected: {1, 0}, servetest.Lost: {0, 1}, servetest.ResponseLost: {1, 1}} {
 		withRecorder(t, func(f fixture) {
 			c := f.link("a")
-			f.cluster.Of("a").Fault = fault
+			f.cluster.ShardForKey("a").Fault = fault
 			f.Record(c)
 			if err := f.Flush(f.Context(), fsm.OneSlot(routing.Slot("a"))); (err != nil) != (want.dropped > 0) {
 				f.Errorf("fault %d: Flush returned %v with %v dropped clicks", fault, err, want.dropped)
@@ -120,13 +120,13 @@ func TestRecorderRetriesOnlyRejectedCommands(t *testing.T) {
 func TestUnresponsiveShardHasBoundedBacklogAndDelaysNoOthers(t *testing.T) {
 	withRecorder(t, func(f fixture) {
 		code := "b"
-		for f.cluster.Of(code) == f.cluster.Of("a") {
+		for f.cluster.ShardForKey(code) == f.cluster.ShardForKey("a") {
 			code += "b"
 		}
 
 		fast := f.link("a")
 		slow := f.link(code)
-		f.cluster.Of(code).Silent.Store(true)
+		f.cluster.ShardForKey(code).Leaderless.Store(true)
 
 		const n = 40_000
 		for i := range n {
@@ -141,7 +141,7 @@ func TestUnresponsiveShardHasBoundedBacklogAndDelaysNoOthers(t *testing.T) {
 		waiting := 0
 		f.mu.Lock()
 
-		slots, _ := serve.SlotsOf(f.node, f.cluster.Of(code).ID)
+		slots, _ := serve.SlotsOf(f.node, f.cluster.ShardForKey(code).ID)
 		for _, b := range f.backlogs[slots] {
 			waiting += b.clicks
 			if size := recordCommand(b.groups, 1).SizeVT(); size > fsm.MaxFrameBytes/2 {
@@ -194,7 +194,7 @@ func TestVisitorMarkDependsOnKeyLinkAddressAndAgent(t *testing.T) {
 func TestFlushWaitsForBatchCreatedBeforeSplit(t *testing.T) {
 	withRecorder(t, func(f fixture) {
 		code := "b"
-		for f.cluster.Of(code) != f.cluster.Of("a") {
+		for f.cluster.ShardForKey(code) != f.cluster.ShardForKey("a") {
 			code += "b"
 		}
 
@@ -204,7 +204,7 @@ func TestFlushWaitsForBatchCreatedBeforeSplit(t *testing.T) {
 		at := max(routing.Slot("a"), routing.Slot(code))
 		f.cluster.BeforeStep(1, func(shard uint32) {
 			f.cluster.SplitAt(shard, at)
-			f.cluster.Publish()
+			f.cluster.PublishTopology()
 			time.Sleep(time.Minute)
 		})
 

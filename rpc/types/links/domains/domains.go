@@ -92,21 +92,21 @@ func (ds *Domains) Default() *pb.Domain {
 	return f.domain
 }
 
-// Own returns the verified domain with the given name, or nil. host must be normalized by target.SplitHost.
-func (ds *Domains) Own(host string) *pb.Domain {
+// Verified returns the verified domain with the given name, or nil. host must be normalized by target.SplitHost.
+func (ds *Domains) Verified(host string) *pb.Domain {
 	if s, _ := ds.settings.Get(host); s.Value.GetVerified() {
 		return s.Value
 	}
 	return nil
 }
 
-// Named looks up a domain by the name in a request or a stored link. For a domain that is unknown or only claimed, it
+// Lookup looks up a domain by the name in a request or a stored link. For a domain that is unknown or only claimed, it
 // returns one with default settings and Verified set to false.
-func (ds *Domains) Named(name string) (*pb.Domain, error) {
+func (ds *Domains) Lookup(name string) (*pb.Domain, error) {
 	if name == "" {
 		return ds.Default(), nil
 	}
-	if d := ds.Own(name); d != nil {
+	if d := ds.Verified(name); d != nil {
 		return d, nil
 	}
 
@@ -117,7 +117,7 @@ func (ds *Domains) Named(name string) (*pb.Domain, error) {
 
 	unknown := &pb.Domain{Name: name}
 	setDefaults(unknown)
-	return cmp.Or(ds.Own(name), unknown), nil
+	return cmp.Or(ds.Verified(name), unknown), nil
 }
 
 // Address returns the address of the link that a request names.
@@ -126,15 +126,15 @@ func (ds *Domains) Address(domain, code string) (*pb.Address, error) {
 		return nil, err
 	}
 
-	d, err := ds.Named(domain)
+	d, err := ds.Lookup(domain)
 	if err != nil {
 		return nil, err
 	}
-	return &pb.Address{Domain: Stored(d), Code: code}, nil
+	return &pb.Address{Domain: StoredName(d), Code: code}, nil
 }
 
-// Stored returns the name under which the links of a domain are stored.
-func Stored(d *pb.Domain) string {
+// StoredName returns the name under which the links of a domain are stored.
+func StoredName(d *pb.Domain) string {
 	if d.Default {
 		return ""
 	}

@@ -14,18 +14,18 @@ func (ds *Domains) AddressFor(p *access.Principal, role access.Role, domain, cod
 	if err != nil {
 		return nil, err
 	}
-	a.Owners = shards.Owners(p, role)
+	a.Owners = shards.OwnerPatterns(p, role)
 	return a, nil
 }
 
 // GrantName returns the name by which grants refer to a domain, or "" for the default domain, which all clients share.
 func (ds *Domains) GrantName(domain string) string {
-	d, err := ds.Named(domain)
+	d, err := ds.Lookup(domain)
 	if err != nil {
 		return domain
 	}
-	return Stored(d)
+	return StoredName(d)
 }
 
 // names returns the names that the client's grants must cover for req.
-func (ds *Domains) names(req *pb.DomainName) []string { return tenant.Given(ds.GrantName(req.Name)) }
+func (ds *Domains) names(req *pb.DomainName) []string { return tenant.NonEmpty(ds.GrantName(req.Name)) }

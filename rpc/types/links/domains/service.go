@@ -26,13 +26,13 @@ func (ds *Domains) Ops(onNewBaseURL func(context.Context, *pb.Domain)) []serve.O
 	ds.onNewBaseURL = onNewBaseURL
 	const get = pb.Domains_GetDomain_FullMethodName
 	return []serve.Op{
-		serve.Handled("AddDomain", 0, serve.Admin, serve.ConfigChange, ds.add).ComparedBy(get),
-		serve.OnAll(serve.Handled("ClaimDomain", 0, serve.Write, serve.ConfigChange, ds.claim).ComparedBy(get), ds.names),
-		serve.OnAll(serve.Handled("VerifyDomain", 0, serve.Write, serve.ConfigChange, ds.verify).ComparedBy(get), ds.names),
-		serve.Handled("UpdateDomain", 0, serve.Admin, serve.ConfigChange, ds.update).ComparedBy(get),
+		serve.Handled("AddDomain", 0, serve.Admin, serve.ConfigChange, ds.add).WithAuditDiff(get),
+		serve.OnAll(serve.Handled("ClaimDomain", 0, serve.Write, serve.ConfigChange, ds.claim).WithAuditDiff(get), ds.names),
+		serve.OnAll(serve.Handled("VerifyDomain", 0, serve.Write, serve.ConfigChange, ds.verify).WithAuditDiff(get), ds.names),
+		serve.Handled("UpdateDomain", 0, serve.Admin, serve.ConfigChange, ds.update).WithAuditDiff(get),
 		serve.OnAll(serve.Handled("GetDomain", 0, serve.Read, serve.Traffic, ds.get), ds.names).Filtered(),
 		serve.Handled("ListDomains", 0, serve.Read, serve.Traffic, ds.list).Filtered(),
-		serve.Handled("DeleteDomain", 0, serve.Admin, serve.ConfigChange, ds.remove).ComparedBy(get),
+		serve.Handled("DeleteDomain", 0, serve.Admin, serve.ConfigChange, ds.remove).WithAuditDiff(get),
 	}
 }
 
@@ -57,7 +57,7 @@ func (ds *Domains) find(ctx context.Context, name string) (*pb.Domain, uint64, e
 // put stores a domain if its revision is unchanged. If a verified domain gets a new base URL, put warns the client about
 // links and fallback URLs that now lead back to this service.
 func (ds *Domains) put(ctx context.Context, d *pb.Domain, revision uint64) (*pb.Domain, error) {
-	before := ds.Own(d.Name)
+	before := ds.Verified(d.Name)
 	s, err := ds.settings.Put(ctx, d.Name, d, revision)
 	if err == nil && d.Verified && d.BaseUrl != before.GetBaseUrl() {
 		ds.onNewBaseURL(ctx, d)
@@ -152,9 +152,9 @@ func (ds *Domains) setURL(d *pb.Domain, name string, field, value *string) error
 
 	host, _ := target.Host(text)
 	switch isBase := field == &d.BaseUrl; {
-	case isBase && (host != d.Name || strings.ContainsAny(text, "?#") || len(text) > serve.MaxField):
+	case isBase && (host != d.Name || strings.ContainsAny(text, "?#") || len(text) > serve.MaxFieldBytes):
 		return serve.Invalidf("base_url: use a short URL of this domain without a query, such as http://%s:8080", d.Name)
-	case !isBase && (Serves(d, text) || (host != d.Name && Serves(ds.Own(host), text))):
+	case !isBase && (Serves(d, text) || (host != d.Name && Serves(ds.Verified(host), text))):
 		return serve.Invalidf("%s leads back to %s, a domain of this service: use another host", name, host)
 	}
 
@@ -176,7 +176,7 @@ func (ds *Domains) claim(ctx context.Context, req *pb.DomainName) (*pb.Domain, e
 
 	if caller := tenant.From(ctx, access.Write, access.Links); !caller.All() {
 		owns := func(s serve.Setting[*pb.Domain]) bool { return caller.Owns(ds.GrantName(s.Name)) }
-		if err := ds.settings.CheckShare(owns); err != nil {
+		if err := ds.settings.CheckFairShare(owns); err != nil {
 			return nil, err
 		}
 	}

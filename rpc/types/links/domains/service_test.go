@@ -49,7 +49,7 @@ func TestVerifyDomainRequiresMatchingTXTRecord(t *testing.T) {
 		}
 
 		_, err := client.VerifyDomain(t.Context(), name)
-		if usable := ds.Own("go.example") != nil; usable != (tt.want == serve.Kind{}) || (!usable && serve.KindOf(err) != tt.want) {
+		if usable := ds.Verified("go.example") != nil; usable != (tt.want == serve.Kind{}) || (!usable && serve.KindOf(err) != tt.want) {
 			t.Errorf("records %q: got usable %v and error %v, want error %q", tt.records, usable, err, tt.want.Reason)
 		}
 	}

@@ -51,7 +51,7 @@ import (
 type Parts struct {
 	Domains   *domains.Domains
 	Passwords *password.Hasher
-	Visitors  *visitor.Reader
+	Visitors  *visitor.Classifier
 	Clicks    *clicks.Recorder
 }
 
@@ -130,7 +130,7 @@ func (s *Site) Close() {
 // HasHost implements serve.Site.
 func (s *Site) HasHost(host string) bool {
 	name, _ := target.SplitHost(host)
-	return s.parts.Domains.Own(name) != nil
+	return s.parts.Domains.Verified(name) != nil
 }
 
 // Metrics returns the metrics of the site.
@@ -165,7 +165,7 @@ const (
 // Invalidate invalidates cached links in the given slots on all live nodes, and must be called after every change. If a node
 // does not acknowledge the broadcast, Invalidate waits until that node's cached links have expired. It waits even if ctx is
 // canceled, because the caller is about to report success.
-func (s *Site) Invalidate(ctx context.Context, slots fsm.Slots) {
+func (s *Site) Invalidate(ctx context.Context, slots fsm.SlotRange) {
 	cachesExpireAt := time.Now().Add(s.staleness)
 	ctx = context.WithoutCancel(ctx)
 	confirmCtx, cancel := context.WithTimeout(ctx, confirmTimeout)
@@ -189,7 +189,7 @@ func (s *Site) handleInvalidate(request []byte) ([]byte, error) {
 		return nil, errors.New("the request does not name a shard and slots")
 	}
 
-	slots := fsm.Slots{First: binary.BigEndian.Uint16(request[4:]), Last: binary.BigEndian.Uint16(request[6:])}
+	slots := fsm.SlotRange{First: binary.BigEndian.Uint16(request[4:]), Last: binary.BigEndian.Uint16(request[6:])}
 	s.cache.Invalidate(slots)
 
 	ctx, cancel := context.WithTimeout(context.Background(), confirmTimeout)

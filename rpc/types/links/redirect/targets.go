@@ -58,7 +58,7 @@ func (s *Site) leadsBack(canonical string, to, requested endpoint) bool {
 	if slices.ContainsFunc(s.listeners, to.same) {
 		return true
 	}
-	if d := s.parts.Domains.Own(to.host); d != nil {
+	if d := s.parts.Domains.Verified(to.host); d != nil {
 		return domains.Serves(d, canonical)
 	}
 	return to.same(requested)
@@ -95,7 +95,7 @@ func (v *visit) firstMatch(rules []*pb.Rule) *pb.Rule {
 	country := v.parts.Visitors.Country(v.addr)
 	languages := acceptedLanguages(v.r.Header)
 	matchesCountryAndDevice := func(r *pb.Rule) bool {
-		return (r.Country == "" || r.Country == country) && (r.Device == "" || v.parts.Visitors.Agent(v.header("User-Agent")).Is(r.Device))
+		return (r.Country == "" || r.Country == country) && (r.Device == "" || v.parts.Visitors.Agent(v.header("User-Agent")).Matches(r.Device))
 	}
 
 	preferred := ""

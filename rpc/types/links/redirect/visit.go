@@ -74,12 +74,12 @@ func (s *Site) Serve(w http.ResponseWriter, r *http.Request, public bool) {
 		}
 	}
 
-	v.domain = s.parts.Domains.Own(v.host.host)
+	v.domain = s.parts.Domains.Verified(v.host.host)
 	if v.domain == nil {
 		v.domain = s.parts.Domains.Default()
 	}
 
-	v.key.Domain = domains.Stored(v.domain)
+	v.key.Domain = domains.StoredName(v.domain)
 	path := strings.TrimPrefix(r.URL.Path, "/")
 	if (path == "" || path == "/") && v.redirectToFallback(v.domain.RootUrl, "root") {
 		return
@@ -211,7 +211,7 @@ func (v *visit) fail(err error) {
 // chooses the target, and finally enforces the click limit.
 func (v *visit) follow(l *cache.Link) {
 	switch {
-	case !l.Open(v.now):
+	case !l.Usable(v.now):
 		v.show(pageGone)
 		return
 	case !v.allowsMethod(l):
@@ -281,13 +281,13 @@ func (v *visit) admit(hash string) {
 	defer cancel()
 
 	a := &pb.Address{Domain: v.key.Domain, Code: v.key.Code}
-	out, err := shards.Once(v.node).At(ctx, a, links.OpAdmit, &pb.Admit{Address: a, PasswordHash: hash})
+	out, err := shards.OneShot(v.node).DoAtAddress(ctx, a, links.OpAdmit, &pb.Admit{Address: a, PasswordHash: hash})
 	if err != nil {
 		v.fail(err)
 		return
 	}
 
-	l := cache.Compact(out.Link)
+	l := cache.FromStored(out.Link)
 	if l.Gone || !out.Counted {
 		v.cache.Forget(v.key) // once reloaded, the link rejects visitors without a write in the shard
 	}

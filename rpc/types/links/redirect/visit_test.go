@@ -159,9 +159,9 @@ func TestTakedownAfterSplitIsEffectiveOnReturn(t *testing.T) {
 	run(t, settings{}, func(_ *testing.T, s *site) {
 		s.create("docs")
 		s.warm("docs")
-		s.SplitAt(s.Of("docs").ID, routing.Slot("docs"))
+		s.SplitAt(s.ShardForKey("docs").ID, routing.Slot("docs"))
 		s.api("POST", "links/docs/takedown", "{}", 200)
-		s.SetTopology(s.Map)
+		s.SetTopology(s.InitialTopology)
 		s.expect("GET /docs", 410, "")
 		s.expectClicks("docs", 2)
 	})
@@ -208,15 +208,15 @@ func TestClickLimitIncludesEarlierAndUnacknowledgedClicks(t *testing.T) {
 		s.create("docs")
 		s.warm("docs")
 		s.api("PATCH", "links/docs", `{"max_clicks": 4}`, 200)
-		s.Of("docs").Fault = servetest.ResponseLost
+		s.ShardForKey("docs").Fault = servetest.ResponseLost
 		s.expect("GET /docs", 503, "")
 		s.expect("GET /docs", 302, shop)
 		s.expectClicks("docs", 4)
 
-		entries := s.Of("docs").Entries
+		entries := s.ShardForKey("docs").Entries
 		s.expect("GET /docs", 410, "")
 		s.expect("HEAD /docs", 410, "")
-		if n := s.Of("docs").Entries - entries; n != 0 {
+		if n := s.ShardForKey("docs").Entries - entries; n != 0 {
 			t.Errorf("rejected visitors caused %d writes", n)
 		}
 	})

@@ -5,9 +5,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 )
 
-// Owners returns the name patterns of the users whose links p may access with the given role, or nil for all users. The
+// OwnerPatterns returns the name patterns of the users whose links p may access with the given role, or nil for all users. The
 // shard enforces them through Address.Owners or Scan.Owners.
-func Owners(p *access.Principal, role access.Role) []string {
+func OwnerPatterns(p *access.Principal, role access.Role) []string {
 	return tenant.Of(p, role, access.Links).Patterns()
 }
 

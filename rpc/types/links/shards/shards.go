@@ -35,8 +35,8 @@ func Call(op uint8, req Message) fsm.Call {
 	return fsm.Call{Type: links.TypeID, Op: op, Body: body}
 }
 
-// Of returns the id of the shard that owns a code.
-func Of(n serve.Node, code string) (uint32, error) { return serve.ShardAt(n, routing.Slot(code)) }
+// ForCode returns the id of the shard that owns a code.
+func ForCode(n serve.Node, code string) (uint32, error) { return serve.ShardAt(n, routing.Slot(code)) }
 
 // Request sends the commands and queries of one API request. It numbers the commands so that retries are idempotent; see
 // the package comment. It is not safe for concurrent use.
@@ -51,8 +51,8 @@ func Begin(n serve.Node, c serve.Caller) *Request {
 	return &Request{Caller: c, node: n, sent: make(map[uint32]uint64)}
 }
 
-// Once returns a Request with a fresh identity, for work that need not be deduplicated across retries of an API request.
-func Once(n serve.Node) *Request { return Begin(n, serve.Anonymous(n)) }
+// OneShot returns a Request with a fresh identity, for work that need not be deduplicated across retries of an API request.
+func OneShot(n serve.Node) *Request { return Begin(n, serve.NonIdempotentCaller(n)) }
 
 // Do executes a command or a query in a shard, and decodes its result into resp.
 func (r *Request) Do(ctx context.Context, shard uint32, op uint8, req Message, resp proto.Message) error {
@@ -69,7 +69,7 @@ func (r *Request) Do(ctx context.Context, shard uint32, op uint8, req Message, r
 		return err
 	}
 
-	body, err := serve.Only(out)
+	body, err := serve.SingleResult(out)
 	if err != nil {
 		return err
 	}
@@ -88,9 +88,9 @@ func (r *Request) command(ctx context.Context, shard uint32, call fsm.Call) (fsm
 	return out, err
 }
 
-// By executes an operation in the shard that owns a code.
-func (r *Request) By(ctx context.Context, code string, op uint8, req Message) (*pb.Outcome, error) {
-	shard, err := Of(r.node, code)
+// DoByCode executes an operation in the shard that owns a code.
+func (r *Request) DoByCode(ctx context.Context, code string, op uint8, req Message) (*pb.Outcome, error) {
+	shard, err := ForCode(r.node, code)
 	if err != nil {
 		return nil, err
 	}
@@ -102,10 +102,10 @@ func (r *Request) By(ctx context.Context, code string, op uint8, req Message) (*
 	return out, nil
 }
 
-// At executes an operation on the link at address a. req must be a or contain it: if the code holds a pointer, At sets
+// DoAtAddress executes an operation on the link at address a. req must be a or contain it: if the code holds a pointer, DoAtAddress sets
 // a.Ref and sends req again, to the link's own shard. On success, the outcome has a link.
-func (r *Request) At(ctx context.Context, a *pb.Address, op uint8, req Message) (*pb.Outcome, error) {
-	out, err := r.By(ctx, a.RoutingKey(), op, req)
+func (r *Request) DoAtAddress(ctx context.Context, a *pb.Address, op uint8, req Message) (*pb.Outcome, error) {
+	out, err := r.DoByCode(ctx, a.RoutingKey(), op, req)
 	if err != nil {
 		return nil, err
 	}
@@ -114,18 +114,18 @@ func (r *Request) At(ctx context.Context, a *pb.Address, op uint8, req Message) 
 	}
 
 	a.Ref = out.Pointer.Ref
-	return r.By(ctx, a.RoutingKey(), op, req)
+	return r.DoByCode(ctx, a.RoutingKey(), op, req)
 }
 
 // Lookup returns the link at an address, or a NotFound error.
 func Lookup(ctx context.Context, n serve.Node, a *pb.Address) (*pb.Outcome, error) {
-	return Once(n).At(ctx, a, links.OpLookup, a)
+	return OneShot(n).DoAtAddress(ctx, a, links.OpLookup, a)
 }
 
-// Take executes a command that needs a free code. If a stale pointer occupies the code, Take deletes it and tries again.
-// If the code belongs to a renamed link, Take returns that link as occupant, together with a Conflict error.
-func (r *Request) Take(ctx context.Context, code string, op uint8, req Message) (out *pb.Outcome, occupant *pb.Link, err error) {
-	out, err = r.By(ctx, code, op, req)
+// TakeCode executes a command that needs a free code. If a stale pointer occupies the code, TakeCode deletes it and tries again.
+// If the code belongs to a renamed link, TakeCode returns that link as occupant, together with a Conflict error.
+func (r *Request) TakeCode(ctx context.Context, code string, op uint8, req Message) (out *pb.Outcome, occupant *pb.Link, err error) {
+	out, err = r.DoByCode(ctx, code, op, req)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -138,7 +138,7 @@ func (r *Request) Take(ctx context.Context, code string, op uint8, req Message) 
 	}
 
 	// The command is sent even if there is an occupant, because an earlier attempt of this request may have succeeded here.
-	if out, err = r.By(ctx, code, op, req); err == nil && out.Pointer != nil {
+	if out, err = r.DoByCode(ctx, code, op, req); err == nil && out.Pointer != nil {
 		return nil, occupant, links.ErrTaken(code)
 	}
 	return out, nil, err
@@ -147,7 +147,7 @@ func (r *Request) Take(ctx context.Context, code string, op uint8, req Message) 
 // Reclaim deletes a pointer if it is stale, and first aborts the rename that stored it if that is still pending. If the
 // link currently has the pointer's code, Reclaim keeps the pointer and returns the link.
 func Reclaim(ctx context.Context, n serve.Node, c *pb.Claim) (occupant *pb.Link, err error) {
-	out, err := Once(n).By(ctx, c.Pointer.Ref.FirstCode, links.OpFence, c)
+	out, err := OneShot(n).DoByCode(ctx, c.Pointer.Ref.FirstCode, links.OpFence, c)
 	if err != nil {
 		return nil, err
 	}
@@ -155,7 +155,7 @@ func Reclaim(ctx context.Context, n serve.Node, c *pb.Claim) (occupant *pb.Link,
 		return out.Link, nil
 	}
 
-	_, err = Once(n).By(ctx, c.Code, links.OpRelease, c)
+	_, err = OneShot(n).DoByCode(ctx, c.Code, links.OpRelease, c)
 	return nil, err
 }
 
@@ -163,14 +163,14 @@ func Reclaim(ctx context.Context, n serve.Node, c *pb.Claim) (occupant *pb.Link,
 func backfill(ctx context.Context, n serve.Node, shard uint32, req *pb.Scan) error {
 	for {
 		page := new(pb.Scanned)
-		if err := Once(n).Do(ctx, shard, links.OpScan, req, page); err != nil {
+		if err := OneShot(n).Do(ctx, shard, links.OpScan, req, page); err != nil {
 			return err
 		}
 		if !page.Backfill {
 			return nil
 		}
 
-		if err := Once(n).Do(ctx, shard, links.OpBackfill, &pb.Backfill{Term: page.Term}, new(pb.Head)); err != nil {
+		if err := OneShot(n).Do(ctx, shard, links.OpBackfill, &pb.Backfill{Term: page.Term}, new(pb.Head)); err != nil {
 			return serve.Errorf(serve.Unavailable, "links are still being indexed after a split: try again (%v)", err)
 		}
 	}

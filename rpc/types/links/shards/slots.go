@@ -11,11 +11,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Home returns the slot in which a link is stored.
-func Home(l *pb.Link) uint16 { return routing.Slot(links.RefOf(l).FirstCode) }
+// HomeSlot returns the slot in which a link is stored.
+func HomeSlot(l *pb.Link) uint16 { return routing.Slot(links.RefOf(l).FirstCode) }
 
 // Overlap reports whether two ranges share a slot.
-func Overlap(a, b fsm.Slots) bool { return a.First <= b.Last && b.First <= a.Last }
+func Overlap(a, b fsm.SlotRange) bool { return a.First <= b.Last && b.First <= a.Last }
 
 // Owner returns the shard that owns a slot. It returns serve.ErrNoTopology if t is nil or has no such shard.
 func Owner(t *catalog.Topology, slot uint16) (*catalog.Shard, error) {
@@ -39,8 +39,8 @@ func initialShard(t *catalog.Topology, shard uint32) uint32 {
 	return shard
 }
 
-// Original returns the slot range of the initial shard that contained slot. Splits do not change the result.
-func Original(t *catalog.Topology, slot uint16) fsm.Slots {
+// InitialRange returns the slot range of the initial shard that contained slot. Splits do not change the result.
+func InitialRange(t *catalog.Topology, slot uint16) fsm.SlotRange {
 	all := fsm.OneSlot(slot)
 	if owner, err := Owner(t, slot); err == nil {
 		ancestor := initialShard(t, owner.ID)

@@ -14,7 +14,7 @@ func TestEstimatesAreWithinThreeStandardErrors(t *testing.T) {
 	for _, n := range []int{0, 1, 2, 20, 1000, 40_000, 1_000_000} {
 		s := new(pb.Sketch)
 		for range n {
-			s.Marks = append(s.Marks, links.Mark(random.Uint64()))
+			s.Marks = append(s.Marks, links.VisitorMark(random.Uint64()))
 		}
 
 		var r links.Registers

@@ -62,9 +62,9 @@ func (r *report) tallies(p *pb.Period) (list []*pb.Tally) {
 
 func (r *report) addTotals(p *pb.Period) {
 	for _, t := range r.tallies(p) {
-		r.resp.Clicks = links.Sum(r.resp.Clicks, t.Clicks)
+		r.resp.Clicks = links.SaturatingAdd(r.resp.Clicks, t.Clicks)
 		if t == p.Bots {
-			r.resp.BotClicks = links.Sum(r.resp.BotClicks, t.Clicks)
+			r.resp.BotClicks = links.SaturatingAdd(r.resp.BotClicks, t.Clicks)
 		}
 
 		r.visitors.Merge(t.Visitors)
@@ -83,7 +83,7 @@ func addValue(breakdown map[string]uint32, value string, clicks uint32) {
 	if len(breakdown) >= maxValues && breakdown[value] == 0 {
 		value = otherValue
 	}
-	breakdown[value] = links.Sum(breakdown[value], clicks)
+	breakdown[value] = links.SaturatingAdd(breakdown[value], clicks)
 }
 
 func (r *report) addToSeries(p *pb.Period) {
@@ -93,7 +93,7 @@ func (r *report) addToSeries(p *pb.Period) {
 			r.finishPoint()
 			r.point = &pb.StatsPoint{Start: text}
 		}
-		r.point.Clicks = links.Sum(r.point.Clicks, t.Clicks)
+		r.point.Clicks = links.SaturatingAdd(r.point.Clicks, t.Clicks)
 		r.pointVisitors.Merge(t.Visitors)
 		r.resp.Approximate = r.resp.Approximate || !exact
 	}

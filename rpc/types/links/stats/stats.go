@@ -47,7 +47,7 @@ func (s *service) find(ctx context.Context, role access.Role, domain, code strin
 		return nil, 0, err
 	}
 
-	home := shards.Home(out.Link)
+	home := shards.HomeSlot(out.Link)
 	shard, err := serve.ShardAt(s.node, home)
 	ctx, cancel := context.WithTimeout(ctx, flushTimeout)
 	defer cancel()
@@ -69,7 +69,7 @@ func (s *service) stats(ctx context.Context, req *pb.StatsRequest) (*pb.StatsRes
 	r := newReport(c, req.ExcludeBots)
 	for query := c.query(links.RefOf(l)); ; {
 		page := new(pb.Periods)
-		if err := shards.Once(s.node).Do(ctx, shard, links.OpPeriods, query, page); err != nil {
+		if err := shards.OneShot(s.node).Do(ctx, shard, links.OpPeriods, query, page); err != nil {
 			return nil, err
 		}
 
@@ -109,7 +109,7 @@ func (s *service) deleteStats(ctx context.Context, req *pb.DeleteStatsRequest) (
 	}
 
 	a := &pb.Address{Domain: l.Domain, Code: l.ShortCode, Ref: links.RefOf(l)}
-	a.Owners = shards.Owners(access.From(ctx), access.Write)
-	_, err = shards.Begin(s.node, caller).At(ctx, a, links.OpDeleteStats, a)
+	a.Owners = shards.OwnerPatterns(access.From(ctx), access.Write)
+	_, err = shards.Begin(s.node, caller).DoAtAddress(ctx, a, links.OpDeleteStats, a)
 	return &pb.DeleteStatsResponse{}, err
 }

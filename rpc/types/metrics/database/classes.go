@@ -24,25 +24,25 @@ const (
 
 // Classes is the catalog setting kind for metric classes. Settings are named by Key.
 var Classes = serve.SettingKind[pb.MetricClass, *pb.MetricClass]{
-	Name:  "metric class",
-	Valid: func(c *pb.MetricClass) bool { return checkClass(c) == nil },
+	Name:     "metric class",
+	Validate: func(c *pb.MetricClass) bool { return checkClass(c) == nil },
 }
 
 // Class is the policy for a set of metrics: their priority, cardinality limit and retention.
 type Class struct {
 	// Name is empty for the default class.
-	Name      string
-	IsLow     bool
-	MaxSeries uint32
-	// Keep is the retention of each level in milliseconds. Queries skip levels whose retention is 0.
-	Keep [machine.Levels]int64
+	Name        string
+	LowPriority bool
+	MaxSeries   uint32
+	// Retention is the retention of each level in milliseconds. Queries skip levels whose retention is 0.
+	Retention [machine.NumLevels]int64
 }
 
-// KeptFrom returns the longest retention, in milliseconds, among the given level and all coarser levels.
-func (c *Class) KeptFrom(level int) int64 { return slices.Max(c.Keep[level:]) }
+// MaxRetentionFrom returns the longest retention, in milliseconds, among the given level and all coarser levels.
+func (c *Class) MaxRetentionFrom(level int) int64 { return slices.Max(c.Retention[level:]) }
 
 // daysOf returns pointers to the fields of r, indexed by level.
-func daysOf(r *pb.MetricRetention) [machine.Levels]**uint32 {
+func daysOf(r *pb.MetricRetention) [machine.NumLevels]**uint32 {
 	return [...]**uint32{&r.Raw, &r.M1, &r.M5, &r.H1, &r.D1}
 }
 
@@ -58,9 +58,9 @@ func withDefaults(req *pb.MetricClass) *pb.MetricClass {
 
 func newClass(req *pb.MetricClass) *Class {
 	req = withDefaults(req)
-	c := &Class{Name: req.Name, IsLow: req.Priority == pb.Low, MaxSeries: req.MaxSeries}
+	c := &Class{Name: req.Name, LowPriority: req.Priority == pb.Low, MaxSeries: req.MaxSeries}
 	for level, days := range daysOf(req.KeepDays) {
-		c.Keep[level] = int64(**days) * machine.Day
+		c.Retention[level] = int64(**days) * machine.Day
 	}
 	return c
 }
@@ -87,7 +87,7 @@ func checkClass(req *pb.MetricClass) error {
 		c.Between("an entry of keep_days", float64(**days), 0, maxDays)
 	}
 
-	if newClass(req).KeptFrom(0) == 0 {
+	if newClass(req).MaxRetentionFrom(0) == 0 {
 		c.Failf("keep_days keeps nothing: give at least one resolution a day")
 	}
 	return c.Err
@@ -159,7 +159,7 @@ func (s *Set) PutClass(ctx context.Context, req *pb.MetricClass) (*pb.MetricClas
 		return nil, err
 	}
 
-	d, err := s.Create(ctx, req.Database)
+	d, err := s.GetOrCreate(ctx, req.Database)
 	if err != nil {
 		return nil, err
 	}
@@ -172,7 +172,7 @@ func (s *Set) PutClass(ctx context.Context, req *pb.MetricClass) (*pb.MetricClas
 
 // checkOthers rejects a class that repeats a pattern of another class, or that would exceed a limit on the number of classes.
 func (s *Set) checkOthers(ctx context.Context, req *pb.MetricClass) error {
-	others := Of(s.classes.All(), req.Database)
+	others := SettingsOf(s.classes.All(), req.Database)
 	for _, other := range others {
 		i := slices.IndexFunc(req.Match, func(pattern string) bool { return slices.Contains(other.Value.Match, pattern) })
 		if i >= 0 && other.Value.Name != req.Name {
@@ -186,7 +186,7 @@ func (s *Set) checkOthers(ctx context.Context, req *pb.MetricClass) error {
 	if len(others) >= maxClasses {
 		return serve.Invalidf("a database has at most %d classes: delete one first", maxClasses)
 	}
-	return s.classes.CheckShare(OwnedBy[*pb.MetricClass](ctx))
+	return s.classes.CheckFairShare(OwnedBy[*pb.MetricClass](ctx))
 }
 
 // warnIfRetentionShrinks warns the client if the class shortens the current retention of its metrics at any resolution.
@@ -203,9 +203,9 @@ func (s *Set) warnIfRetentionShrinks(ctx context.Context, d Database, req *pb.Me
 // shortenedLevels describes the levels at which next has a shorter retention than old. It returns "" if there are none.
 func shortenedLevels(old, next *Class) string {
 	var lost []string
-	for level, name := range [machine.Levels]string{"raw", "m1", "m5", "h1", "d1"} {
-		if next.Keep[level] < old.Keep[level] {
-			lost = append(lost, fmt.Sprintf("%s: %d days instead of %d", name, next.Keep[level]/machine.Day, old.Keep[level]/machine.Day))
+	for level, name := range [machine.NumLevels]string{"raw", "m1", "m5", "h1", "d1"} {
+		if next.Retention[level] < old.Retention[level] {
+			lost = append(lost, fmt.Sprintf("%s: %d days instead of %d", name, next.Retention[level]/machine.Day, old.Retention[level]/machine.Day))
 		}
 	}
 	return strings.Join(lost, ", ")
@@ -246,7 +246,7 @@ func (s *Set) DeleteClass(ctx context.Context, req *pb.MetricSettingRequest) (*p
 // ListClasses implements the RPC for a request whose database is already resolved.
 func (s *Set) ListClasses(_ context.Context, req *pb.MetricDatabaseRequest) (*pb.MetricClasses, error) {
 	resp := &pb.MetricClasses{}
-	for _, stored := range Of(s.classes.All(), req.Database) {
+	for _, stored := range SettingsOf(s.classes.All(), req.Database) {
 		resp.Classes = append(resp.Classes, proto.CloneOf(stored.Value))
 	}
 	return resp, nil

@@ -37,8 +37,8 @@ const maxName, MaxMetricName = 128, 256
 
 // Settings is the catalog setting kind for databases, keyed by database name.
 var Settings = serve.SettingKind[pb.StoredMetricDatabase, *pb.StoredMetricDatabase]{
-	Name:  "metric database",
-	Valid: func(s *pb.StoredMetricDatabase) bool { return len(s.Id) == machine.DatabaseSize },
+	Name:     "metric database",
+	Validate: func(s *pb.StoredMetricDatabase) bool { return len(s.Id) == machine.DatabaseIDSize },
 }
 
 // Database identifies a database. A database that is deleted and recreated gets a new ID.
@@ -69,8 +69,8 @@ func (d Database) SeriesID(labels []byte) uint64 {
 // contain.
 func Key(database, name string) string { return database + " " + name }
 
-// Of returns the settings that belong to a database. all must be sorted by name, and the names must come from Key.
-func Of[P any](all []serve.Setting[P], database string) []serve.Setting[P] {
+// SettingsOf returns the settings that belong to a database. all must be sorted by name, and the names must come from Key.
+func SettingsOf[P any](all []serve.Setting[P], database string) []serve.Setting[P] {
 	search := func(name string) int {
 		i, _ := slices.BinarySearchFunc(all, name, func(s serve.Setting[P], name string) int { return strings.Compare(s.Name, name) })
 		return i
@@ -78,7 +78,7 @@ func Of[P any](all []serve.Setting[P], database string) []serve.Setting[P] {
 	return all[search(database+" "):search(database+"!")]
 }
 
-// OwnedBy returns a predicate for serve.Settings.CheckShare that reports whether a setting belongs to one of the client's databases.
+// OwnedBy returns a predicate for serve.Settings.CheckFairShare that reports whether a setting belongs to one of the client's databases.
 // Setting names must be database names or come from Key. OwnedBy returns nil if the client can write to all databases.
 func OwnedBy[P any](ctx context.Context) func(serve.Setting[P]) bool {
 	own := tenant.From(ctx, serve.Write, Area)
@@ -103,9 +103,9 @@ func CheckName(name string) error {
 // CheckSettingName validates the name of a class, rule file or receiver.
 func CheckSettingName(name string) error { return check.Name("name", name, maxName) }
 
-// Choose resolves the database of a request and checks that the client has the operation's role for it. given holds the names that
+// Resolve resolves the database of a request and checks that the client has the operation's role for it. given holds the names that
 // the request specifies outside of gRPC metadata.
-func Choose(ctx context.Context, given ...string) (string, error) {
+func Resolve(ctx context.Context, given ...string) (string, error) {
 	names := slices.Concat(given, metadata.ValueFromIncomingContext(ctx, pb.HeaderDatabase))
 	names = slices.Compact(slices.DeleteFunc(names, func(name string) bool { return name == "" }))
 	if len(names) > 1 {
@@ -165,8 +165,8 @@ func (s *Set) Caps() []serve.Cap {
 	return []serve.Cap{s.databases.Cap("metric_databases", catalog.MaxSettings), s.classes.Cap("metric_classes", catalog.MaxSettings)}
 }
 
-// Known returns a database from this node's copy of the catalog, which may be stale.
-func (s *Set) Known(name string) (_ Database, exists bool) {
+// Cached returns a database from this node's copy of the catalog, which may be stale.
+func (s *Set) Cached(name string) (_ Database, exists bool) {
 	stored, exists := s.databases.Get(name)
 	return Database{name, stored.Value.GetId()}, exists
 }
@@ -174,12 +174,12 @@ func (s *Set) Known(name string) (_ Database, exists bool) {
 // Find returns a database. If it does not exist, its ID is nil.
 func (s *Set) Find(ctx context.Context, name string) (Database, error) {
 	err := s.databases.Await(ctx, name)
-	d, _ := s.Known(name)
+	d, _ := s.Cached(name)
 	return d, err
 }
 
-// Create returns the named database, creating it if it does not exist.
-func (s *Set) Create(ctx context.Context, name string) (Database, error) {
+// GetOrCreate returns the named database, creating it if it does not exist.
+func (s *Set) GetOrCreate(ctx context.Context, name string) (Database, error) {
 	d, err := s.Find(ctx, name)
 	if err != nil || d.ID != nil {
 		return d, err
@@ -204,11 +204,11 @@ func (s *Set) Create(ctx context.Context, name string) (Database, error) {
 
 // newDatabase returns the setting for a new database, or an error if the client has used up its fair share of databases.
 func (s *Set) newDatabase(ctx context.Context) (*pb.StoredMetricDatabase, error) {
-	if err := s.databases.CheckShare(OwnedBy[*pb.StoredMetricDatabase](ctx)); err != nil {
+	if err := s.databases.CheckFairShare(OwnedBy[*pb.StoredMetricDatabase](ctx)); err != nil {
 		return nil, err
 	}
 
-	id := make([]byte, machine.DatabaseSize)
+	id := make([]byte, machine.DatabaseIDSize)
 	_, _ = rand.Read(id) // never fails
 	return &pb.StoredMetricDatabase{Id: id, QuotaBytes: quota.Initial(s.node, s.hasBucket)}, nil
 }
@@ -255,13 +255,13 @@ func (s *Set) FindExisting(ctx context.Context, name string) (Database, error) {
 	return d, err
 }
 
-// Confirm returns an error if d has been deleted. isConfirmed is false if the node cannot catch up with the catalog in time.
-func (s *Set) Confirm(ctx context.Context, d Database) (isConfirmed bool, _ error) {
+// CheckExists returns an error if d has been deleted. isConfirmed is false if the node cannot catch up with the catalog in time.
+func (s *Set) CheckExists(ctx context.Context, d Database) (isConfirmed bool, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 
 	isConfirmed = s.databases.CatchUp(ctx) == nil
-	if latest, _ := s.Known(d.Name); !slices.Equal(latest.ID, d.ID) {
+	if latest, _ := s.Cached(d.Name); !slices.Equal(latest.ID, d.ID) {
 		return false, serve.Errorf(serve.Unavailable, "the database was deleted meanwhile: try again")
 	}
 	return isConfirmed, nil
@@ -287,7 +287,7 @@ func (s *Set) Delete(ctx context.Context, name string) error {
 		return err
 	}
 
-	classes := Of(s.classes.All(), name)
+	classes := SettingsOf(s.classes.All(), name)
 
 	// Delete the database before its classes. Otherwise its metrics would briefly get the default retention.
 	err := s.databases.Delete(ctx, name)

@@ -157,8 +157,8 @@ func (b *Batch) metric(name []byte) *metric {
 	return m
 }
 
-// Series starts a new series for subsequent calls to Add. It sorts all in place and drops labels with an empty value.
-func (b *Batch) Series(all []Label) {
+// StartSeries starts a new series for subsequent calls to Add. It sorts all in place and drops labels with an empty value.
+func (b *Batch) StartSeries(all []Label) {
 	if b.seriesCount++; b.seriesCount > MaxSamples {
 		b.err = ErrTooLarge
 	}
@@ -178,11 +178,11 @@ func (b *Batch) Series(all []Label) {
 	b.grow(seriesCost + len(b.labels) - begin)
 }
 
-// SeriesOf starts a new series like Series, but takes Prometheus labels.
-func (b *Batch) SeriesOf(all labels.Labels) {
+// StartSeriesFromLabels starts a new series like Series, but takes Prometheus labels.
+func (b *Batch) StartSeriesFromLabels(all labels.Labels) {
 	list := make([]Label, 0, all.Len())
 	all.Range(func(l labels.Label) { list = append(list, Label{[]byte(l.Name), []byte(l.Value)}) })
-	b.Series(list)
+	b.StartSeries(list)
 }
 
 // encode appends the encoded labels to b.labels and sets b.name. It returns the reason why they are invalid, or "".
@@ -221,16 +221,16 @@ func (b *Batch) Add(s sample.Sample) {
 
 	problem := b.problem
 	if s.H != nil && value.IsStaleNaN(s.H.Sum) {
-		s = sample.Stale(s.T)
+		s = sample.StaleMarker(s.T)
 	}
 
 	switch {
 	case b.err != nil:
 		return
 	case problem != "":
-	case s.T < b.Now-machine.MaxLate:
+	case s.T < b.Now-machine.MaxSampleAge:
 		problem = "a sample is more than 24 hours old; times are milliseconds since 1970"
-	case s.T > b.Now+machine.MaxAhead:
+	case s.T > b.Now+machine.MaxFutureSkew:
 		problem = "a sample is more than 10 minutes ahead: compare the clocks"
 	case s.H != nil:
 		problem = normalize(s)
@@ -258,17 +258,17 @@ func normalize(s sample.Sample) (problem string) {
 	if err := h.Validate(); err != nil {
 		return fmt.Sprintf("a histogram is not valid: %.200v", err)
 	}
-	if !sample.IsZeroThreshold(h.ZeroThreshold) {
+	if !sample.IsValidZeroThreshold(h.ZeroThreshold) {
 		return "a histogram is not valid: its zero threshold must be a finite number that is not negative"
 	}
 
 	h.Compact(0)
-	sample.ForgetResetHint(h)
+	sample.ClearResetHint(h)
 	return ""
 }
 
-// Describe sets the metadata of a metric family. It truncates help and unit to their limits, and ignores invalid family names.
-func (b *Batch) Describe(family []byte, kind model.MetricType, help, unit []byte) {
+// SetMetadata sets the metadata of a metric family. It truncates help and unit to their limits, and ignores invalid family names.
+func (b *Batch) SetMetadata(family []byte, kind model.MetricType, help, unit []byte) {
 	isEmpty := (kind == "" || kind == model.MetricTypeUnknown) && len(help)+len(unit) == 0
 	if isEmpty || CheckName(family) != "" || b.err != nil {
 		return

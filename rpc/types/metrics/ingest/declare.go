@@ -67,7 +67,7 @@ func (a *attempt) declare(ctx context.Context) error {
 
 	// Without this check, a node with a stale catalog could write to a deleted database. If the catalog is unreachable, OnlyIfUsed
 	// restricts the write to metrics that already have series, because deleting a database empties its metrics.
-	isConfirmed, err := a.databases.Confirm(ctx, a.database)
+	isConfirmed, err := a.databases.CheckExists(ctx, a.database)
 	if err != nil {
 		return err
 	}
@@ -138,15 +138,15 @@ func (a *attempt) applyResult(d declaration, result fsm.Result) error {
 	return nil
 }
 
-// Override sets metadata that takes precedence over the metadata sent with samples. Empty metadata removes the override.
-func (w *Writer) Override(ctx context.Context, d database.Database, name string, metadata *state.Metadata) error {
+// OverrideMetadata sets metadata that takes precedence over the metadata sent with samples. Empty metadata removes the override.
+func (w *Writer) OverrideMetadata(ctx context.Context, d database.Database, name string, metadata *state.Metadata) error {
 	admitted, err := w.names.admit(ctx, d, name, false)
 	if err != nil || !admitted {
 		return cmp.Or(err, serve.Invalidf(errTooManyMetrics))
 	}
 
 	req := &state.Declare{Partition: d.Partition(name), Database: d.ID, Entry: &state.Entry{Name: name, Metadata: metadata, Overridden: true}}
-	_, err = calls.At[state.Declared](ctx, w.node, pages.SlotOf(req.Partition), store.Call(machine.OpDeclare, req))
+	_, err = calls.DoAtSlot[state.Declared](ctx, w.node, pages.SlotOf(req.Partition), store.Call(machine.OpDeclare, req))
 	return err
 }
 

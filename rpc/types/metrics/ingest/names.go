@@ -66,7 +66,7 @@ func (n *names) admit(ctx context.Context, d database.Database, name string, isO
 	}
 
 	if set.hashes == nil {
-		all, err := n.store.Names(ctx, d, store.Unmetered)
+		all, err := n.store.MetricNames(ctx, d, store.Unmetered)
 		if err != nil {
 			return false, err
 		}

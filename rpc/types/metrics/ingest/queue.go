@@ -33,7 +33,7 @@ func (q *queue) used() int64 {
 // enter counts samples as in flight until leave is called. isBurst reports whether the client already used more than half of its
 // fair share.
 func (q *queue) enter(ctx context.Context, samples int) (isBurst bool, leave func(), _ error) {
-	share := cmp.Or(access.From(ctx), new(access.Principal)).Share()
+	share := cmp.Or(access.From(ctx), new(access.Principal)).AccountName()
 	q.mu.Lock()
 	defer q.mu.Unlock()
 

@@ -27,7 +27,7 @@ import (
 type Writer struct {
 	node      serve.Node
 	databases *database.Set
-	collector *pages.Collector[*run]
+	collector *pages.Batcher[*run]
 	declared  *declarationCache
 	names     *names
 	queue     *queue
@@ -179,15 +179,15 @@ func (a *attempt) write(ctx context.Context, b *Batch) error {
 	return a.collector.Append(ctx, items)
 }
 
-// targetRunBytes is the size at which a run is closed. It leaves space for one more sample within pages.MaxItem.
-const targetRunBytes = pages.MaxItem / 3
+// targetRunBytes is the size at which a run is closed. It leaves space for one more sample within pages.MaxItemBytes.
+const targetRunBytes = pages.MaxItemBytes / 3
 
 // appendRuns encodes the accepted samples of p as runs and appends them to items. During a burst, it sheds the samples of a
 // low-priority metric down to one per series per minute.
 func (a *attempt) appendRuns(items []pages.Item[*run], p *part) []pages.Item[*run] {
 	const commandSize = 48 // without its page
 	first := len(items)
-	shouldShed := a.isBurst && p.class.IsLow
+	shouldShed := a.isBurst && p.class.LowPriority
 	for i, one := range p.series {
 		if p.rejected[p.ids[i]] != "" {
 			continue
@@ -240,6 +240,6 @@ func encode(partition string, runs []*run) fsm.Call {
 		list[i], req.Epoch, req.MinTime = &r.Run, min(req.Epoch, r.epoch), min(req.MinTime, r.MinTime)
 	}
 
-	req.Page = sample.Page(list)
+	req.Page = sample.EncodePage(list)
 	return store.Call(machine.OpAppend, req)
 }

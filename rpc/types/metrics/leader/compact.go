@@ -69,7 +69,7 @@ func (l *Leader) Compact(ctx context.Context, d database.Database, name string) 
 // sizes returns the total stored bytes of the metric's raw segments and of its rollup segments.
 func (j *job) sizes(ctx context.Context) (*pb.FoldedMetric, error) {
 	resp := &pb.FoldedMetric{}
-	for level := range uint32(machine.Levels) {
+	for level := range uint32(machine.NumLevels) {
 		listed, err := j.store.Segments(ctx, &state.List{Partition: j.partition, Level: level, To: math.MaxInt64})
 		if err != nil {
 			return nil, err
@@ -105,7 +105,7 @@ func (j *job) checkVersion(listed *state.Listed, err error) (*state.Listed, erro
 // of the budget, so at most four run concurrently.
 func (j *job) withMemory(ctx context.Context, bytes int64, f func() error) error {
 	const concurrency = 4
-	bytes = min(max(bytes, machine.CompactWeight/concurrency), machine.CompactWeight)
+	bytes = min(max(bytes, machine.CompactionThreshold/concurrency), machine.CompactionThreshold)
 	if err := j.memory.Acquire(ctx, bytes); err != nil {
 		return err
 	}
@@ -142,9 +142,9 @@ func (j *job) compactOnce(ctx context.Context) error {
 		}
 
 		err = j.store.EachOpenPage(ctx, j.partition, listed, func(page *pagestate.Page) (bool, error) {
-			_, err := sample.ReadPage(page.Data, listOf)
-			req.Folded, req.FoldedWeight = page.Number+1, req.FoldedWeight+machine.Weight(page.Data)
-			return req.FoldedWeight < machine.CompactWeight, err
+			_, err := sample.DecodePage(page.Data, listOf)
+			req.Folded, req.FoldedWeight = page.Number+1, req.FoldedWeight+machine.CompactionCost(page.Data)
+			return req.FoldedWeight < machine.CompactionThreshold, err
 		})
 		if err != nil {
 			return err
@@ -171,7 +171,7 @@ func (j *job) stageRaw(ctx context.Context, samplesByID map[uint64]*[]sample.Sam
 
 // stage uploads the builder's finished segments and queues them for the next change.
 func (j *job) stage(ctx context.Context, b *sample.Builder, level int) error {
-	for _, segment := range b.Full {
+	for _, segment := range b.Finished {
 		row, err := j.store.Stage(ctx, j.partition, segment)
 		if err != nil {
 			return err
@@ -187,7 +187,7 @@ func (j *job) stage(ctx context.Context, b *sample.Builder, level int) error {
 		j.written.WithLabelValues(cause).Add(float64(row.Bytes))
 	}
 
-	b.Full = nil
+	b.Finished = nil
 	return nil
 }
 

@@ -58,7 +58,7 @@ type Leader struct {
 
 // Start returns a Leader. The caller must call Close.
 func Start(env serve.Env, databases *database.Set, s *store.Store) *Leader {
-	l := &Leader{node: env.Node, log: env.Log, databases: databases, store: s, memory: semaphore.NewWeighted(machine.CompactWeight)}
+	l := &Leader{node: env.Node, log: env.Log, databases: databases, store: s, memory: semaphore.NewWeighted(machine.CompactionThreshold)}
 	l.written = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_metrics_written_bytes_total", Help: "Bytes of the segments that this node has made, by compaction or downsampling.",
 	}, []string{"cause"})
@@ -68,9 +68,9 @@ func Start(env serve.Env, databases *database.Set, s *store.Store) *Leader {
 	ctx, stop := context.WithCancel(context.Background())
 	l.cancel = stop
 
-	l.stopWatch = leaderjob.WhenUsed(env.Node, database.Settings.Name, func() {
+	l.stopWatch = leaderjob.OnFirstUse(env.Node, database.Settings.Name, func() {
 		l.wg.Go(func() {
-			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheckInterval}, l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLow)
+			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheckInterval}, l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLowOnSpace)
 		})
 	})
 	return l
@@ -102,7 +102,7 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 	t := &term{Leader: l, replica: r}
 	t.queue = leaderjob.NewQueue(ctx, func(reqCtx context.Context, partition string) (time.Duration, error) {
 		if partition == scanAllKey {
-			return leaderjob.Done, t.scan(reqCtx)
+			return leaderjob.NoRequeue, t.scan(reqCtx)
 		}
 		return t.visit(ctx, partition), nil // not reqCtx: downsampling can exceed the request timeout
 	})
@@ -127,7 +127,7 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 // scan adds every metric of the shard to the queue.
 func (t *term) scan(ctx context.Context) error {
 	for req := new(state.ListNames); ; {
-		page, err := calls.Ask[state.Names](ctx, t.replica, store.Call(machine.OpNames, req))
+		page, err := calls.QueryReplica[state.Names](ctx, t.replica, store.Call(machine.OpNames, req))
 		if err != nil {
 			return err
 		}
@@ -150,7 +150,7 @@ func (t *term) visit(ctx context.Context, partition string) time.Duration {
 
 	switch {
 	case ctx.Err() != nil, serve.CodeOf(err) == fsm.Moved:
-		return leaderjob.Done
+		return leaderjob.NoRequeue
 	case err == nil:
 		return wait
 	case errors.Is(err, errConcurrentChange):
@@ -170,9 +170,9 @@ func (t *term) runDueWork(ctx context.Context, partition []byte) (time.Duration,
 	reqCtx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 
-	listed, err := calls.Ask[state.Listed](reqCtx, t.replica, store.Call(machine.OpMetric, &state.Ref{Partition: partition}))
+	listed, err := calls.QueryReplica[state.Listed](reqCtx, t.replica, store.Call(machine.OpMetric, &state.Ref{Partition: partition}))
 	if err != nil || listed.Metric == nil {
-		return leaderjob.Done, err
+		return leaderjob.NoRequeue, err
 	}
 
 	m := listed.Metric
@@ -183,7 +183,7 @@ func (t *term) runDueWork(ctx context.Context, partition []byte) (time.Duration,
 	if m.OpenedAt != 0 {
 		wait = t.until(m.OpenedAt, compactAfter)
 	}
-	if wait > 0 && m.OpenWeight < machine.CompactWeight {
+	if wait > 0 && m.OpenWeight < machine.CompactionThreshold {
 		return wait, nil
 	}
 

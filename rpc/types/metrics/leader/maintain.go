@@ -26,7 +26,7 @@ const (
 // maintain compacts all open pages, downsamples, applies retention and moves old segments to the bucket.
 func (j *job) maintain(ctx context.Context, class *database.Class) error {
 	// First close the old time range to writes, so that no sample can arrive for a range that has already been downsampled.
-	closed := machine.Floor(j.now-machine.ClosedAfter, machine.Block(1))
+	closed := machine.Floor(j.now-machine.ClosedAfter, machine.BlockDuration(1))
 	if closed > max(j.metric.Closed, int64(j.metric.FirstHour)*machine.Hour) {
 		if err := j.change(ctx, &state.Change{Closed: closed}, nil); err != nil {
 			return err
@@ -35,11 +35,11 @@ func (j *job) maintain(ctx context.Context, class *database.Class) error {
 
 	// Retention must free space even if a full disk, a corrupt segment or a failing bucket stops the other steps.
 	firstErr := j.compactAll(ctx)
-	for level := 1; level < machine.Levels && firstErr == nil; level++ {
+	for level := 1; level < machine.NumLevels && firstErr == nil; level++ {
 		firstErr = j.rollUp(ctx, level)
 	}
 
-	for level := range machine.Levels {
+	for level := range machine.NumLevels {
 		firstErr = cmp.Or(firstErr, j.expireAndMove(ctx, class, level))
 	}
 
@@ -68,14 +68,14 @@ func (j *job) drop(ctx context.Context, list []*state.Segment, expired bool) err
 
 // advanceWatermark returns a change that marks a level as downsampled up to, but excluding, the time until.
 func advanceWatermark(level int, until int64) *state.Change {
-	req := &state.Change{Rolled: make([]int64, machine.Levels)}
+	req := &state.Change{Rolled: make([]int64, machine.NumLevels)}
 	req.Rolled[level] = until
 	return req
 }
 
 // rollUp downsamples every closed block at this level. A block is closed once its source data can no longer change.
 func (j *job) rollUp(ctx context.Context, level int) error {
-	block := machine.Block(level)
+	block := machine.BlockDuration(level)
 	immutableUntil := j.metric.Closed
 	if level > 1 {
 		immutableUntil = j.metric.Rolled[level-1]
@@ -99,7 +99,7 @@ func (j *job) rollUp(ctx context.Context, level int) error {
 
 // rollUpNext downsamples the next non-empty block before immutableUntil, and advances the level's watermark past that block.
 func (j *job) rollUpNext(ctx context.Context, level int, immutableUntil int64) error {
-	rolled, block := j.metric.Rolled[level], machine.Block(level)
+	rolled, block := j.metric.Rolled[level], machine.BlockDuration(level)
 	sources, err := j.segments(ctx, level-1, rolled-machine.Lookback, immutableUntil-1)
 	if err != nil || len(sources) == 0 {
 		return j.change(ctx, advanceWatermark(level, immutableUntil), err)
@@ -120,7 +120,7 @@ func (j *job) rollUpNext(ctx context.Context, level int, immutableUntil int64) e
 
 	// To bound memory, split the series ID space into equal ranges and process one range per pass. Segments are sorted by series ID,
 	// so each pass reads only some of them.
-	passes := uint64(size/machine.CompactWeight + 1)
+	passes := uint64(size/machine.CompactionThreshold + 1)
 	for pass, width := uint64(0), math.MaxUint64/passes; pass < passes && err == nil; pass++ {
 		maxID := (pass+1)*width - 1
 		if pass == passes-1 {
@@ -140,7 +140,7 @@ func (j *job) stageRollups(ctx context.Context, req *state.List, listed *state.L
 
 	var b sample.Builder
 	for _, id := range reading.IDs() {
-		for column := range sample.Columns {
+		for column := range sample.NumColumns {
 			samples, err := reading.Column(id, column)
 			if err := cmp.Or(err, b.Add(id, column, samples)); err != nil {
 				return err
@@ -166,7 +166,7 @@ func (j *job) stageRollups(ctx context.Context, req *state.List, listed *state.L
 
 // expireAndMove drops the segments of a level whose retention has ended, and moves the remaining cold ones to the bucket.
 func (j *job) expireAndMove(ctx context.Context, class *database.Class, level int) error {
-	until := j.now - class.Keep[level]
+	until := j.now - class.Retention[level]
 	if j.store.Blobs.HasBucket() {
 		until = max(until, j.now-coldAgeMillis)
 	}
@@ -180,9 +180,9 @@ func (j *job) expireAndMove(ctx context.Context, class *database.Class, level in
 	// too.
 	var expired, toMove []*state.Segment
 	for _, s := range old {
-		isRolledUp := level+1 < machine.Levels && s.MaxTime+machine.Lookback < j.metric.Rolled[level+1]
+		isRolledUp := level+1 < machine.NumLevels && s.MaxTime+machine.Lookback < j.metric.Rolled[level+1]
 		switch age := j.now - s.MaxTime; {
-		case age > class.KeptFrom(level), age > class.Keep[level] && isRolledUp:
+		case age > class.MaxRetentionFrom(level), age > class.Retention[level] && isRolledUp:
 			expired = append(expired, s)
 		case age > coldAgeMillis && !s.InBucket && j.store.Blobs.HasBucket():
 			toMove = append(toMove, s)
@@ -204,7 +204,7 @@ func (j *job) expireAndMove(ctx context.Context, class *database.Class, level in
 // stageInBucket copies segments to the bucket, and stages rows that point to the copies.
 func (j *job) stageInBucket(ctx context.Context, list []*state.Segment) error {
 	for _, s := range list {
-		compressed, err := j.store.Stored(ctx, s)
+		compressed, err := j.store.ReadSegmentBytes(ctx, s)
 		if err != nil {
 			return err
 		}
@@ -222,7 +222,7 @@ func (j *job) stageInBucket(ctx context.Context, list []*state.Segment) error {
 
 // prune deletes the series whose samples have all expired, at most once a day.
 func (j *job) prune(ctx context.Context, class *database.Class) error {
-	retention := max(class.KeptFrom(0), coldAgeMillis)
+	retention := max(class.MaxRetentionFrom(0), coldAgeMillis)
 	if j.metric.LastHour == 0 {
 		retention = coldAgeMillis
 	}

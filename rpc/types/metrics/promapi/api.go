@@ -87,7 +87,7 @@ type call struct {
 
 // begin authorizes a request, parses its parameters and resolves its database.
 func (a *API) begin(r *http.Request) (*call, error) {
-	name, err := database.Choose(r.Context(), r.Header.Values(pb.HeaderDatabase)...)
+	name, err := database.Resolve(r.Context(), r.Header.Values(pb.HeaderDatabase)...)
 	if err != nil {
 		return nil, err
 	}
@@ -97,7 +97,7 @@ func (a *API) begin(r *http.Request) (*call, error) {
 		return nil, err
 	}
 
-	if err := serve.CheckValid(r.Context()); err != nil {
+	if err := serve.CheckCredential(r.Context()); err != nil {
 		return nil, err
 	}
 

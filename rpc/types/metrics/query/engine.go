@@ -23,9 +23,9 @@ import (
 
 // The limits of one query.
 const (
-	// MaxTime is the longest a query may run. It must be shorter than the time for which compacted pages stay readable.
-	MaxTime  = time.Minute
-	maxSteps = 11_000
+	// MaxDuration is the longest a query may run. It must be shorter than the time for which compacted pages stay readable.
+	MaxDuration = time.Minute
+	maxSteps    = 11_000
 	// MaxLength is the size limit of an expression, in bytes.
 	MaxLength = 16 << 10
 )
@@ -67,7 +67,7 @@ func New(env serve.Env, databases *database.Set, s *store.Store, work string, co
 	const maxWaiting, minMemory = 512, 256 << 20
 	memory := max(store.MemoryOf(env), minMemory) / 4
 	return &Engine{
-		Limiter:   querylimit.New(querylimit.Config{Work: work, Slots: concurrency, MaxPending: maxWaiting, Draining: env.Draining}),
+		Limiter:   querylimit.New(querylimit.Config{Noun: work, MaxConcurrent: concurrency, MaxPending: maxWaiting, Draining: env.Draining}),
 		engine:    newEngine(memory / bytesPerSample),
 		databases: databases,
 		store:     s,
@@ -77,7 +77,7 @@ func New(env serve.Env, databases *database.Set, s *store.Store, work string, co
 
 func newEngine(maxSamples int) *promql.Engine {
 	return promql.NewEngine(promql.EngineOpts{
-		MaxSamples: maxSamples, Timeout: 2 * MaxTime, LookbackDelta: machine.Lookback * time.Millisecond,
+		MaxSamples: maxSamples, Timeout: 2 * MaxDuration, LookbackDelta: machine.Lookback * time.Millisecond,
 		NoStepSubqueryIntervalFn: func(int64) int64 { return subqueryStep.Milliseconds() },
 		EnableAtModifier:         true, EnableNegativeOffset: true, Parser: Parser(),
 	})
@@ -92,8 +92,8 @@ type Request struct {
 	Step       time.Duration
 	// Resolution is the coarsest resolution that the client accepts. If Lookback or Timeout is 0, a default applies.
 	Resolution, Lookback, Timeout time.Duration
-	// OnlyRaw restricts the query to raw samples, even for time ranges that only rollups still cover.
-	OnlyRaw bool
+	// RawOnly restricts the query to raw samples, even for time ranges that only rollups still cover.
+	RawOnly bool
 }
 
 // Result is the result of a query.
@@ -102,10 +102,10 @@ type Result struct {
 	Warnings, Infos []string
 }
 
-// WithSlot acquires a concurrency slot and calls f with a Source for the database. A timeout of 0 means MaxTime. After an error, f
+// WithSlot acquires a concurrency slot and calls f with a Source for the database. A timeout of 0 means MaxDuration. After an error, f
 // may still be running; see querylimit.Limiter.Run.
 func (e *Engine) WithSlot(ctx context.Context, d database.Database, timeout time.Duration, f func(context.Context, *Source) error) error {
-	return e.Limiter.Run(ctx, min(cmp.Or(timeout, MaxTime), MaxTime), ErrTimeout, func(ctx context.Context) error {
+	return e.Limiter.Run(ctx, min(cmp.Or(timeout, MaxDuration), MaxDuration), ErrTimeout, func(ctx context.Context) error {
 		return f(ctx, e.Source(ctx, d))
 	})
 }
@@ -119,7 +119,7 @@ func (e *Engine) Run(ctx context.Context, req Request) (Result, error) {
 	var r Result
 	err := e.WithSlot(ctx, req.Database, req.Timeout, func(ctx context.Context, source *Source) error {
 		source.resolution = req.Resolution.Milliseconds()
-		source.onlyRaw = req.OnlyRaw
+		source.onlyRaw = req.RawOnly
 		source.lookback = cmp.Or(req.Lookback.Milliseconds(), machine.Lookback)
 		query, err := e.prepare(ctx, source, req)
 		if err != nil {

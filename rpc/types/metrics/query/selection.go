@@ -25,7 +25,7 @@ import (
 type selection struct {
 	source    *Source
 	series    []store.Series
-	reading   *store.Reading
+	reading   *store.SeriesData
 	level     int
 	isCounter bool
 	// function is the PromQL function applied to the range selector, and length is the range in milliseconds. Both are zero for an
@@ -47,7 +47,7 @@ func (s *Source) levelFor(class *database.Class, m *state.Metric, from int64) (c
 
 	oldestLevel := -1
 	oldestFrom := int64(0)
-	for level, retention := range class.Keep {
+	for level, retention := range class.Retention {
 		if s.onlyRaw && level > 0 {
 			break
 		}
@@ -186,14 +186,14 @@ func (s *selection) fill() rollup.Fill {
 	window := cmp.Or(s.length, s.source.lookback, machine.Lookback)
 	comparesValues := []string{"rate", "irate", "increase", "delta", "idelta", "deriv", "predict_linear"}
 	if !s.isCounter && !slices.Contains(comparesValues, s.function) {
-		return rollup.Fill{Every: min(window, machine.Lookback)}
+		return rollup.Fill{Interval: min(window, machine.Lookback)}
 	}
 
 	every := min(window, machine.Lookback)
 	if s.length > 0 {
 		every = max(s.length/pointsPerRange, 1)
 	}
-	return rollup.Fill{Every: min(every, machine.Step(s.level)), Interpolates: true, IsCounter: s.isCounter}
+	return rollup.Fill{Interval: min(every, machine.Step(s.level)), Interpolate: true, IsCounter: s.isCounter}
 }
 
 // checkVisits returns an error if the function would take too long for a series.
@@ -203,9 +203,9 @@ func (s *selection) checkVisits(samples []sample.Sample, fill rollup.Fill) error
 	}
 
 	points := float64(len(samples))
-	if fill.Every > 0 {
+	if fill.Interval > 0 {
 		inRanges := s.at.steps() * float64(s.length)
-		points += min(float64(samples[len(samples)-1].T-samples[0].T), inRanges) / float64(fill.Every)
+		points += min(float64(samples[len(samples)-1].T-samples[0].T), inRanges) / float64(fill.Interval)
 	}
 	return s.at.checkVisits(points, float64(s.length)/1000)
 }

@@ -49,7 +49,7 @@ type Source struct {
 // Source returns a Source for a database without acquiring a concurrency slot.
 func (e *Engine) Source(ctx context.Context, d database.Database) *Source {
 	s := &Source{engine: e, ctx: ctx, database: d, now: time.Now().UnixMilli(), buckets: make(map[bucket]bool)}
-	s.Names = sync.OnceValues(func() ([]*state.Named, error) { return e.store.Names(ctx, d, s.Meter) })
+	s.Names = sync.OnceValues(func() ([]*state.Named, error) { return e.store.MetricNames(ctx, d, s.Meter) })
 	return s
 }
 
@@ -68,7 +68,7 @@ func (s *Source) Meter(bytes int) error {
 
 	var err error
 	if toReserve > 0 && used <= s.engine.memory {
-		err = budget.From(s.ctx).Reserve(s.ctx, int64(toReserve))
+		err = budget.FromContext(s.ctx).Reserve(s.ctx, int64(toReserve))
 	}
 
 	if used > s.engine.memory || serve.KindOf(err) == serve.Invalid {
@@ -201,7 +201,7 @@ func (s *Source) EachSeries(ctx context.Context, matchers []*labels.Matcher, fro
 		}
 		defer func() { _ = s.Meter(-used) }() // an error here is caused by other allocations, and is reported to their owners
 
-		retainedFrom := s.now - s.engine.databases.ClassOf(s.database.Name, name).KeptFrom(0)
+		retainedFrom := s.now - s.engine.databases.ClassOf(s.database.Name, name).MaxRetentionFrom(0)
 		found, err := s.engine.store.Series(ctx, partition, listed, store.Selector{Matchers: matchers, From: max(from, retainedFrom), To: to}, func(bytes int) error {
 			used += bytes
 			return s.Meter(bytes)

@@ -96,7 +96,7 @@ func decodeOTLP(ctx context.Context, kind string, body []byte) (*collector.Expor
 		unmarshal = protojson.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: maxDepth}.Unmarshal
 		size = len(body) + objectCost*bytes.Count(body, []byte("{")) + valueCost*bytes.Count(body, []byte(","))
 	} else {
-		counted, err := codec.MemoryOf(body, req)
+		counted, err := codec.EstimateMemory(body, req)
 		if size = int(counted); err != nil {
 			return nil, malformed("the body is not a request of OTLP for metrics: %.200v", err)
 		}

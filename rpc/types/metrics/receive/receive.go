@@ -88,7 +88,7 @@ func withStatus(err error) error {
 
 // reserve charges size bytes to the request's memory budget.
 func reserve(ctx context.Context, size int) error {
-	err := budget.From(ctx).Reserve(ctx, int64(size))
+	err := budget.FromContext(ctx).Reserve(ctx, int64(size))
 	if serve.KindOf(err) == serve.Invalid { // the request can never fit
 		return ingest.ErrTooLarge
 	}
@@ -101,7 +101,7 @@ type decoder func(body []byte, b *ingest.Batch) error
 // receive stores the samples of a request. encoding names the compression of its body.
 func (c *Receiver) receive(r *http.Request, encoding string, decode decoder) (*ingest.Batch, error) {
 	ctx := r.Context()
-	name, err := database.Choose(ctx, r.Header.Values(pb.HeaderDatabase)...)
+	name, err := database.Resolve(ctx, r.Header.Values(pb.HeaderDatabase)...)
 	if err != nil {
 		return nil, err
 	}
@@ -122,11 +122,11 @@ func (c *Receiver) receive(r *http.Request, encoding string, decode decoder) (*i
 
 func (c *Receiver) store(ctx context.Context, name string, body []byte, decode decoder) (*ingest.Batch, error) {
 	b := ingest.NewBatch(func(size int) error { return reserve(ctx, size) })
-	if err := errors.Join(decode(body, b), b.Err(), serve.CheckValid(ctx)); err != nil {
+	if err := errors.Join(decode(body, b), b.Err(), serve.CheckCredential(ctx)); err != nil {
 		return nil, err
 	}
 
-	d, err := c.databases.Create(ctx, name)
+	d, err := c.databases.GetOrCreate(ctx, name)
 	if err != nil {
 		return nil, err
 	}

@@ -129,7 +129,7 @@ func (r *reader) addLabel(l ingest.Label) {
 // different field numbers for histograms.
 func (r *reader) addSamples(series []byte, histograms protowire.Number) {
 	const samples, value, timestamp = 2, 1, 2
-	r.batch.Series(r.labels)
+	r.batch.StartSeries(r.labels)
 
 	for f := range r.fields(series) {
 		switch f.number {
@@ -205,7 +205,7 @@ func decodeVersion1(body []byte, b *ingest.Batch) error {
 		case metadata:
 			const kind, family, help, unit = 1, 2, 4, 5
 			m := r.firstFields(f.bytes)
-			b.Describe(m[family].bytes, typeOf(m[kind].value), m[help].bytes, m[unit].bytes)
+			b.SetMetadata(m[family].bytes, typeOf(m[kind].value), m[help].bytes, m[unit].bytes)
 		case v2Timeseries: // reject a 2.0 body rather than silently ignore its samples
 			r.isMalformed = true
 		}
@@ -296,7 +296,7 @@ func (r *reader) addSeries2(series []byte, symbols [][]byte) {
 		r.addLabel(ingest.Label{})
 	}
 
-	r.batch.Describe(familyOf(r.name(), typeOf(m[kind].value)), typeOf(m[kind].value), symbol(m[help].value), symbol(m[unit].value))
+	r.batch.SetMetadata(familyOf(r.name(), typeOf(m[kind].value)), typeOf(m[kind].value), symbol(m[help].value), symbol(m[unit].value))
 	r.addSamples(series, histograms)
 }
 

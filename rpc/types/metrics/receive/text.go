@@ -95,14 +95,14 @@ func decodeLine(p textparse.Parser, b *ingest.Batch, now int64) error {
 		return err
 	case entry == textparse.EntryType:
 		family, kind := p.Type()
-		b.Describe(family, kind, nil, nil)
+		b.SetMetadata(family, kind, nil, nil)
 	case entry == textparse.EntryHelp:
 		family, help := p.Help()
-		b.Describe(family, "", help, nil)
+		b.SetMetadata(family, "", help, nil)
 	case entry == textparse.EntrySeries:
 		var all labels.Labels
 		p.Labels(&all)
-		b.SeriesOf(all)
+		b.StartSeriesFromLabels(all)
 
 		_, at, value := p.Series()
 		if at == nil {

@@ -67,9 +67,9 @@ func translate(resource *otlp.ResourceMetrics, b *ingest.Batch) {
 // addTargetInfo writes the resource attributes as a target_info series. Its samples are half a lookback window apart, so that a
 // PromQL join finds one for every accepted point.
 func (t *translator) addTargetInfo(attributes []*common.KeyValue) {
-	t.batch.Describe([]byte(otlptranslator.TargetInfoMetricName), model.MetricTypeGauge, []byte("The attributes of a resource."), nil)
+	t.batch.SetMetadata([]byte(otlptranslator.TargetInfoMetricName), model.MetricTypeGauge, []byte("The attributes of a resource."), nil)
 	rejected := t.batch.Rejected
-	t.batch.Series(append(t.labelsOf(attributes), label(model.MetricNameLabel, otlptranslator.TargetInfoMetricName)))
+	t.batch.StartSeries(append(t.labelsOf(attributes), label(model.MetricNameLabel, otlptranslator.TargetInfoMetricName)))
 
 	for at := t.first; at < t.last; at += machine.Lookback / 2 {
 		t.batch.Add(sample.Sample{T: at, F: 1})
@@ -178,7 +178,7 @@ func (t *translator) familyOf(m *otlp.Metric, kind otlptranslator.MetricType, pr
 		return family{t, m.Name, "deltas are not stored: let the exporter send cumulative values"}
 	}
 
-	t.batch.Describe([]byte(name), promType, []byte(m.Description), []byte(new(otlptranslator.UnitNamer).Build(m.Unit)))
+	t.batch.SetMetadata([]byte(name), promType, []byte(m.Description), []byte(new(otlptranslator.UnitNamer).Build(m.Unit)))
 	return family{t, name, ingest.CheckName([]byte(name))}
 }
 
@@ -251,10 +251,10 @@ func (p *point) add(suffix string, s sample.Sample, extra ...ingest.Label) {
 		return
 	}
 	if s.T = p.time; p.isStale {
-		s = sample.Stale(p.time)
+		s = sample.StaleMarker(p.time)
 	}
 
-	p.batch.Series(slices.Concat(p.labels, extra, []ingest.Label{label(model.MetricNameLabel, p.name+suffix)}))
+	p.batch.StartSeries(slices.Concat(p.labels, extra, []ingest.Label{label(model.MetricNameLabel, p.name+suffix)}))
 	p.batch.Add(s)
 }
 

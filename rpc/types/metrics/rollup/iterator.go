@@ -13,11 +13,11 @@ import (
 // Fill configures the synthetic points that an Iterator yields between the downsampled samples of the Last column. The zero value
 // yields only the stored samples.
 type Fill struct {
-	// Every is the interval between synthetic points, in milliseconds.
-	Every int64
-	// Interpolates replaces each continuous run of samples with evenly spaced, linearly interpolated points, because PromQL's rate
+	// Interval is the interval between synthetic points, in milliseconds.
+	Interval int64
+	// Interpolate replaces each continuous run of samples with evenly spaced, linearly interpolated points, because PromQL's rate
 	// extrapolates from the mean sample interval. If it is false, each sample is repeated until the next one.
-	Interpolates bool
+	Interpolate bool
 	// IsCounter makes a decrease count as a counter reset. Nothing is filled in across a reset.
 	IsCounter bool
 }
@@ -63,7 +63,7 @@ func (it *Iterator) Seek(t millis) chunkenc.ValueType {
 
 	it.at = it.samples[it.next]
 	it.kind = chunkenc.ValFloat
-	if it.fill.Every > 0 && it.next > 0 && !isDiscontinuous(it.samples[it.next-1], it.at, it.fill.IsCounter) {
+	if it.fill.Interval > 0 && it.next > 0 && !isDiscontinuous(it.samples[it.next-1], it.at, it.fill.IsCounter) {
 		it.at = it.fillPoint(t)
 	}
 	if it.at.H != nil {
@@ -74,9 +74,9 @@ func (it *Iterator) Seek(t millis) chunkenc.ValueType {
 
 // fillPoint returns the first point at or after t. t must be in (samples[next-1].T, samples[next].T].
 func (it *Iterator) fillPoint(t int64) sample.Sample {
-	if !it.fill.Interpolates {
+	if !it.fill.Interpolate {
 		repeated := it.samples[it.next-1]
-		if repeated.T = machine.Floor(t+it.fill.Every-1, it.fill.Every); repeated.T < it.at.T {
+		if repeated.T = machine.Floor(t+it.fill.Interval-1, it.fill.Interval); repeated.T < it.at.T {
 			return repeated
 		}
 		return it.at
@@ -90,7 +90,7 @@ func (it *Iterator) fillPoint(t int64) sample.Sample {
 
 	// Align the points to the run's last sample, so that the most recent range is evenly spaced too.
 	end := it.samples[it.runEnd].T
-	t = end - machine.Floor(end-t, it.fill.Every)
+	t = end - machine.Floor(end-t, it.fill.Interval)
 	for it.samples[it.next].T < t {
 		it.next++
 	}

@@ -44,15 +44,15 @@ func markGaps(raw []sample.Sample) []sample.Sample {
 		marked = append(marked, s)
 		isBeforeGap := i == len(raw)-1 || raw[i+1].T > s.T+machine.Lookback
 		if isBeforeGap && !s.IsStale() {
-			marked = append(marked, sample.Stale(s.T+machine.Lookback))
+			marked = append(marked, sample.StaleMarker(s.T+machine.Lookback))
 		}
 	}
 	return marked
 }
 
-// Reduce downsamples finer, which holds the same column at a finer resolution, to intervals of step milliseconds. It appends the
+// Downsample downsamples finer, which holds the same column at a finer resolution, to intervals of step milliseconds. It appends the
 // result to dst.
-func Reduce(dst []sample.Sample, column sample.Column, finer []sample.Sample, step int64, isCounter bool) []sample.Sample {
+func Downsample(dst []sample.Sample, column sample.Column, finer []sample.Sample, step int64, isCounter bool) []sample.Sample {
 	if column == sample.Last {
 		return keepLast(dst, finer, step, isCounter)
 	}

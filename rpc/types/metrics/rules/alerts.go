@@ -19,8 +19,8 @@ type State struct {
 	Alerts   []Alert            `json:"alerts,omitempty"`
 	// Delivered is each receiver's high-water mark: the tick up to which it has received all changes.
 	Delivered map[string]int64 `json:"delivered,omitempty"`
-	// IsUnheard is set while delivery to a receiver is failing.
-	IsUnheard bool `json:"unheard,omitempty"`
+	// DeliveryFailing is set while delivery to a receiver is failing.
+	DeliveryFailing bool `json:"unheard,omitempty"`
 }
 
 // Outcome is the outcome of a rule's last evaluation.
@@ -88,7 +88,7 @@ func (s *State) addGroupErrors(g *Group, now int64) {
 			outcome.Error = "its file is paused: apply it again"
 		case isLate:
 			outcome.Error = "its group is more than a minute late: use cheaper rules or longer intervals"
-		case s.IsUnheard && slices.ContainsFunc(s.Alerts, func(a Alert) bool { return a.Rule == r.Key }):
+		case s.DeliveryFailing && slices.ContainsFunc(s.Alerts, func(a Alert) bool { return a.Rule == r.Key }):
 			outcome.Error = cmp.Or(outcome.Error, "a receiver does not take its alerts: see the log of the nodes")
 		default:
 			continue

@@ -87,7 +87,7 @@ func (e *evaluation) run(ctx context.Context) (*State, error) {
 		if _, hasRule := next.Outcomes[key]; hasRule {
 			continue
 		}
-		if d, _ := e.Databases.Known(e.database.Name); bytes.Equal(d.ID, e.database.ID) {
+		if d, _ := e.Databases.Cached(e.database.Name); bytes.Equal(d.ID, e.database.ID) {
 			_ = e.write(ctx, key, nil) // without markers, the series end five minutes later
 		}
 		delete(e.written, key)
@@ -175,7 +175,7 @@ func checkDistinct[T any](list []T, labelsOf func(T) labels.Labels) error {
 
 // alertsFor builds an alert for each result. If it hits a count, size or time limit, it returns the alerts so far and an error.
 func (e *evaluation) alertsFor(ctx context.Context, r *Rule, results promql.Vector) (found []Alert, _ error) {
-	ctx, cancel := context.WithTimeout(ctx, query.MaxTime)
+	ctx, cancel := context.WithTimeout(ctx, query.MaxDuration)
 	defer cancel()
 
 	slices.SortFunc(results, func(a, b promql.Sample) int { return labels.Compare(a.Metric, b.Metric) })
@@ -249,15 +249,15 @@ func (e *evaluation) write(ctx context.Context, key string, results promql.Vecto
 	written := make([]labels.Labels, len(results))
 	present := make(map[uint64]bool, len(results))
 	for i, s := range results {
-		b.SeriesOf(s.Metric)
+		b.StartSeriesFromLabels(s.Metric)
 		b.Add(sample.Sample{T: at, F: s.F, H: s.H})
 		written[i], present[s.Metric.Hash()] = s.Metric, true
 	}
 
 	for _, old := range e.written[key] {
 		if !present[old.Hash()] {
-			b.SeriesOf(old)
-			b.Add(sample.Stale(at))
+			b.StartSeriesFromLabels(old)
+			b.Add(sample.StaleMarker(at))
 		}
 	}
 

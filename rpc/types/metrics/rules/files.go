@@ -48,7 +48,7 @@ const (
 // FileSettings is the catalog setting kind for rule files. Settings are named by database.Key.
 var FileSettings = serve.SettingKind[pb.StoredMetricRuleFile, *pb.StoredMetricRuleFile]{
 	Name: "metric rule file",
-	Valid: func(s *pb.StoredMetricRuleFile) bool {
+	Validate: func(s *pb.StoredMetricRuleFile) bool {
 		_, err := parse(s.File.GetYaml())
 		return err == nil
 	},
@@ -281,19 +281,19 @@ func (f *Files) Put(ctx context.Context, req *pb.MetricRuleFile) (*pb.MetricRule
 
 	key := database.Key(req.Database, req.Name)
 	old, exists := f.settings.Get(key)
-	stored := &pb.StoredMetricRuleFile{File: file, Id: old.Value.GetId(), By: serve.Author(ctx, f.node), Share: access.From(ctx).Share()}
+	stored := &pb.StoredMetricRuleFile{File: file, Id: old.Value.GetId(), By: serve.Author(ctx, f.node), Share: access.From(ctx).AccountName()}
 
 	if !exists {
-		if len(database.Of(f.settings.All(), req.Database)) >= maxFiles {
+		if len(database.SettingsOf(f.settings.All(), req.Database)) >= maxFiles {
 			return nil, serve.Invalidf("a database has at most %d rule files: delete one first", maxFiles)
 		}
-		if err := f.settings.CheckShare(database.OwnedBy[*pb.StoredMetricRuleFile](ctx)); err != nil {
+		if err := f.settings.CheckFairShare(database.OwnedBy[*pb.StoredMetricRuleFile](ctx)); err != nil {
 			return nil, err
 		}
 		stored.Id = []byte(rand.Text())
 	}
 
-	if _, err := f.databases.Create(ctx, req.Database); err != nil {
+	if _, err := f.databases.GetOrCreate(ctx, req.Database); err != nil {
 		return nil, err
 	}
 
@@ -333,7 +333,7 @@ func (f *Files) Delete(ctx context.Context, req *pb.MetricSettingRequest) (*pb.D
 // DeleteAll deletes the files of a database.
 func (f *Files) DeleteAll(ctx context.Context, name string) error {
 	err := f.settings.CatchUp(ctx)
-	for _, stored := range database.Of(f.settings.All(), name) {
+	for _, stored := range database.SettingsOf(f.settings.All(), name) {
 		if err == nil {
 			err = f.settings.Delete(ctx, stored.Name)
 		}
@@ -344,7 +344,7 @@ func (f *Files) DeleteAll(ctx context.Context, name string) error {
 // List implements ListRules for a request whose database is already resolved.
 func (f *Files) List(_ context.Context, req *pb.MetricDatabaseRequest) (*pb.MetricRuleFiles, error) {
 	resp := &pb.MetricRuleFiles{}
-	for _, stored := range database.Of(f.settings.All(), req.Database) {
+	for _, stored := range database.SettingsOf(f.settings.All(), req.Database) {
 		resp.Files = append(resp.Files, withoutYAML(stored.Value.File))
 	}
 	return resp, nil
@@ -355,7 +355,7 @@ func (f *Files) Effects(by func(author string) bool) (effects []serve.Effect) {
 	for _, stored := range f.settings.All() {
 		if s := stored.Value; by(s.By) {
 			effects = append(effects, serve.Effect{
-				Area: database.Area, Scope: s.File.Database, Kind: "rule file", Name: s.File.Name, By: s.By, Paused: s.Paused,
+				Area: database.Area, Scope: s.File.Database, Kind: "rule file", Name: s.File.Name, CreatedBy: s.By, Paused: s.Paused,
 				Pause: func(ctx context.Context) error {
 					paused := proto.CloneOf(s)
 					paused.Paused = true

@@ -20,9 +20,9 @@ const maxReceivers, maxReceiversPerDatabase = 1000, 10
 
 // ReceiverSettings is the catalog setting kind for receivers, keyed by receiver name.
 var ReceiverSettings = serve.SettingKind[pb.MetricReceiver, *pb.MetricReceiver]{
-	Name:     "metric receiver",
-	Valid:    func(r *pb.MetricReceiver) bool { return checkReceiver(r) == nil },
-	Delivers: func(*pb.MetricReceiver) bool { return true },
+	Name:          "metric receiver",
+	Validate:      func(r *pb.MetricReceiver) bool { return checkReceiver(r) == nil },
+	CallsExternal: func(*pb.MetricReceiver) bool { return true },
 }
 
 func checkReceiver(r *pb.MetricReceiver) error {
@@ -118,7 +118,7 @@ func (r *Receivers) Effects(by func(author string) bool) (effects []serve.Effect
 	for _, stored := range r.settings.All() {
 		if by(stored.Value.Author) {
 			effects = append(effects, serve.Effect{
-				Area: database.Area, Kind: receiverKind, Name: stored.Name, By: stored.Value.Author, Paused: stored.Value.Paused,
+				Area: database.Area, Kind: receiverKind, Name: stored.Name, CreatedBy: stored.Value.Author, Paused: stored.Value.Paused,
 				Pause: func(ctx context.Context) error {
 					return r.settings.Pause(ctx, stored.Name, func(next *pb.MetricReceiver) { next.Paused = true })
 				},
@@ -130,10 +130,10 @@ func (r *Receivers) Effects(by func(author string) bool) (effects []serve.Effect
 
 const receiverKind = "receiver of alerts"
 
-// HeldWork implements serve.Service.HeldWork. Alerts describe the present, so receivers have no backlog to count or to drop.
-func (r *Receivers) HeldWork(context.Context) (held []serve.HeldWork, _ error) {
+// PausedWork implements serve.Service.PausedWork. Alerts describe the present, so receivers have no backlog to count or to drop.
+func (r *Receivers) PausedWork(context.Context) (held []serve.PausedWork, _ error) {
 	for _, stored := range r.settings.All() {
-		held = append(held, serve.HeldWork{Kind: receiverKind, Name: stored.Name})
+		held = append(held, serve.PausedWork{Kind: receiverKind, Name: stored.Name})
 	}
 	return held, nil
 }

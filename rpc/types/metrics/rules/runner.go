@@ -24,8 +24,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
 
-// Parts holds the dependencies of a Runner.
-type Parts struct {
+// Deps holds the dependencies of a Runner.
+type Deps struct {
 	Databases *database.Set
 	Files     *Files
 	Receivers *Receivers
@@ -35,7 +35,7 @@ type Parts struct {
 
 // Runner evaluates the groups whose slots its node leads. It starts no goroutine until a rule file exists.
 type Runner struct {
-	Parts
+	Deps
 	node serve.Node
 	log  *slog.Logger
 	// engine has its own concurrency slots, so that dashboards cannot delay alerts.
@@ -51,9 +51,9 @@ type Runner struct {
 }
 
 // Start returns a Runner. The caller must call Close.
-func Start(env serve.Env, parts Parts) *Runner {
+func Start(env serve.Env, parts Deps) *Runner {
 	const concurrency = 2
-	r := &Runner{Parts: parts, node: env.Node, log: env.Log, client: webhook.NewClient(env.Dial)}
+	r := &Runner{Deps: parts, node: env.Node, log: env.Log, client: webhook.NewClient(env.Dial)}
 	r.engine = query.New(env, parts.Databases, parts.Store, "the queries of metric rules", concurrency)
 	base, _ := url.Parse(env.Web.PublicURL) // the flag was checked
 	r.externalURL = cmp.Or(base, new(url.URL))
@@ -72,7 +72,7 @@ func Start(env serve.Env, parts Parts) *Runner {
 	})
 	ctx, stop := context.WithCancel(context.Background())
 	r.cancel = stop
-	r.stopWatch = leaderjob.WhenUsed(env.Node, FileSettings.Name, func() {
+	r.stopWatch = leaderjob.OnFirstUse(env.Node, FileSettings.Name, func() {
 		r.wg.Go(func() { leaderjob.WhileLeading(ctx, r.node, leaderjob.Options{Interval: time.Second}, r.lead) })
 	})
 
@@ -105,7 +105,7 @@ func (r *Runner) read(ctx context.Context, partition []byte) (*State, error) {
 	s := &State{Tick: row.Tick}
 	text, err := r.Store.Decompress(row.State)
 	if err == nil && json.Unmarshal(text, s) != nil {
-		err = sample.ErrDamaged
+		err = sample.ErrCorrupt
 	}
 	return s, err
 }
@@ -117,7 +117,7 @@ func (r *Runner) States(ctx context.Context, d database.Database, meter store.Me
 	}
 
 	const concurrency, copies = 8, 4
-	groups := r.Files.groupsIn(database.Of(r.Files.settings.All(), d.Name))
+	groups := r.Files.groupsIn(database.SettingsOf(r.Files.settings.All(), d.Name))
 	states := make([]*State, len(groups))
 	reads, ctx := errgroup.WithContext(ctx)
 	reads.SetLimit(concurrency)

@@ -85,7 +85,7 @@ func (t *term) send(ctx context.Context, key string) time.Duration {
 	active := t.groups[key[:pages.IDSize]]
 	if !exists || receiver.Value.Paused || active == nil || active.state == nil || active.group.isPaused() || receiver.Value.Database != active.database.Name {
 		t.mu.Unlock()
-		return leaderjob.Done
+		return leaderjob.NoRequeue
 	}
 
 	d := active.delivery(receiver.Name)
@@ -95,7 +95,7 @@ func (t *term) send(ctx context.Context, key string) time.Duration {
 
 	switch {
 	case len(alerts) == 0:
-		return leaderjob.Done
+		return leaderjob.NoRequeue
 	case wait == 0:
 		t.deliver(ctx, receiver.Value, withLabels(alerts, receiver.Value.Labels), d, tick)
 	}

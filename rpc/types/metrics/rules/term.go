@@ -74,7 +74,7 @@ type activeGroup struct {
 func (r *Runner) lead(ctx context.Context, shard uint32, replica serve.Replica) {
 	t := &term{Runner: r, ctx: ctx, shard: shard, replica: replica, began: time.Now(), groups: make(map[string]*activeGroup), pools: make(map[string]*workerPool)}
 	discovery := leaderjob.NewQueue(ctx, func(reqCtx context.Context, _ string) (time.Duration, error) {
-		return leaderjob.Done, t.findGroups(reqCtx)
+		return leaderjob.NoRequeue, t.findGroups(reqCtx)
 	})
 
 	stop := r.node.WatchCatalog(func() { discovery.Add("") }) // also after a split
@@ -172,7 +172,7 @@ func (t *term) visit(ctx context.Context, partition string) (_ time.Duration, er
 	t.mu.Unlock()
 
 	if active == nil || snapshot.group.isPaused() {
-		return leaderjob.Done, nil
+		return leaderjob.NoRequeue, nil
 	}
 
 	if snapshot.state == nil {
@@ -184,7 +184,7 @@ func (t *term) visit(ctx context.Context, partition string) (_ time.Duration, er
 
 	if snapshot.isRemoved && len(snapshot.state.Alerts)+len(snapshot.written) == 0 {
 		t.forget(partition)
-		return leaderjob.Done, nil
+		return leaderjob.NoRequeue, nil
 	}
 
 	now := int64(t.replica.Now())
@@ -245,7 +245,7 @@ func (t *term) commit(ctx context.Context, partition string, active *activeGroup
 	next.Delivered = make(map[string]int64)
 	for _, receiver := range t.Receivers.of(active.database.Name) {
 		d := active.delivery(receiver.Name)
-		next.Delivered[receiver.Name], next.IsUnheard = d.delivered, next.IsUnheard || d.backoff > minBackoff
+		next.Delivered[receiver.Name], next.DeliveryFailing = d.delivered, next.DeliveryFailing || d.backoff > minBackoff
 	}
 
 	interval := active.group.Interval.Milliseconds()

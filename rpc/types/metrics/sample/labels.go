@@ -21,12 +21,12 @@ func DecodeLabels(b *labels.ScratchBuilder, metric string, stored []byte) (label
 	b.Add(model.MetricNameLabel, metric)
 
 	d := wire.NewDecoder(stored)
-	for len(d.Rest()) > 0 && !d.Bad() {
+	for len(d.Rest()) > 0 && !d.Failed() {
 		b.Add(d.Text(), d.Text())
 	}
 
-	if d.Bad() {
-		return labels.EmptyLabels(), ErrDamaged
+	if d.Failed() {
+		return labels.EmptyLabels(), ErrCorrupt
 	}
 
 	b.Sort()

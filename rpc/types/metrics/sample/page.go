@@ -52,8 +52,8 @@ func (r *Run) Grow(values int) {
 // Size returns an upper bound on the bytes that the run adds to a page.
 func (r *Run) Size() int { return len(r.records) + binary.MaxVarintLen32 }
 
-// Page encodes runs as a page.
-func Page(runs []*Run) []byte {
+// EncodePage encodes runs as a page.
+func EncodePage(runs []*Run) []byte {
 	size := 1
 	for _, r := range runs {
 		size += r.Size()
@@ -66,24 +66,24 @@ func Page(runs []*Run) []byte {
 	return page
 }
 
-// ReadPage decodes a page and appends each sample to the slice that listOf returns for its series ID. If listOf returns nil, the
-// sample is skipped. ReadPage returns the memory used by the appended samples, in bytes.
-func ReadPage(page []byte, listOf func(id uint64) *[]Sample) (size int, _ error) {
+// DecodePage decodes a page and appends each sample to the slice that listOf returns for its series ID. If listOf returns nil, the
+// sample is skipped. DecodePage returns the memory used by the appended samples, in bytes.
+func DecodePage(page []byte, listOf func(id uint64) *[]Sample) (size int, _ error) {
 	if len(page) == 0 || page[0] != pageFormat {
-		return 0, ErrDamaged
+		return 0, ErrCorrupt
 	}
 
 	for rest := page[1:]; len(rest) > 0; {
 		count, n := binary.Uvarint(rest)
 		if n <= 0 {
-			return 0, ErrDamaged
+			return 0, ErrCorrupt
 		}
 
 		rest = rest[n:]
 		var r record
 		for range count {
 			if rest = r.read(rest); rest == nil {
-				return 0, ErrDamaged
+				return 0, ErrCorrupt
 			}
 
 			list := listOf(r.id)
@@ -150,7 +150,7 @@ func (r *record) sample() (Sample, error) {
 
 	var message prompb.Histogram
 	if message.Unmarshal(r.value) != nil {
-		return Sample{}, ErrDamaged
+		return Sample{}, ErrCorrupt
 	}
 
 	h := message.ToFloatHistogram()

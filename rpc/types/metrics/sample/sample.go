@@ -14,8 +14,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// ErrDamaged means that stored bytes cannot be decoded.
-var ErrDamaged = errors.New("the stored samples are damaged")
+// ErrCorrupt means that stored bytes cannot be decoded.
+var ErrCorrupt = errors.New("the stored samples are damaged")
 
 // Sample is a timestamped float value or native histogram.
 type Sample struct {
@@ -23,7 +23,7 @@ type Sample struct {
 	T int64
 	// F is used only if H is nil. Its exact bits must be preserved, because the stale marker is a specific NaN.
 	F float64
-	// H must not be changed, except by HintResets.
+	// H must not be changed, except by SetResetHints.
 	H *histogram.FloatHistogram
 }
 
@@ -38,16 +38,16 @@ func (s Sample) Size() int {
 	return FixedSize + s.H.Size()
 }
 
-// Stale returns a Prometheus stale marker, which marks the end of a series at time t.
-func Stale(t int64) Sample { return Sample{T: t, F: math.Float64frombits(value.StaleNaN)} }
+// StaleMarker returns a Prometheus stale marker, which marks the end of a series at time t.
+func StaleMarker(t int64) Sample { return Sample{T: t, F: math.Float64frombits(value.StaleNaN)} }
 
-// IsZeroThreshold reports whether threshold is a valid zero threshold for a histogram. Prometheus' Validate does not check this, and
+// IsValidZeroThreshold reports whether threshold is a valid zero threshold for a histogram. Prometheus' Validate does not check this, and
 // its histogram addition loops forever on NaN.
-func IsZeroThreshold(threshold float64) bool { return threshold >= 0 && !math.IsInf(threshold, 1) }
+func IsValidZeroThreshold(threshold float64) bool { return threshold >= 0 && !math.IsInf(threshold, 1) }
 
 // repairZeroThreshold replaces an invalid zero threshold, which feature level 13 accepted, in a histogram that was just decoded.
 func repairZeroThreshold(h *histogram.FloatHistogram) {
-	if !IsZeroThreshold(h.ZeroThreshold) {
+	if !IsValidZeroThreshold(h.ZeroThreshold) {
 		h.ZeroThreshold = 0
 	}
 }
@@ -79,9 +79,9 @@ func Between(samples []Sample, from, to int64) []Sample {
 	return samples[:Search(samples, to+1)]
 }
 
-// HintResets sets the NotCounterReset hint on each counter histogram that follows its predecessor without a reset, as Prometheus'
+// SetResetHints sets the NotCounterReset hint on each counter histogram that follows its predecessor without a reset, as Prometheus'
 // storage does. samples must be sorted.
-func HintResets(samples []Sample) {
+func SetResetHints(samples []Sample) {
 	for i := 1; i < len(samples); i++ {
 		previous := samples[i-1].H
 		h := samples[i].H

@@ -23,7 +23,7 @@ func histogramOf(offset int32, counts ...float64) *histogram.FloatHistogram {
 }
 
 func exampleSamples() []Sample {
-	return []Sample{{T: 1000, F: 1}, {T: 2000, F: math.NaN()}, Stale(3000), {T: 4000, H: histogramOf(0, 1, 2)}, {T: 5001, F: math.Inf(-1)}}
+	return []Sample{{T: 1000, F: 1}, {T: 2000, F: math.NaN()}, StaleMarker(3000), {T: 4000, H: histogramOf(0, 1, 2)}, {T: 5001, F: math.Inf(-1)}}
 }
 
 // formatSamples formats samples for comparison. Floats are compared bit for bit; histograms are compacted so that span layout is
@@ -44,7 +44,7 @@ func pageOf(samples []Sample) []byte {
 	for _, s := range samples {
 		r.Add(7, s)
 	}
-	return Page([]*Run{&r})
+	return EncodePage([]*Run{&r})
 }
 
 func segmentsOf(t testing.TB, samples []Sample) []*Segment {
@@ -53,11 +53,11 @@ func segmentsOf(t testing.TB, samples []Sample) []*Segment {
 		t.Fatal(err)
 	}
 	b.Finish()
-	return b.Full
+	return b.Finished
 }
 
 func readPage(page []byte) (samples []Sample, err error) {
-	_, err = ReadPage(page, func(uint64) *[]Sample { return &samples })
+	_, err = DecodePage(page, func(uint64) *[]Sample { return &samples })
 	return samples, err
 }
 
@@ -103,7 +103,7 @@ func TestPagesAndSegmentsRoundTripExactly(t *testing.T) {
 			for i := range rng.IntN(100) {
 				at += 1 + rng.Int64N(1<<rng.IntN(28))
 				samples = append(samples, [...]Sample{
-					{T: at, F: math.Float64frombits(rng.Uint64())}, {T: at, F: float64(i / 3)}, Stale(at),
+					{T: at, F: math.Float64frombits(rng.Uint64())}, {T: at, F: float64(i / 3)}, StaleMarker(at),
 					{T: at, H: histogramOf(rng.Int32N(3), float64(1+i), float64(1+rng.IntN(3)))},
 				}[kind])
 			}

@@ -20,7 +20,7 @@ const (
 	Max
 	Sum
 	Count
-	Columns // the number of columns
+	NumColumns // the number of columns
 )
 
 // A segment is a sequence of chunks, sorted by series ID. Each chunk is stored as its series ID, column and encoding (the header),
@@ -45,9 +45,9 @@ type Segment struct {
 
 // Builder encodes samples into segments. Its zero value is ready to use.
 type Builder struct {
-	// Full holds the finished segments. The caller may remove them.
-	Full []*Segment
-	open *Segment
+	// Finished holds the finished segments. The caller may remove them.
+	Finished []*Segment
+	open     *Segment
 }
 
 // Add adds the sorted samples of a series. Series must be added in the order of their IDs.
@@ -80,7 +80,7 @@ func (b *Builder) Add(id uint64, column Column, samples []Sample) error {
 // Finish moves the last segment to Full.
 func (b *Builder) Finish() {
 	if b.open != nil {
-		b.Full = append(b.Full, b.open)
+		b.Finished = append(b.Finished, b.open)
 		b.open = nil
 	}
 }
@@ -143,7 +143,7 @@ func Chunks(segment []byte) iter.Seq2[Chunk, error] {
 		for len(segment) > 0 {
 			size, n := binary.Uvarint(segment[min(headerSize, len(segment)):])
 			if n <= 0 || size > uint64(len(segment)-headerSize-n) {
-				yield(Chunk{}, ErrDamaged)
+				yield(Chunk{}, ErrCorrupt)
 				return
 			}
 
@@ -169,7 +169,7 @@ func (c Chunk) Clone() Chunk {
 func (c Chunk) AppendTo(samples []Sample) (_ []Sample, size int, _ error) {
 	chunk, err := chunkenc.FromData(c.encoding, c.data)
 	if err != nil {
-		return nil, 0, ErrDamaged
+		return nil, 0, ErrCorrupt
 	}
 
 	it := chunk.Iterator(nil)
@@ -179,21 +179,21 @@ func (c Chunk) AppendTo(samples []Sample) (_ []Sample, size int, _ error) {
 			s.T, s.F = it.At()
 		} else {
 			s.T, s.H = it.AtFloatHistogram(nil)
-			ForgetResetHint(s.H)
+			ClearResetHint(s.H)
 			repairZeroThreshold(s.H)
 		}
 		samples, size = append(samples, s), size+s.Size()
 	}
 
 	if it.Err() != nil {
-		return nil, 0, ErrDamaged
+		return nil, 0, ErrCorrupt
 	}
 	return samples, size, nil
 }
 
-// ForgetResetHint clears the counter reset hint, so that readers detect resets themselves. A late sample can land between a
+// ClearResetHint clears the counter reset hint, so that readers detect resets themselves. A late sample can land between a
 // histogram and its predecessor, which would invalidate the hint.
-func ForgetResetHint(h *histogram.FloatHistogram) {
+func ClearResetHint(h *histogram.FloatHistogram) {
 	if h.CounterResetHint != histogram.GaugeType {
 		h.CounterResetHint = histogram.UnknownCounterReset
 	}

@@ -16,9 +16,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
 )
 
-// Reading holds the encoded chunks and the uncompacted samples of selected series of one metric. It decodes one series at a time, and
+// SeriesData holds the encoded chunks and the uncompacted samples of selected series of one metric. It decodes one series at a time, and
 // is not safe for concurrent use.
-type Reading struct {
+type SeriesData struct {
 	listed *state.Listed
 	req    *state.List
 	meter  Meter
@@ -30,16 +30,16 @@ type Reading struct {
 
 // seriesData holds the chunks of one series by level, and its samples from open pages.
 type seriesData struct {
-	chunks [machine.Levels][]sample.Chunk
+	chunks [machine.NumLevels][]sample.Chunk
 	open   []sample.Sample
 }
 
-func newReading(req *state.List, listed *state.Listed, meter Meter) *Reading {
-	return &Reading{listed: listed, req: req, meter: meter, series: make(map[uint64]*seriesData)}
+func newReading(req *state.List, listed *state.Listed, meter Meter) *SeriesData {
+	return &SeriesData{listed: listed, req: req, meter: meter, series: make(map[uint64]*seriesData)}
 }
 
 // Read returns a Reading of the given series. listed is the result of Segments for req, which must set WithSources.
-func (s *Store) Read(ctx context.Context, req *state.List, listed *state.Listed, ids []uint64, meter Meter) (*Reading, error) {
+func (s *Store) Read(ctx context.Context, req *state.List, listed *state.Listed, ids []uint64, meter Meter) (*SeriesData, error) {
 	const seriesCost = 256
 	if err := meter(seriesCost * len(ids)); err != nil {
 		return nil, err
@@ -67,13 +67,13 @@ func (s *Store) Read(ctx context.Context, req *state.List, listed *state.Listed,
 	}
 
 	return r, s.EachOpenPage(ctx, req.Partition, listed, func(page *pagestate.Page) (bool, error) {
-		size, err := sample.ReadPage(page.Data, listOf)
+		size, err := sample.DecodePage(page.Data, listOf)
 		return true, cmp.Or(err, meter(2*size)) // lists grow by doubling
 	})
 }
 
 // ReadCompacted is like Read for all series with an ID in [minID, maxID]. It skips open pages and bypasses the cache.
-func (s *Store) ReadCompacted(ctx context.Context, req *state.List, listed *state.Listed, minID, maxID uint64) (*Reading, error) {
+func (s *Store) ReadCompacted(ctx context.Context, req *state.List, listed *state.Listed, minID, maxID uint64) (*SeriesData, error) {
 	r := newReading(req, listed, Unmetered)
 	hasAny := func(segment *state.Segment) bool { return segment.MaxId >= minID && segment.MinId <= maxID }
 	return r, r.addSegments(ctx, hasAny, s.segment, func(id uint64) *seriesData {
@@ -85,7 +85,7 @@ func (s *Store) ReadCompacted(ctx context.Context, req *state.List, listed *stat
 }
 
 func (s *Store) segment(ctx context.Context, row *state.Segment) ([]byte, error) {
-	stored, err := s.Stored(ctx, row)
+	stored, err := s.ReadSegmentBytes(ctx, row)
 	if err != nil {
 		return nil, err
 	}
@@ -106,7 +106,7 @@ func (s *Store) cachedSegment(ctx context.Context, row *state.Segment) ([]byte, 
 
 // addSegments fetches the wanted segments concurrently, and distributes their chunks to the series. partsOf returns nil for a series
 // that should be skipped.
-func (r *Reading) addSegments(ctx context.Context, isWanted func(*state.Segment) bool, fetch func(context.Context, *state.Segment) ([]byte, error), partsOf func(uint64) *seriesData) error {
+func (r *SeriesData) addSegments(ctx context.Context, isWanted func(*state.Segment) bool, fetch func(context.Context, *state.Segment) ([]byte, error), partsOf func(uint64) *seriesData) error {
 	rows := slices.DeleteFunc(slices.Clone(r.listed.Segments), func(s *state.Segment) bool { return !isWanted(s) })
 	// Order segments by the pages they came from, so that the first write wins if two samples have the same timestamp.
 	slices.SortFunc(rows, func(a, b *state.Segment) int {
@@ -170,20 +170,20 @@ func addChunks(segment []byte, level uint32, partsOf func(uint64) *seriesData) (
 }
 
 // IDs returns the IDs of the series in ascending order.
-func (r *Reading) IDs() []uint64 { return slices.Sorted(maps.Keys(r.series)) }
+func (r *SeriesData) IDs() []uint64 { return slices.Sorted(maps.Keys(r.series)) }
 
 // Column returns one column of a series at the requested level and time range. Rollups that are not stored yet are computed on the
 // fly from finer levels.
-func (r *Reading) Column(id uint64, column sample.Column) ([]sample.Sample, error) {
+func (r *SeriesData) Column(id uint64, column sample.Column) ([]sample.Sample, error) {
 	r.currentBytes = 0
 	samples, err := r.column(r.series[id], int(r.req.Level), column)
 	if r.req.Level == 0 {
-		sample.HintResets(samples)
+		sample.SetResetHints(samples)
 	}
 	return sample.Between(samples, r.req.From, r.req.To), err
 }
 
-func (r *Reading) column(p *seriesData, level int, column sample.Column) ([]sample.Sample, error) {
+func (r *SeriesData) column(p *seriesData, level int, column sample.Column) ([]sample.Sample, error) {
 	if level == 0 {
 		compacted, err := r.decode(p.chunks[0], sample.Last, len(p.open))
 		return sample.Merge(append(compacted, p.open...)), err
@@ -207,11 +207,11 @@ func (r *Reading) column(p *seriesData, level int, column sample.Column) ([]samp
 	}
 
 	finer = sample.Between(finer, max(rolled, r.req.From), r.req.To)
-	return rollup.Reduce(stored, column, finer, machine.Step(level), IsCounter(r.listed.Entry)), err
+	return rollup.Downsample(stored, column, finer, machine.Step(level), IsCounter(r.listed.Entry)), err
 }
 
 // decode decodes the chunks that belong to column. It preallocates capacity for extraCap additional samples.
-func (r *Reading) decode(chunks []sample.Chunk, column sample.Column, extraCap int) ([]sample.Sample, error) {
+func (r *SeriesData) decode(chunks []sample.Chunk, column sample.Column, extraCap int) ([]sample.Sample, error) {
 	const typicalChunkSamples, copies = 120, 3
 	samples := make([]sample.Sample, 0, extraCap+typicalChunkSamples*min(len(chunks), 8))
 	for _, chunk := range chunks {

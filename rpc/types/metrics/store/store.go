@@ -70,7 +70,7 @@ func (s *Store) Compress(raw []byte) []byte { return s.encoder.EncodeAll(raw, ni
 func (s *Store) Decompress(stored []byte) ([]byte, error) {
 	raw, err := s.decoder.DecodeAll(stored, nil)
 	if err != nil {
-		return nil, sample.ErrDamaged
+		return nil, sample.ErrCorrupt
 	}
 	return raw, nil
 }
@@ -85,10 +85,10 @@ type request interface {
 }
 
 // Do executes a query or an idempotent command on the shard that owns the request's partition, within serve.RequestTimeout.
-func Do[R any, P message.Of[R]](ctx context.Context, s *Store, op uint8, req request) (P, error) {
+func Do[R any, P message.Pointer[R]](ctx context.Context, s *Store, op uint8, req request) (P, error) {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
-	return calls.At[R, P](ctx, s.node, pages.SlotOf(req.GetPartition()), Call(op, req))
+	return calls.DoAtSlot[R, P](ctx, s.node, pages.SlotOf(req.GetPartition()), Call(op, req))
 }
 
 // Meter charges bytes of memory to an operation, and returns an error if it exceeds its limit. It is safe for concurrent use.
@@ -97,8 +97,8 @@ type Meter func(bytes int) error
 // Unmetered is a Meter without a limit, for work whose memory use is bounded by other means.
 func Unmetered(int) error { return nil }
 
-// Names returns the metrics of a database, ordered by name.
-func (s *Store) Names(ctx context.Context, d database.Database, meter Meter) (all []*state.Named, _ error) {
+// MetricNames returns the metrics of a database, ordered by name.
+func (s *Store) MetricNames(ctx context.Context, d database.Database, meter Meter) (all []*state.Named, _ error) {
 	if d.ID == nil {
 		return nil, nil
 	}
@@ -185,8 +185,8 @@ func (s *Store) Stage(ctx context.Context, partition []byte, segment *sample.Seg
 	}, nil
 }
 
-// Stored returns the compressed bytes of a segment.
-func (s *Store) Stored(ctx context.Context, segment *state.Segment) ([]byte, error) {
+// ReadSegmentBytes returns the compressed bytes of a segment.
+func (s *Store) ReadSegmentBytes(ctx context.Context, segment *state.Segment) ([]byte, error) {
 	stored := make([]byte, segment.Bytes)
 	_, err := s.Blobs.Open(ctx, segment.Blob, int64(segment.Bytes)).ReadAt(stored, 0)
 	return stored, err

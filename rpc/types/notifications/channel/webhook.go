@@ -43,7 +43,7 @@ func (t *webhookTransport) Send(ctx context.Context, m *Message) Result {
 		Body   string `json:"body"`
 	}{m.JobID, m.UserID, m.Title, m.Body})
 
-	header := webhook.Signed(t.key, "msg_"+hex.EncodeToString(m.ID[:]), body)
+	header := webhook.SignatureHeaders(t.key, "msg_"+hex.EncodeToString(m.ID[:]), body)
 	return t.post(ctx, m, t.url, header, body, func(resp webhook.Response, result *Result) {
 		result.Outcome = outcomeForStatus(resp.Status)
 		// The URL may be wrong, or the receiver may reject only this user. Neither should open the circuit breaker.

@@ -79,9 +79,9 @@ func newProvider(config *pb.Provider, transport channel.Transport, log *slog.Log
 	return p
 }
 
-// Paused returns how much longer the circuit breaker stays open, or 0 if it is closed. For a provider that is unusable on this
+// PausedFor returns how much longer the circuit breaker stays open, or 0 if it is closed. For a provider that is unusable on this
 // node or was paused by an operator, it always returns maxPause.
-func (p *Provider) Paused() time.Duration {
+func (p *Provider) PausedFor() time.Duration {
 	if p.Transport == nil || p.Config.Paused {
 		return maxPause
 	}
@@ -158,12 +158,12 @@ func (p *Provider) openBreaker(d time.Duration, cause string) {
 	p.cause = cause
 }
 
-// Obstacle is the result of Acquire: success, or the reason why the provider cannot accept a message now.
-type Obstacle int
+// AcquireResult is the result of Acquire: success, or the reason why the provider cannot accept a message now.
+type AcquireResult int
 
 // The results of Acquire.
 const (
-	None Obstacle = iota
+	Acquired AcquireResult = iota
 	// Busy means that all concurrency slots are in use, but messages are making progress.
 	Busy
 	// Slow means that the provider's messages are stalled, or that its rate limit is reached.
@@ -172,7 +172,7 @@ const (
 
 // Acquire waits until deadline for a concurrency slot and a rate limit token. On success, the caller must call Release.
 // If waitIfSlow is false, it does not wait for a Slow provider.
-func (p *Provider) Acquire(ctx context.Context, priority uint32, deadline time.Time, waitIfSlow bool) Obstacle {
+func (p *Provider) Acquire(ctx context.Context, priority uint32, deadline time.Time, waitIfSlow bool) AcquireResult {
 	pool := &p.slots[priority-1]
 	if !pool.free.TryAcquire(1) {
 		obstacle := Busy
@@ -192,7 +192,7 @@ func (p *Provider) Acquire(ctx context.Context, priority uint32, deadline time.T
 
 	pool.acquiredAt.Store(time.Now().UnixNano())
 	if p.rate == nil || p.takeToken(ctx, priority, deadline, waitIfSlow) {
-		return None
+		return Acquired
 	}
 
 	pool.free.Release(1)

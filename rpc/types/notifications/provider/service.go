@@ -88,7 +88,7 @@ func checkFields(req *pb.Provider) error {
 	c.Text("public_key", req.PublicKey)
 
 	if req.From != "" {
-		c.Add(check.Name("from", req.From, serve.MaxField))
+		c.Add(check.Name("from", req.From, serve.MaxFieldBytes))
 	}
 
 	c.AtMost("hosts", len(req.Hosts), maxHosts, "entries")
@@ -141,7 +141,7 @@ func (s *Set) Effects(by func(principal string) bool) (effects []serve.Effect) {
 	for _, setting := range s.settings.All() {
 		if by(setting.Value.Author) {
 			effects = append(effects, serve.Effect{
-				Area: tickets.Area, Kind: "notification provider", Name: setting.Name, By: setting.Value.Author, Paused: setting.Value.Provider.Paused,
+				Area: tickets.Area, Kind: "notification provider", Name: setting.Name, CreatedBy: setting.Value.Author, Paused: setting.Value.Provider.Paused,
 				Pause: func(ctx context.Context) error {
 					return s.settings.Pause(ctx, setting.Name, func(next *pb.StoredProvider) { next.Provider.Paused = true })
 				},
@@ -154,7 +154,7 @@ func (s *Set) Effects(by func(principal string) bool) (effects []serve.Effect) {
 // HealthIssues implements serve.Service.HealthIssues.
 func (s *Set) HealthIssues() (list []serve.HealthIssue) {
 	add := func(p *Provider, problem string) {
-		advice := fmt.Sprintf("on %s, the notification provider %q %s", serve.ThisNode, p.Config.Name, problem)
+		advice := fmt.Sprintf("on %s, the notification provider %q %s", serve.NodePlaceholder, p.Config.Name, problem)
 		list = append(list, serve.HealthIssue{Kind: "notification_provider_unusable", Advice: advice})
 	}
 
@@ -184,7 +184,7 @@ func (*Set) Describe(to chan<- *prometheus.Desc) { to <- pausedDescription }
 func (s *Set) Collect(to chan<- prometheus.Metric) {
 	for _, p := range s.All() {
 		paused := 0.0
-		if p.Paused() > 0 {
+		if p.PausedFor() > 0 {
 			paused = 1
 		}
 		to <- prometheus.MustNewConstMetric(pausedDescription, prometheus.GaugeValue, paused, p.Config.Name)

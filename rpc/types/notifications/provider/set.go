@@ -16,9 +16,9 @@ import (
 
 // Settings stores the providers in the catalog, by name.
 var Settings = serve.SettingKind[pb.StoredProvider, *pb.StoredProvider]{
-	Name:     "notification provider",
-	Valid:    func(s *pb.StoredProvider) bool { return s.Provider != nil },
-	Delivers: func(*pb.StoredProvider) bool { return true },
+	Name:          "notification provider",
+	Validate:      func(s *pb.StoredProvider) bool { return s.Provider != nil },
+	CallsExternal: func(*pb.StoredProvider) bool { return true },
 }
 
 // Set holds the cluster's providers. It is safe for concurrent use.

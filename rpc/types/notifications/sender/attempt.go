@@ -218,7 +218,7 @@ func (t *term) planRetry(d *delivery, o option, result channel.Result, report *s
 	}
 
 	// Fail over at once if another option is available. RetryAfter is 1 ms because 0 means no retry.
-	hasUntried := slices.ContainsFunc(options, func(o option) bool { return !slices.Contains(report.Tried, o.key()) && o.provider.Paused() == 0 })
+	hasUntried := slices.ContainsFunc(options, func(o option) bool { return !slices.Contains(report.Tried, o.key()) && o.provider.PausedFor() == 0 })
 	if hasUntried {
 		report.RetryAfter = 1
 		return
@@ -256,7 +256,7 @@ func (s *Sender) report(req *state.Report) {
 		ctx, cancel := context.WithTimeout(retryCtx, serve.RequestTimeout)
 		dropped, err := shards.Do[state.Dropped](ctx, s.Node, machine.OpReport, req)
 		if err == nil {
-			_ = shards.Release(ctx, s.Node, dropped.Devices) // a leftover claim is replaced by the next registration
+			_ = shards.ReleaseAddresses(ctx, s.Node, dropped.Devices) // a leftover claim is replaced by the next registration
 		}
 
 		cancel()

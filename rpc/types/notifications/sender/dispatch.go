@@ -114,7 +114,7 @@ func (t *term) plan(d *delivery, isDropped bool) (*state.Step, []option) {
 		return &state.Step{Action: &state.Step_Schedule{Schedule: start}}, nil
 	}
 
-	if quietEnd := t.AfterQuiet(now, d.plan, user, d.Channel); quietEnd > now {
+	if quietEnd := t.AfterQuietHours(now, d.plan, user, d.Channel); quietEnd > now {
 		return postponeStep(quietEnd, machine.ReasonQuietHours), nil
 	}
 	if d.work.Capped {
@@ -191,14 +191,14 @@ func (s *Sender) startOf(plan *state.Plan, user *state.User) int64 {
 	if !plan.Local {
 		return plan.Start
 	}
-	first, _ := walltime.Moments(time.UnixMilli(plan.Start).UTC(), s.Zones.Of(cmp.Or(user.Profile.GetTimezone(), plan.Zone)))
+	first, _ := walltime.Instants(time.UnixMilli(plan.Start).UTC(), s.Zones.LoadOrUTC(cmp.Or(user.Profile.GetTimezone(), plan.Zone)))
 	return first.UnixMilli()
 }
 
-// AfterQuiet returns the earliest time at or after at that is outside the user's quiet hours, in Unix milliseconds.
-func (s *Sender) AfterQuiet(at int64, plan *state.Plan, user *state.User, channel string) int64 {
+// AfterQuietHours returns the earliest time at or after at that is outside the user's quiet hours, in Unix milliseconds.
+func (s *Sender) AfterQuietHours(at int64, plan *state.Plan, user *state.User, channel string) int64 {
 	from, until := machine.QuietHours(user, plan, channel)
-	return walltime.AfterQuiet(time.UnixMilli(at), s.Zones.Of(user.Profile.GetTimezone()), from, until).UnixMilli()
+	return walltime.AfterQuietHours(time.UnixMilli(at), s.Zones.LoadOrUTC(user.Profile.GetTimezone()), from, until).UnixMilli()
 }
 
 // postponeStep returns a step that delays a delivery until the given shard time.
@@ -265,10 +265,10 @@ func (s *Sender) HasProvider(user *state.User, channel string) bool {
 // acquire returns an option for which it has acquired a concurrency slot and a token. If there is none, it returns the provider
 // that the delivery should wait for, or nil if all circuit breakers are open.
 func (t *term) acquire(ctx context.Context, d *delivery, options []option, p *page) (chosen *option, blocker *provider.Provider) {
-	usable := slices.DeleteFunc(slices.Clone(options), func(o option) bool { return o.provider.Paused() > 0 })
+	usable := slices.DeleteFunc(slices.Clone(options), func(o option) bool { return o.provider.PausedFor() > 0 })
 	if len(usable) == 0 {
 		// All breakers are open. If one stays open for more than half of the remaining TTL, send this delivery as a probe.
-		shouldProbe := func(o option) bool { return o.provider.Paused() > t.timeLeft(d)/2 && o.provider.Probe() }
+		shouldProbe := func(o option) bool { return o.provider.PausedFor() > t.timeLeft(d)/2 && o.provider.Probe() }
 		if i := slices.IndexFunc(options, shouldProbe); i >= 0 {
 			usable = options[i : i+1]
 		}
@@ -277,7 +277,7 @@ func (t *term) acquire(ctx context.Context, d *delivery, options []option, p *pa
 	var preferred *option
 	for _, o := range d.inRetryOrder(usable) {
 		obstacle := o.provider.Acquire(ctx, d.plan.Priority, p.startedAt.Add(busyWaitTimeout), false)
-		if obstacle == provider.None {
+		if obstacle == provider.Acquired {
 			return &o, nil
 		}
 		if preferred == nil || o.provider.Config.Name == d.Parked {
@@ -292,11 +292,11 @@ func (t *term) acquire(ctx context.Context, d *delivery, options []option, p *pa
 		return nil, nil
 	}
 	// Only a parked delivery may wait longer, because its queue holds no other provider's deliveries.
-	if preferred.provider.Config.Name != d.Parked || preferred.provider.Acquire(ctx, d.plan.Priority, p.startedAt.Add(parkedWaitTimeout), true) != provider.None {
+	if preferred.provider.Config.Name != d.Parked || preferred.provider.Acquire(ctx, d.plan.Priority, p.startedAt.Add(parkedWaitTimeout), true) != provider.Acquired {
 		return nil, preferred.provider
 	}
 
-	if preferred.provider.Paused() > 0 || t.Providers.Named(d.Parked) != preferred.provider { // the provider was paused or replaced during the wait
+	if preferred.provider.PausedFor() > 0 || t.Providers.Named(d.Parked) != preferred.provider { // the provider was paused or replaced during the wait
 		preferred.provider.Release(d.plan.Priority)
 		return nil, preferred.provider
 	}
@@ -326,7 +326,7 @@ func (d *delivery) inRetryOrder(options []option) []option {
 func (t *term) outageDelay(d *delivery, options []option) time.Duration {
 	pause := notReadyDelay
 	for i, o := range options {
-		if remaining := o.provider.Paused(); i == 0 || remaining < pause {
+		if remaining := o.provider.PausedFor(); i == 0 || remaining < pause {
 			pause = remaining
 		}
 	}

@@ -59,7 +59,7 @@ func (t *term) fanOut(ctx context.Context, w *state.Work) (next *state.Cursor, _
 	}
 
 	return next, serve.BySlot(ctx, t.Node, users, routing.Slot, func(ctx context.Context, shard uint32, part []string) error {
-		_, err := shards.In[state.Empty](ctx, t.Node, shard, machine.OpFanOut, &state.FanOut{Job: j.Id, Run: j.Run, Plan: j.Plan, Users: part})
+		_, err := shards.DoInShard[state.Empty](ctx, t.Node, shard, machine.OpFanOut, &state.FanOut{Job: j.Id, Run: j.Run, Plan: j.Plan, Users: part})
 		return err
 	})
 }

@@ -108,7 +108,7 @@ func (t *term) processQueue(ctx context.Context, name string) (time.Duration, er
 
 	cursor.from = next
 	cursor.wakeAt = min(cursor.wakeAt, wakeAt)
-	cursor.hasBulkBacklog = p.hasBulk && (wakeAt <= now || machine.IsJobLane(name))
+	cursor.hasBulkBacklog = p.hasBulk && (wakeAt <= now || machine.IsJobQueue(name))
 	if cursor.hasBulkBacklog {
 		cursor.throttledUntil = time.Now().Add(min(throttle*(time.Since(p.startedAt)-p.providerWait), maxThrottleDelay))
 	}
@@ -118,9 +118,9 @@ func (t *term) processQueue(ctx context.Context, name string) (time.Duration, er
 // pageSizeAndThrottle returns the size of a queue's next page, and its throttle factor.
 func pageSizeAndThrottle(queue string, hasBulkBacklog bool) (limit uint32, throttle time.Duration) {
 	switch {
-	case machine.IsJobLane(queue) && hasBulkBacklog:
+	case machine.IsJobQueue(queue) && hasBulkBacklog:
 		return bulkJobPageSize, jobThrottle
-	case machine.IsJobLane(queue):
+	case machine.IsJobQueue(queue):
 		return jobPageSize, jobThrottle
 	case hasBulkBacklog:
 		return bulkDeliveryPageSize, deliveryThrottle
@@ -137,10 +137,10 @@ func isBulk(w *state.Work) bool {
 	return !first.Single && first.Plan.Priority != pb.Critical
 }
 
-// delayUntil returns how long to sleep before wakeAt, or leaderjob.Done if nothing is scheduled.
+// delayUntil returns how long to sleep before wakeAt, or leaderjob.NoRequeue if nothing is scheduled.
 func delayUntil(wakeAt, now int64) time.Duration {
 	if wakeAt == never {
-		return leaderjob.Done
+		return leaderjob.NoRequeue
 	}
 	return time.Duration(min(max(wakeAt-now, 0), maxSleep.Milliseconds())) * time.Millisecond
 }
@@ -154,7 +154,7 @@ func (t *term) processPage(ctx context.Context, req *state.FindWork, p *page) (n
 	// Attempts that are still running stay in the sending queue. Read past them, so that they do not hide lost attempts.
 	for err == nil {
 		t.processEntries(ctx, name, found.Work, p)
-		if name != machine.SendingLane || found.Next == nil || found.NextDue > now {
+		if name != machine.SendingQueue || found.Next == nil || found.NextDue > now {
 			break
 		}
 		req.From = found.Next
@@ -176,7 +176,7 @@ func (t *term) processPage(ctx context.Context, req *state.FindWork, p *page) (n
 	switch {
 	case p.firstRemaining == nil:
 		return next, wakeAt, nil
-	case name == machine.SendingLane:
+	case name == machine.SendingQueue:
 		return p.firstRemaining, t.now() + runningRecheckInterval.Milliseconds(), nil
 	}
 	return p.firstRemaining, t.now() + staleRetryDelay.Milliseconds(), nil
@@ -221,10 +221,10 @@ func (t *term) processEntries(ctx context.Context, queue string, entries []*stat
 	for _, w := range entries {
 		p.hasBulk = p.hasBulk || isBulk(w)
 		switch {
-		case machine.IsJobLane(queue):
+		case machine.IsJobQueue(queue):
 			// A job that advances within the same millisecond keeps its queue position.
 			p.do(w, func() (bool, error) { return false, t.advance(ctx, w) })
-		case queue == machine.SendingLane:
+		case queue == machine.SendingQueue:
 			p.do(w, func() (bool, error) { return t.recoverAttempt(ctx, deliveryOf(w)) })
 		default:
 			t.dispatch(ctx, deliveryOf(w), p)

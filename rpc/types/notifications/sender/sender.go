@@ -62,7 +62,7 @@ func Start(c Config) *Sender {
 	s.sendCtx, s.cancelSend = context.WithCancel(context.Background())
 	s.leadCtx, s.cancelLead = context.WithCancel(s.sendCtx)
 
-	s.stopWatch = leaderjob.WhenUsed(c.Node, tickets.Settings.Name, func() {
+	s.stopWatch = leaderjob.OnFirstUse(c.Node, tickets.Settings.Name, func() {
 		s.wg.Go(func() {
 			leaderjob.WhileLeading(s.leadCtx, s.Node, leaderjob.Options{Interval: leadershipCheckInterval}, s.lead)
 		})
@@ -169,9 +169,9 @@ func (s *Sender) runTerm(ctx context.Context, r serve.Replica) {
 
 // observe handles a state machine event: a new queue entry or a new inbox item.
 func (t *term) observe(event []byte) {
-	if queue, due, ok := machine.LaneEvent(event); ok {
+	if queue, due, ok := machine.ParseQueueEvent(event); ok {
 		t.wake(queue, due)
-	} else if user, ok := machine.InboxEvent(event); ok {
+	} else if user, ok := machine.ParseInboxEvent(event); ok {
 		t.InboxChanged(user)
 	}
 }
@@ -180,13 +180,13 @@ func (t *term) observe(event []byte) {
 func (t *term) processKey(ctx context.Context, key string) (time.Duration, error) {
 	switch key {
 	case listQueuesKey:
-		found, err := query[state.Lanes](ctx, t, machine.OpLanes, &state.Empty{})
+		found, err := query[state.Lanes](ctx, t, machine.OpQueues, &state.Empty{})
 		for _, queue := range found.GetLanes() {
 			t.wake(queue, 0)
 		}
-		return leaderjob.Done, err
+		return leaderjob.NoRequeue, err
 	case awaitCatalogKey:
-		return leaderjob.Done, t.catchUpWithCatalog(ctx)
+		return leaderjob.NoRequeue, t.catchUpWithCatalog(ctx)
 	}
 	return t.processQueue(ctx, key)
 }
@@ -202,8 +202,8 @@ func (t *term) catchUpWithCatalog(ctx context.Context) error {
 }
 
 // query runs a query on the term's replica. It fails if the replica is no longer the leader.
-func query[R any, P message.Of[R]](ctx context.Context, t *term, op uint8, req proto.Message) (P, error) {
-	return calls.Ask[R, P](ctx, t.replica, shards.Call(op, req))
+func query[R any, P message.Pointer[R]](ctx context.Context, t *term, op uint8, req proto.Message) (P, error) {
+	return calls.QueryReplica[R, P](ctx, t.replica, shards.Call(op, req))
 }
 
 func (t *term) now() int64 { return int64(t.replica.Now()) }

@@ -26,18 +26,18 @@ func slotOf(req proto.Message) uint16 {
 }
 
 // Step returns the step of a planned operation. finish converts the result into the response.
-func Step[R any, P message.Of[R]](op uint8, req proto.Message, finish func(P) proto.Message) serve.Step {
+func Step[R any, P message.Pointer[R]](op uint8, req proto.Message, finish func(P) proto.Message) serve.Step {
 	return calls.Step(slotOf(req), Call(op, req), finish)
 }
 
 // Do executes a query or an idempotent command on the shard that owns the request's slot.
-func Do[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, req proto.Message) (P, error) {
-	return calls.At[R, P](ctx, n, slotOf(req), Call(op, req))
+func Do[R any, P message.Pointer[R]](ctx context.Context, n serve.Node, op uint8, req proto.Message) (P, error) {
+	return calls.DoAtSlot[R, P](ctx, n, slotOf(req), Call(op, req))
 }
 
-// In executes a query or an idempotent command on the given shard.
-func In[R any, P message.Of[R]](ctx context.Context, n serve.Node, shard uint32, op uint8, req proto.Message) (P, error) {
-	return calls.In[R, P](ctx, n, shard, Call(op, req))
+// DoInShard executes a query or an idempotent command on the given shard.
+func DoInShard[R any, P message.Pointer[R]](ctx context.Context, n serve.Node, shard uint32, op uint8, req proto.Message) (P, error) {
+	return calls.DoInShard[R, P](ctx, n, shard, Call(op, req))
 }
 
 // Request executes the commands of one client request. Each command takes effect only once, even if the request is retried.
@@ -54,7 +54,7 @@ func Begin(ctx context.Context, n serve.Node, req proto.Message) (*Request, erro
 }
 
 // Next executes the request's next command. A request can have up to fsm.MaxWindow commands.
-func Next[R any, P message.Of[R]](ctx context.Context, r *Request, op uint8, req proto.Message) (P, error) {
+func Next[R any, P message.Pointer[R]](ctx context.Context, r *Request, op uint8, req proto.Message) (P, error) {
 	shard, err := serve.ShardAt(r.Node, slotOf(req))
 	if err != nil {
 		return nil, err
@@ -65,7 +65,7 @@ func Next[R any, P message.Of[R]](ctx context.Context, r *Request, op uint8, req
 	if err != nil {
 		return nil, err
 	}
-	return calls.Decode[R, P](serve.Only(out))
+	return calls.Decode[R, P](serve.SingleResult(out))
 }
 
 // AddressKey returns the name under which the owner of a device's address is stored.
@@ -74,8 +74,8 @@ func AddressKey(address string) string {
 	return hex.EncodeToString(hash[:])
 }
 
-// Release deletes the address ownership rows of removed devices.
-func Release(ctx context.Context, n serve.Node, devices []*state.Device) error {
+// ReleaseAddresses deletes the address ownership rows of removed devices.
+func ReleaseAddresses(ctx context.Context, n serve.Node, devices []*state.Device) error {
 	for _, d := range devices {
 		if _, err := Do[state.Owner](ctx, n, machine.OpClaim, &state.Claim{Address: AddressKey(d.Address), Expected: d.Claim}); err != nil {
 			return err

@@ -40,7 +40,7 @@ const (
 // notifications are in use.
 var Settings = func() ticket.Kind {
 	kind := ticket.Settings("key of notification tickets")
-	kind.Delivers = func(*keyspb.StoredSigningKeys) bool { return true }
+	kind.CallsExternal = func(*keyspb.StoredSigningKeys) bool { return true }
 	return kind
 }()
 
@@ -52,7 +52,7 @@ type Signer struct {
 
 // Open returns a Signer that watches the signing keys until Close is called.
 func Open(env serve.Env) (*Signer, error) {
-	keeper, err := ticket.Keep(env, Settings)
+	keeper, err := ticket.NewKeeper(env, Settings)
 	return &Signer{keeper, env.Web.PublicURL}, err
 }
 
@@ -114,8 +114,10 @@ func (s *Signer) Redeem(ctx context.Context, text string) (*access.Principal, er
 // namePrefix starts the name of every principal that Redeem returns.
 const namePrefix = "ticket:"
 
-// IsHolder reports whether a principal was authenticated by an inbox ticket, through Redeem. p may be nil.
-func IsHolder(p *access.Principal) bool { return p != nil && strings.HasPrefix(p.Name, namePrefix) }
+// IsTicketPrincipal reports whether a principal was authenticated by an inbox ticket, through Redeem. p may be nil.
+func IsTicketPrincipal(p *access.Principal) bool {
+	return p != nil && strings.HasPrefix(p.Name, namePrefix)
+}
 
 // OptOut identifies what an unsubscribe link disables.
 type OptOut struct{ User, Category, Channel string }

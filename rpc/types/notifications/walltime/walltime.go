@@ -36,8 +36,8 @@ func isZoneName(name string) bool {
 	return name == "" || (name != "Local" && name != "localtime" && fs.ValidPath(name))
 }
 
-// Of returns the zone for a name that was validated when it was stored. It returns UTC if this node does not know the zone.
-func (z *Zones) Of(name string) *time.Location {
+// LoadOrUTC returns the zone for a name that was validated when it was stored. It returns UTC if this node does not know the zone.
+func (z *Zones) LoadOrUTC(name string) *time.Location {
 	if zone, err := z.Load(name); err == nil {
 		return zone
 	}
@@ -47,9 +47,9 @@ func (z *Zones) Of(name string) *time.Location {
 // maxOffset exceeds the UTC offset of every time zone.
 const maxOffset = 26 * time.Hour
 
-// Moments returns the first and last instants at which a wall-clock time occurs in zone. wallClock is the wall-clock time, encoded
+// Instants returns the first and last instants at which a wall-clock time occurs in zone. wallClock is the wall-clock time, encoded
 // as if it were in UTC.
-func Moments(wallClock time.Time, zone *time.Location) (first, last time.Time) {
+func Instants(wallClock time.Time, zone *time.Location) (first, last time.Time) {
 	// Each iteration examines one period with a constant UTC offset.
 	for start := wallClock.Add(-maxOffset).In(zone); ; {
 		_, offset := start.Zone()
@@ -84,9 +84,9 @@ func ParseClock(text string) (time.Duration, error) {
 	return time.Duration(t.Hour())*time.Hour + time.Duration(t.Minute())*time.Minute, err
 }
 
-// AfterQuiet returns the end of the quiet hours that contain now, or now if it is outside quiet hours. start and end must be
+// AfterQuietHours returns the end of the quiet hours that contain now, or now if it is outside quiet hours. start and end must be
 // valid for ParseClock, or empty.
-func AfterQuiet(now time.Time, zone *time.Location, start, end string) time.Time {
+func AfterQuietHours(now time.Time, zone *time.Location, start, end string) time.Time {
 	if start == end {
 		return now
 	}
@@ -101,8 +101,8 @@ func AfterQuiet(now time.Time, zone *time.Location, start, end string) time.Time
 	year, month, date := now.In(zone).Date()
 	today := time.Date(year, month, date, 0, 0, 0, 0, time.UTC)
 	for _, midnight := range []time.Time{today.Add(-day), today} {
-		begins, _ := Moments(midnight.Add(from), zone)
-		_, ends := Moments(midnight.Add(until), zone)
+		begins, _ := Instants(midnight.Add(from), zone)
+		_, ends := Instants(midnight.Add(until), zone)
 		if !now.Before(begins) && now.Before(ends) {
 			return ends
 		}

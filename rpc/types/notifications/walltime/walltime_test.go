@@ -9,7 +9,7 @@ import (
 func TestWallClockConversionMatchesBruteForceSearch(t *testing.T) {
 	var zones Zones
 	for _, name := range []string{"UTC", "Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "America/Santiago", "Pacific/Apia"} {
-		zone := zones.Of(name)
+		zone := zones.LoadOrUTC(name)
 		for _, year := range []int{2011, 2027, 2040} {
 			for day := time.Date(year, 1, 1, 0, 0, 0, 0, time.UTC); day.Year() == year; day = day.AddDate(0, 0, 1) {
 				_, before := day.AddDate(0, 0, -1).In(zone).Zone()
@@ -38,7 +38,7 @@ func checkDay(t *testing.T, day time.Time, zone *time.Location) {
 			}
 		}
 
-		if first, last := Moments(wallClock, zone); !first.Equal(wantFirst) || !last.Equal(wantLast) {
+		if first, last := Instants(wallClock, zone); !first.Equal(wantFirst) || !last.Equal(wantLast) {
 			t.Fatalf("Moments(%v, %v) = %v, %v, want %v, %v", wallClock, zone, first, last, wantFirst, wantLast)
 		}
 	}
@@ -52,7 +52,7 @@ func TestQuietHoursIncludeStartAndExcludeEnd(t *testing.T) {
 		{"9:00", "09:00", "09:30", "01 09:30"},
 	} {
 		now, _ := time.Parse("15:04", c[2])
-		if got := AfterQuiet(now.AddDate(2027, 0, 0), time.UTC, c[0], c[1]).Format("02 15:04"); got != c[3] {
+		if got := AfterQuietHours(now.AddDate(2027, 0, 0), time.UTC, c[0], c[1]).Format("02 15:04"); got != c[3] {
 			t.Errorf("from %s to %s, at %s: got %s, want %s", c[0], c[1], c[2], got, c[3])
 		}
 	}

@@ -19,7 +19,7 @@ type Flags struct {
 	Addr string
 	// JobSize is Options.MaxJobSize.
 	JobSize int
-	// KeyFile and Open are described in serve.ForeignPort.
+	// KeyFile and Open are described in serve.ThirdPartyPort.
 	KeyFile string
 	Open    bool
 }
@@ -42,10 +42,10 @@ func (o *Flags) Check() error {
 
 // Listeners implements serve.Options.
 func (o *Flags) Listeners() []serve.Listener {
-	start := func(env serve.ForeignEnv) (stop func(context.Context)) {
+	start := func(env serve.ThirdPartyEnv) (stop func(context.Context)) {
 		limits := Options{MaxJobSize: o.JobSize, Connections: env.Connections, Principal: env.Principal}
 		return Start(env.Listener, env.Node, env.Local, env.Log, limits).Close
 	}
-	port := &serve.ForeignPort{Area: queues.Type.Area, KeyFile: o.KeyFile, Open: o.Open, Serve: start}
-	return []serve.Listener{{Name: "beanstalk", Addr: o.Addr, Foreign: port}}
+	port := &serve.ThirdPartyPort{Area: queues.Type.Area, KeyFile: o.KeyFile, AllowRemote: o.Open, Serve: start}
+	return []serve.Listener{{Name: "beanstalk", Addr: o.Addr, ThirdParty: port}}
 }

@@ -172,7 +172,7 @@ func (c *conn) reserveJob(ctx context.Context, id uint64) error {
 		return err
 	}
 
-	req := &state.BeanstalkChange{Tube: v.Tube.Name, Id: id, Secret: queues.Secret(), Worker: c.tubes.worker}
+	req := &state.BeanstalkChange{Tube: v.Tube.Name, Id: id, Secret: queues.NewLeaseSecret(), Worker: c.tubes.worker}
 	var lease state.BeanstalkResult
 	if err := c.tubes.write(ctx, machine.OpBeanstalkReserveJob, req, &lease); err != nil {
 		return err

@@ -72,7 +72,7 @@ func TestFailedReleaseIsRetried(t *testing.T) {
 		c := fx.dial()
 		id := c.put(1, 0, 60)
 		c.do("reserve", reservedReply(id))
-		fx.cluster.Of(defaultTube).FailNext(servetest.Lost)
+		fx.cluster.ShardForKey(defaultTube).FailNext(servetest.Lost)
 		c.do("quit", "EOF")
 		fx.wantState(id, "ready")
 	})
@@ -83,7 +83,7 @@ func TestCloseDoesNotWaitForClientsOrShardsThatHang(t *testing.T) {
 		c := fx.dial()
 		c.put(1, 0, 60)
 		c.send("reserve") // the reply is never read
-		fx.cluster.Of(defaultTube).Silent.Store(true)
+		fx.cluster.ShardForKey(defaultTube).Leaderless.Store(true)
 
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
@@ -99,9 +99,9 @@ func TestCloseDoesNotWaitForClientsOrShardsThatHang(t *testing.T) {
 func TestRepliesDistinguishRejectionFromUnknownOutcome(t *testing.T) {
 	withServer(t, func(_ *testing.T, fx *fixture) {
 		c := fx.dial()
-		fx.cluster.Of(defaultTube).FailNext(servetest.Rejected)
+		fx.cluster.ShardForKey(defaultTube).FailNext(servetest.Rejected)
 		c.do("put 1 0 1 1\r\nx", "OUT_OF_MEMORY")
-		fx.cluster.Of(defaultTube).FailNext(servetest.ResponseLost)
+		fx.cluster.ShardForKey(defaultTube).FailNext(servetest.ResponseLost)
 		c.do("put 1 0 1 1\r\nx", "INTERNAL_ERROR")
 		c.wantLines("stats-tube default", "total-jobs: 1")
 	})
@@ -111,10 +111,10 @@ func TestReserveWaitsThroughOutage(t *testing.T) {
 	withServer(t, func(_ *testing.T, fx *fixture) {
 		c := fx.dial()
 		id := c.put(1, 0, 600)
-		fx.cluster.Of(defaultTube).Silent.Store(true)
+		fx.cluster.ShardForKey(defaultTube).Leaderless.Store(true)
 		c.send("reserve")
 		c.wantNoReply(time.Minute)
-		fx.cluster.Of(defaultTube).Silent.Store(false)
+		fx.cluster.ShardForKey(defaultTube).Leaderless.Store(false)
 		time.Sleep(25 * time.Second)
 		c.expect(reservedReply(id))
 	})

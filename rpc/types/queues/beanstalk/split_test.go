@@ -9,7 +9,7 @@ import (
 func TestIDsAndReservesSurviveSplit(t *testing.T) {
 	for step, reached := 1, true; reached; step++ {
 		withServer(t, func(_ *testing.T, fx *fixture) {
-			fired := fx.cluster.BeforeStep(step, func(uint32) { fx.cluster.SplitAt(fx.cluster.Of(defaultTube).ID, routing.Slot(defaultTube)) })
+			fired := fx.cluster.BeforeStep(step, func(uint32) { fx.cluster.SplitAt(fx.cluster.ShardForKey(defaultTube).ID, routing.Slot(defaultTube)) })
 			producer := fx.dial()
 			worker := fx.dial()
 			worker.send("reserve")

@@ -25,17 +25,17 @@ func (t *term) fire(ctx context.Context, key string) (time.Duration, error) {
 	s := &state.Schedule{}
 	err := t.Do(ctx, uint16(ref.Slot), schedules.OpGet, ref, s)
 	if serve.CodeOf(err) == fsm.NotFound {
-		return leaderjob.Done, nil
+		return leaderjob.NoRequeue, nil
 	}
 	if err != nil || s.Next == 0 {
-		return leaderjob.Done, err
+		return leaderjob.NoRequeue, err
 	}
 
 	now := int64(t.replica.Now())
 	if now < s.Next {
 		return sleepFor(s.Next - now), nil
 	}
-	if t.Full(ctx, s.Task.GetQueue()) { // delayed occurrences are later treated like those missed in an outage
+	if t.QuotaReached(ctx, s.Task.GetQueue()) { // delayed occurrences are later treated like those missed in an outage
 		return time.Second, nil
 	}
 
@@ -56,7 +56,7 @@ func (t *term) fire(ctx context.Context, key string) (time.Duration, error) {
 		move.Missed = 0
 		move.LastMissed = 0
 	}
-	return leaderjob.Done, t.Do(ctx, uint16(ref.Slot), schedules.OpFire, move, &state.ScheduleRef{}) // its event schedules the next run
+	return leaderjob.NoRequeue, t.Do(ctx, uint16(ref.Slot), schedules.OpFire, move, &state.ScheduleRef{}) // its event schedules the next run
 }
 
 // sleepFor returns how long to sleep for an occurrence that is ms away. Timers do not follow clock corrections, so a long sleep

@@ -32,8 +32,8 @@ type Config struct {
 	Log  *slog.Logger
 	// Do executes a command or query in the shard of a slot.
 	Do func(ctx context.Context, slot uint16, op uint8, q, r proto.Message) error
-	// Full reports whether a queue is known to have reached its quota. It waits only briefly.
-	Full func(ctx context.Context, queue string) bool
+	// QuotaReached reports whether a queue is known to have reached its quota. It waits only briefly.
+	QuotaReached func(ctx context.Context, queue string) bool
 }
 
 // term is the state of the leader jobs for one shard, for as long as its leader and its slots stay the same.
@@ -75,9 +75,9 @@ func (c Config) runTerm(ctx context.Context, shard uint32, r serve.Replica) {
 				continue
 			}
 
-			if key, ok := bytes.CutPrefix(e.Body, []byte(outbox.Event)); ok {
+			if key, ok := bytes.CutPrefix(e.Body, []byte(outbox.EventPrefix)); ok {
 				t.addChannel(string(key))
-			} else if key, ok := bytes.CutPrefix(e.Body, []byte(schedules.Event)); ok {
+			} else if key, ok := bytes.CutPrefix(e.Body, []byte(schedules.EventPrefix)); ok {
 				t.schedules.Add(string(key))
 			}
 		}
@@ -100,7 +100,7 @@ func (c Config) runTerm(ctx context.Context, shard uint32, r serve.Replica) {
 
 // scan finds the pending channels and the schedules that existed before the term began, for which no event will arrive.
 func (t *term) scan(ctx context.Context, _ string) (time.Duration, error) {
-	return leaderjob.Done, errors.Join(
+	return leaderjob.NoRequeue, errors.Join(
 		t.eachKey(ctx, outbox.OpPending, t.addChannel),
 		t.eachKey(ctx, schedules.OpKeys, t.schedules.Add))
 }
@@ -162,23 +162,23 @@ func (t *term) deliver(ctx context.Context, key string, inFlight *semaphore.Weig
 	left := &state.Channel{}
 
 	if err := t.Do(ctx, uint16(c.Source), outbox.OpRead, c, delivery); err != nil || len(delivery.Messages) == 0 {
-		return leaderjob.Done, err
+		return leaderjob.NoRequeue, err
 	}
 
 	size := int64(delivery.SizeVT())
 	if err := inFlight.Acquire(ctx, size); err != nil {
-		return leaderjob.Done, err
+		return leaderjob.NoRequeue, err
 	}
 
 	err := t.Do(ctx, uint16(c.Target), outbox.OpDeliver, delivery, received)
 	inFlight.Release(size)
 	if err != nil {
 		t.Log.Debug("cannot deliver queue messages; will retry", "shard", t.shard, "target_slot", c.Target, "error", err)
-		return leaderjob.Done, err
+		return leaderjob.NoRequeue, err
 	}
 
 	if err := t.Do(ctx, uint16(c.Source), outbox.OpAcknowledge, received, left); err != nil || left.Acknowledged == left.Sent {
-		return leaderjob.Done, err
+		return leaderjob.NoRequeue, err
 	}
 	return 0, nil
 }

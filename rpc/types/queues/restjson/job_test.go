@@ -11,7 +11,7 @@ func TestEmptySelectionDoesNotMeanAllTasks(t *testing.T) {
 		``: true, `{}`: true, `{"task_ids":["1"]}`: true,
 		`{"task_ids":[]}`: false, `{"taskIds":[]}`: false, `{"task_ids":null}`: false, `{"type":""}`: false, `{"ids":["1"]}`: false,
 	} {
-		if err := (Form{}).Decoder(&pb.JobRequest{})([]byte(body)); (err == nil) != valid {
+		if err := (Codec{}).Decoder(&pb.JobRequest{})([]byte(body)); (err == nil) != valid {
 			t.Errorf("%s: got the error %v, want valid = %v", body, err, valid)
 		}
 	}

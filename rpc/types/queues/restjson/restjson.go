@@ -24,11 +24,11 @@ import (
 
 const suffix = "_base64"
 
-// Form implements serve.JSON.
-type Form struct{}
+// Codec implements serve.JSON.
+type Codec struct{}
 
 // Decoder implements serve.JSON.
-func (Form) Decoder(request proto.Message) func([]byte) error {
+func (Codec) Decoder(request proto.Message) func([]byte) error {
 	if job, ok := request.(*pb.JobRequest); ok {
 		return func(body []byte) error { return unmarshalJob(body, job) }
 	}
@@ -42,7 +42,7 @@ func (Form) Decoder(request proto.Message) func([]byte) error {
 }
 
 // Rewrite implements serve.JSON.
-func (Form) Rewrite(response proto.Message, standard []byte) ([]byte, error) {
+func (Codec) Rewrite(response proto.Message, standard []byte) ([]byte, error) {
 	return convert(standard, response.ProtoReflect().Descriptor(), fromBase64)
 }
 

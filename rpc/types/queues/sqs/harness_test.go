@@ -39,7 +39,7 @@ func withNode(t *testing.T, test func(n *node)) {
 }
 
 func (n *node) listen(needsCredential bool) {
-	n.handler = n.Server.Signed(new(Flags).Listeners()[0].Signed, needsCredential)
+	n.handler = n.Server.SignedHandler(new(Flags).Listeners()[0].Signed, needsCredential)
 }
 
 type object = map[string]any

@@ -43,7 +43,7 @@ func (*Flags) Check() error { return nil }
 
 // Listeners implements serve.Options.
 func (o *Flags) Listeners() []serve.Listener {
-	port := &serve.SignedPort{Area: queues.Type.Area, Signature: signatureOf, Respond: serveHTTP, Reject: reject}
+	port := &serve.SignedPort{Area: queues.Type.Area, Signature: signatureOf, Handle: serveHTTP, Reject: reject}
 	return []serve.Listener{{Name: "sqs", Addr: o.Addr, Signed: port}}
 }
 
@@ -139,7 +139,7 @@ func serveHTTP(local serve.Local, w http.ResponseWriter, r *http.Request) error 
 		return err
 	}
 
-	if err := serve.CheckValid(r.Context()); err != nil {
+	if err := serve.CheckCredential(r.Context()); err != nil {
 		return err
 	}
 

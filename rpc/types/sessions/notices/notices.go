@@ -33,10 +33,10 @@ const settingsName = "all"
 // Settings is the catalog setting that holds all receivers in a single record.
 var Settings = serve.SettingKind[pb.NoticeSettings, *pb.NoticeSettings]{
 	Name: "list of logout receivers",
-	Valid: func(all *pb.NoticeSettings) bool {
+	Validate: func(all *pb.NoticeSettings) bool {
 		return !slices.ContainsFunc(all.Receivers, func(r *pb.StoredReceiver) bool { return r.Receiver == nil })
 	},
-	Delivers: func(all *pb.NoticeSettings) bool { return len(all.Receivers) > 0 },
+	CallsExternal: func(all *pb.NoticeSettings) bool { return len(all.Receivers) > 0 },
 }
 
 // Ended describes a session that has ended. It is sent as the webhook's "data" field.
@@ -71,15 +71,15 @@ func Open(env serve.Env, describe func(*pb.Notice) (Ended, error)) (*serve.Servi
 
 	return &serve.Service{
 		Ops: []serve.Op{
-			serve.Handled("PutReceiver", 0, serve.Admin, serve.ConfigChange, s.PutReceiver).ComparedIn(pb.LogoutNotices_ListReceivers_FullMethodName, "receivers"),
+			serve.Handled("PutReceiver", 0, serve.Admin, serve.ConfigChange, s.PutReceiver).WithAuditDiffInList(pb.LogoutNotices_ListReceivers_FullMethodName, "receivers"),
 			serve.Handled("ListReceivers", 0, serve.Admin, serve.Traffic, s.ListReceivers),
-			serve.Handled("DeleteReceiver", 0, serve.Admin, serve.ConfigChange, s.DeleteReceiver).ComparedIn(pb.LogoutNotices_ListReceivers_FullMethodName, "receivers"),
+			serve.Handled("DeleteReceiver", 0, serve.Admin, serve.ConfigChange, s.DeleteReceiver).WithAuditDiffInList(pb.LogoutNotices_ListReceivers_FullMethodName, "receivers"),
 			serve.Handled("SetLogoutKey", 0, serve.Admin, serve.ConfigChange, s.SetLogoutKey),
 			serve.HTTP("GET /.well-known/jwks.json", serve.Read, serve.Traffic, s.serveKeys).Public(),
 		},
 		Metrics: []prometheus.Collector{newCollector(s)},
 		Caps:    []serve.Cap{{Name: "logout_receivers", Max: maxReceivers, Used: func() int64 { return int64(len(s.receivers())) }}},
-		Effects: s.effects, HeldWork: s.heldWork,
+		Effects: s.effects, PausedWork: s.heldWork,
 		Close: func() {
 			stop()
 			running.Wait()
@@ -126,7 +126,7 @@ func (s *service) call(ctx context.Context, shard uint32, op uint8, req, resp pr
 	if err != nil {
 		return err
 	}
-	if body, err = serve.Only(out); err != nil {
+	if body, err = serve.SingleResult(out); err != nil {
 		return err
 	}
 	return proto.Unmarshal(body, resp)

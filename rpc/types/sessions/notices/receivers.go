@@ -207,7 +207,7 @@ func (s *service) effects(_ context.Context, by func(string) bool) (found []serv
 	for _, stored := range s.receivers() {
 		if r := stored.Receiver; by(r.Author) {
 			found = append(found, serve.Effect{
-				Area: access.Sessions, Kind: "logout receiver", Name: r.Name, By: r.Author, Paused: r.Paused,
+				Area: access.Sessions, Kind: "logout receiver", Name: r.Name, CreatedBy: r.Author, Paused: r.Paused,
 				Pause: func(ctx context.Context) error { return s.pause(ctx, r.Name) },
 			})
 		}

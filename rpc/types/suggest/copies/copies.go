@@ -77,9 +77,9 @@ func (s *Set) Cap() serve.Cap {
 	return serve.Cap{Name: "suggest_memory_bytes", Max: s.Memory, Used: s.used.Load}
 }
 
-// Announce invalidates an index on all nodes, so that they see all changes made before the call. It adds a warning for nodes that
+// Invalidate invalidates an index on all nodes, so that they see all changes made before the call. It adds a warning for nodes that
 // do not respond within two seconds.
-func (s *Set) Announce(ctx context.Context, x index.Index) {
+func (s *Set) Invalidate(ctx context.Context, x index.Index) {
 	responses := s.node.Gather(ctx, topic, []byte(x.Name()))
 	var missing []string
 	for _, n := range s.node.Topology().Nodes {
@@ -89,7 +89,7 @@ func (s *Set) Announce(ctx context.Context, x index.Index) {
 	}
 
 	if len(missing) > 0 {
-		serve.Warnf(ctx, "the change is stored, but %s did not respond, and may serve results without it for %v", serve.Enumerate(missing, "and"), x.MaxStale())
+		serve.Warnf(ctx, "the change is stored, but %s did not respond, and may serve results without it for %v", serve.JoinWords(missing, "and"), x.MaxStaleness())
 	}
 }
 
@@ -108,7 +108,7 @@ func (s *Set) Get(ctx context.Context, x index.Index) (*Copy, error) {
 			return nil, errClosed
 		}
 	}
-	return e.await(ctx, x.MaxStale())
+	return e.await(ctx, x.MaxStaleness())
 }
 
 // start returns the entry for an index, starting its follower if necessary. It returns nil after Close.
@@ -166,7 +166,7 @@ func (s *Set) reserve(e *entry, cost int64) error {
 		if victim == e || cost > s.Memory {
 			s.used.Add(-cost)
 			e.cost = 0
-			return tooLargeError{serve.Errorf(serve.Unavailable, "this node has too little memory for the %v of the index: raise --suggest-memory, which is %v", Size(cost), Size(s.Memory))}
+			return tooLargeError{serve.Errorf(serve.Unavailable, "this node has too little memory for the %v of the index: raise --suggest-memory, which is %v", FormatBytes(cost), FormatBytes(s.Memory))}
 		}
 		s.remove(victim)
 	}
@@ -203,7 +203,7 @@ func (s *Set) HealthIssues() []serve.HealthIssue {
 
 	for _, e := range s.byName {
 		if errors.As(e.latest.Load().failure, new(tooLargeError)) && e.idleFor(time.Now()) < idleAfter {
-			return []serve.HealthIssue{{Kind: "suggest_memory_full", Advice: serve.ThisNode + " cannot hold all indexes of autocomplete: raise --suggest-memory"}}
+			return []serve.HealthIssue{{Kind: "suggest_memory_full", Advice: serve.NodePlaceholder + " cannot hold all indexes of autocomplete: raise --suggest-memory"}}
 		}
 	}
 	return nil
@@ -215,8 +215,8 @@ type tooLargeError struct{ error }
 // Unwrap returns the underlying error.
 func (e tooLargeError) Unwrap() error { return e.error }
 
-// Size formats a number of bytes for display, rounding up.
-func Size(bytes int64) string {
+// FormatBytes formats a number of bytes for display, rounding up.
+func FormatBytes(bytes int64) string {
 	unit := int64(1 << 10)
 	if bytes >= 10<<20 {
 		unit = 1 << 20

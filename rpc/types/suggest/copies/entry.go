@@ -64,7 +64,7 @@ func newEntry(x index.Index, stop context.CancelFunc) *entry {
 
 // isFor reports whether the entry can serve x. It cannot if the index was recreated or phonetic matching was turned on or off.
 func (e *entry) isFor(x index.Index) bool {
-	return bytes.Equal(e.index.Id, x.Id) && e.index.HasSounds() == x.HasSounds()
+	return bytes.Equal(e.index.Id, x.Id) && e.index.SupportsPhonetic() == x.SupportsPhonetic()
 }
 
 func (e *entry) idleFor(now time.Time) time.Duration {

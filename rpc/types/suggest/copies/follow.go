@@ -33,7 +33,7 @@ type follower struct {
 	// corpus is nil until the index is loaded. It includes all pages before the cursors.
 	corpus  *corpus.Corpus
 	cursors Positions
-	rising  rank.Rising
+	rising  rank.TrendTracker
 	// rules is the snapshot of the settings from which compiled was built.
 	rules     []serve.Setting[*pb.SuggestRule]
 	compiled  *rank.Rules
@@ -51,7 +51,7 @@ func (f *follower) run(ctx context.Context) {
 	defer f.publish(Copy{failure: errClosed})
 
 	for {
-		x, exists := f.set.indexes.Known(f.index.Name())
+		x, exists := f.set.indexes.Cached(f.index.Name())
 		if ctx.Err() != nil || !exists || !f.isFor(x) || f.idleFor(time.Now()) > evictAfter {
 			return
 		}
@@ -83,7 +83,7 @@ func (f *follower) refresh(ctx context.Context) {
 	if _, isTooLarge := errors.AsType[tooLargeError](err); isTooLarge {
 		f.corpus = nil
 		f.merged = nil
-		f.rising = rank.Rising{}
+		f.rising = rank.TrendTracker{}
 		f.compiled = nil
 		f.next.View = nil
 		f.next.Trends = nil
@@ -99,7 +99,7 @@ func (f *follower) refresh(ctx context.Context) {
 		f.corpus.Bans = f.compiled.AllBans()
 		f.next.View, f.next.Trends = f.corpus.View(), f.rising.Trends(f.corpus.Bans)
 		if f.isChanged {
-			f.next.Rules = f.compiled.In(f.next.View)
+			f.next.Rules = f.compiled.Resolve(f.next.View)
 			f.isChanged = false
 		}
 	}
@@ -132,14 +132,14 @@ func (f *follower) compileRules() {
 	current := f.set.indexes.RulesOf(f.index.Name())
 	now := time.Now()
 	isSame := func(a, b serve.Setting[*pb.SuggestRule]) bool { return a.Revision == b.Revision && a.Name == b.Name }
-	if f.compiled != nil && f.compiled.HoldAt(now) && slices.EqualFunc(current, f.rules, isSame) {
+	if f.compiled != nil && f.compiled.ValidAt(now) && slices.EqualFunc(current, f.rules, isSame) {
 		return
 	}
 
 	f.rules, f.compiled, f.isChanged = current, Compile(current, now), true
 	f.rulesCost = 0
 	for _, rule := range current {
-		f.rulesCost += index.CostOf(rule.Value)
+		f.rulesCost += index.RuleMemoryBytes(rule.Value)
 	}
 }
 
@@ -183,7 +183,7 @@ func (f *follower) catchUp(ctx context.Context) error {
 		converted := make([]corpus.Phrase, len(changes))
 		for i, p := range changes {
 			converted[i] = rank.PhraseOf(p)
-			f.rising.Note(p)
+			f.rising.Record(p)
 		}
 		f.corpus.Apply(converted)
 		f.isChanged = true
@@ -199,11 +199,11 @@ func (f *follower) locate(ctx context.Context) (Positions, error) {
 	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
 	defer cancel()
 
-	ends, err := Locate(ctx, f.set.node, f.index)
+	ends, err := FetchPositions(ctx, f.set.node, f.index)
 	if err != nil {
 		return ends, err
 	}
-	return ends, f.set.reserve(f.entry, ends.Cost()+f.rulesCost)
+	return ends, f.set.reserve(f.entry, ends.MemoryBytes()+f.rulesCost)
 }
 
 // load reads all phrases. Some may be newer than the cursors, which is harmless because the pages replay the changes in order.
@@ -213,14 +213,14 @@ func (f *follower) load(ctx context.Context) error {
 		return err
 	}
 
-	return f.set.limitBuild(ctx, starts.Cost(), func() error {
-		var rising rank.Rising
+	return f.set.limitBuild(ctx, starts.MemoryBytes(), func() error {
+		var rising rank.TrendTracker
 		phrases, err := readAll(ctx, f.set.node, f.index, starts, &rising)
 		if err := cmp.Or(err, ctx.Err()); err != nil {
 			return err
 		}
 
-		f.corpus, f.cursors, f.rising, f.merged = corpus.New(phrases, f.index.HasSounds()), starts, rising, make(chan *corpus.Merge, 1)
+		f.corpus, f.cursors, f.rising, f.merged = corpus.New(phrases, f.index.SupportsPhonetic()), starts, rising, make(chan *corpus.Merge, 1)
 		f.isChanged = true
 		f.set.loads.Inc()
 		return nil
@@ -232,7 +232,7 @@ func (f *follower) beginMerge(ctx context.Context) {
 		return
 	}
 
-	m, done, cost := f.corpus.BeginMerge(), f.merged, f.cursors.Cost()
+	m, done, cost := f.corpus.BeginMerge(), f.merged, f.cursors.MemoryBytes()
 	if m == nil {
 		return
 	}

@@ -26,8 +26,8 @@ var errGap = errors.New("some pages are missing")
 // readConcurrency is how many partitions are read at a time.
 const readConcurrency = 4
 
-// AskEach sends a query with a state.Ref to all partitions of an index, in one request to each shard.
-func AskEach[R any, P message.Of[R]](ctx context.Context, n serve.Node, x index.Index, op uint8) (responses [machine.Partitions]P, _ error) {
+// QueryPartitions sends a query with a state.Ref to all partitions of an index, in one request to each shard.
+func QueryPartitions[R any, P message.Pointer[R]](ctx context.Context, n serve.Node, x index.Index, op uint8) (responses [machine.Partitions]P, _ error) {
 	numbers := make([]int, machine.Partitions)
 	for i := range numbers {
 		numbers[i] = i
@@ -53,13 +53,13 @@ func AskEach[R any, P message.Of[R]](ctx context.Context, n serve.Node, x index.
 // Positions holds the position of each partition, indexed by partition number.
 type Positions [machine.Partitions]*state.Position
 
-// Locate returns the current positions of an index's partitions.
-func Locate(ctx context.Context, n serve.Node, x index.Index) (Positions, error) {
-	return AskEach[state.Position](ctx, n, x, machine.OpPosition)
+// FetchPositions returns the current positions of an index's partitions.
+func FetchPositions(ctx context.Context, n serve.Node, x index.Index) (Positions, error) {
+	return QueryPartitions[state.Position](ctx, n, x, machine.OpPosition)
 }
 
-// Cost returns the memory for all phrases in bytes.
-func (all Positions) Cost() (sum int64) {
+// MemoryBytes returns the memory for all phrases in bytes.
+func (all Positions) MemoryBytes() (sum int64) {
 	for _, p := range all {
 		sum += p.Partition.GetCost()
 	}
@@ -131,7 +131,7 @@ func readPages(ctx context.Context, n serve.Node, partition []byte, from, end ui
 }
 
 // readAll returns all phrases of an index, and records the trending ones in rising.
-func readAll(ctx context.Context, n serve.Node, x index.Index, sizes Positions, rising *rank.Rising) ([]corpus.Phrase, error) {
+func readAll(ctx context.Context, n serve.Node, x index.Index, sizes Positions, rising *rank.TrendTracker) ([]corpus.Phrase, error) {
 	var mu sync.Mutex
 	phrases := make([]corpus.Phrase, 0, sizes.Phrases())
 	reads, ctx := errgroup.WithContext(ctx)
@@ -149,7 +149,7 @@ func readAll(ctx context.Context, n serve.Node, x index.Index, sizes Positions, 
 				for _, p := range listed.Phrases {
 					phrases = append(phrases, rank.PhraseOf(p))
 					req.After = p.Normal
-					rising.Note(p)
+					rising.Record(p)
 				}
 				mu.Unlock()
 

@@ -88,7 +88,7 @@ const maxInlineMerge = 4096
 func (c *Corpus) Apply(changes []Phrase) {
 	latest := make(map[string]Phrase, len(changes))
 	for _, p := range changes {
-		latest[p.Normal] = p
+		latest[p.Normalized] = p
 	}
 
 	forms := slices.Collect(maps.Keys(latest))
@@ -134,7 +134,7 @@ func mergeLayers(layers []layer, hasSounds bool, bans Bans) (result []layer) {
 		for id := range l.records {
 			switch p := l.phrase(id); {
 			case l.isHidden(id):
-			case bans.Version != 0 && bans.Has(p.Text, p.Normal):
+			case bans.Version != 0 && bans.Has(p.Text, p.Normalized):
 				banned = append(banned, p)
 			default:
 				others = append(others, p)
@@ -182,7 +182,7 @@ func (c *Corpus) EndMerge(m *Merge) {
 		current := &c.layers[m.from+i]
 		for id := 0; current.live < before.live && id < len(current.records); id++ {
 			if current.isHidden(id) && !before.isHidden(id) {
-				changed = append(changed, current.phrase(id).Normal)
+				changed = append(changed, current.phrase(id).Normalized)
 			}
 		}
 	}

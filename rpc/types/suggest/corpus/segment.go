@@ -13,16 +13,16 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/tree"
 )
 
-// Doubling is the score that a phrase gains when its search count doubles. Scores are logarithmic.
-const Doubling = 256
+// ScorePerDoubling is the score that a phrase gains when its search count doubles. Scores are logarithmic.
+const ScorePerDoubling = 256
 
 // Score penalties. An edit counts like 64 times fewer searches, and a match on a later word like 8 times fewer.
-const EditCost, LaterWordCost = 6 * Doubling, 3 * Doubling
+const EditPenalty, LaterWordCost = 6 * ScorePerDoubling, 3 * ScorePerDoubling
 
 // Phrase is a phrase that all users see.
 type Phrase struct {
 	// Text is empty in a change that deletes the phrase.
-	Normal, Text, Category string
+	Normalized, Text, Category string
 	// Aliases has normal forms, each followed by NUL.
 	Aliases string
 	Score   int32
@@ -31,8 +31,8 @@ type Phrase struct {
 // forms yields the normal forms of the phrase and its aliases, each with its byte offset in Normal + Aliases.
 func (p *Phrase) forms() iter.Seq2[int, string] {
 	return func(yield func(int, string) bool) {
-		at := len(p.Normal)
-		for more, rest := yield(0, p.Normal), p.Aliases; more && rest != ""; {
+		at := len(p.Normalized)
+		for more, rest := yield(0, p.Normalized), p.Aliases; more && rest != ""; {
 			var alias string
 			alias, rest, _ = strings.Cut(rest, "\x00")
 			more = yield(at, alias)
@@ -44,35 +44,35 @@ func (p *Phrase) forms() iter.Seq2[int, string] {
 // Key is a string under which a phrase is indexed.
 type Key struct {
 	Text string
-	// Cost is the score penalty for a match on this key.
-	Cost int32
+	// Penalty is the score penalty for a match on this key.
+	Penalty int32
 }
 
 // Keys returns one key for each position at which a query may start to match the phrase. It is for matching without a tree.
 func (p *Phrase) Keys() (keys []Key) {
 	for _, form := range p.forms() {
-		for start := range normal.Starts(form) {
+		for start := range normal.MatchOffsets(form) {
 			keys = append(keys, Key{form[start:], int32(min(start, 1) * LaterWordCost)})
 		}
 	}
 	return keys
 }
 
-// Sounds returns the English phonetic keys of the phrase and its aliases.
-func (p *Phrase) Sounds() (keys []string) {
+// PhoneticKeys returns the English phonetic keys of the phrase and its aliases.
+func (p *Phrase) PhoneticKeys() (keys []string) {
 	for _, form := range p.forms() {
-		if sound := normal.AppendSound(nil, form); len(sound) > 0 {
+		if sound := normal.AppendPhoneticKey(nil, form); len(sound) > 0 {
 			keys = append(keys, string(sound))
 		}
 	}
 	return keys
 }
 
-// Cost returns about how much memory a phrase needs in a corpus, in bytes.
-func (p *Phrase) Cost() int {
+// MemoryBytes returns about how much memory a phrase needs in a corpus, in bytes.
+func (p *Phrase) MemoryBytes() int {
 	const keyCost = 38 // a leaf and its share of the inner nodes
 	forms := 1 + strings.Count(p.Aliases, "\x00")
-	return int(unsafe.Sizeof(record{})) + len(p.Text) + len(p.Category) + 2*(len(p.Normal)+len(p.Aliases)) + keyCost*(len(p.Keys())+forms)
+	return int(unsafe.Sizeof(record{})) + len(p.Text) + len(p.Category) + 2*(len(p.Normalized)+len(p.Aliases)) + keyCost*(len(p.Keys())+forms)
 }
 
 // scoreShift reserves the low bits of a rank for tie-breaking.
@@ -100,26 +100,26 @@ type segment struct {
 
 // newSegment builds a segment from phrases with distinct normal forms. It sorts the slice and copies the strings.
 func newSegment(phrases []Phrase, hasSounds bool) *segment {
-	slices.SortFunc(phrases, func(a, b Phrase) int { return strings.Compare(a.Normal, b.Normal) })
+	slices.SortFunc(phrases, func(a, b Phrase) int { return strings.Compare(a.Normalized, b.Normalized) })
 	s := &segment{records: make([]record, len(phrases))}
 	var texts []byte
 
 	words := make([]tree.Key, 0, len(phrases))
 	var sounds []tree.Key
 	for i, p := range phrases {
-		if p.Text == p.Normal {
+		if p.Text == p.Normalized {
 			p.Text = ""
 		}
 
-		at, rank := len(texts), Rank(p.Score, p.Normal)
-		s.records[i] = record{uint32(at), p.Score, uint16(len(p.Normal)), uint16(len(p.Aliases)), uint16(len(p.Text)), uint16(len(p.Category))}
+		at, rank := len(texts), Rank(p.Score, p.Normalized)
+		s.records[i] = record{uint32(at), p.Score, uint16(len(p.Normalized)), uint16(len(p.Aliases)), uint16(len(p.Text)), uint16(len(p.Category))}
 
-		for _, text := range [...]string{p.Normal, p.Aliases, p.Text, p.Category} {
+		for _, text := range [...]string{p.Normalized, p.Aliases, p.Text, p.Category} {
 			texts = append(texts, text...)
 		}
 
 		for offset, form := range p.forms() {
-			for start := range normal.Starts(form) {
+			for start := range normal.MatchOffsets(form) {
 				cost := int64(min(start, 1)*LaterWordCost) << scoreShift
 				words = append(words, tree.Key{Rank: rank - cost, ID: uint32(i), At: uint32(at + offset + start), Size: uint16(len(form) - start)})
 			}
@@ -129,7 +129,7 @@ func newSegment(phrases []Phrase, hasSounds bool) *segment {
 			}
 
 			before := len(texts)
-			if texts = normal.AppendSound(texts, form); len(texts) > before {
+			if texts = normal.AppendPhoneticKey(texts, form); len(texts) > before {
 				sounds = append(sounds, tree.Key{Rank: rank, ID: uint32(i), At: uint32(before), Size: uint16(len(texts) - before)})
 			}
 		}
@@ -153,9 +153,9 @@ func (s *segment) phrase(id int) Phrase {
 		return text
 	}
 
-	p := Phrase{Normal: take(r.normal), Aliases: take(r.aliases), Text: take(r.text), Category: take(r.category), Score: r.score}
+	p := Phrase{Normalized: take(r.normal), Aliases: take(r.aliases), Text: take(r.text), Category: take(r.category), Score: r.score}
 	if r.text == 0 {
-		p.Text = p.Normal
+		p.Text = p.Normalized
 	}
 	return p
 }

@@ -29,8 +29,8 @@ func (v *View) Find(form string) (_ Phrase, found bool) {
 type Match struct {
 	Phrase
 	Edits int
-	// Cost is the score penalty for edits and for matching a later word.
-	Cost int32
+	// Penalty is the score penalty for edits and for matching a later word.
+	Penalty int32
 }
 
 // Search holds the state of one request. It is not safe for concurrent use.
@@ -46,7 +46,7 @@ const maxVisits = 20_000
 
 // Search starts a search.
 func (v *View) Search() *Search {
-	return &Search{view: v, trees: tree.Search{EditCost: EditCost << scoreShift, Budget: maxVisits}}
+	return &Search{view: v, trees: tree.Search{EditPenalty: EditPenalty << scoreShift, Budget: maxVisits}}
 }
 
 // IsPartial reports whether the search has exhausted its work budget.
@@ -55,8 +55,8 @@ func (s *Search) IsPartial() bool { return s.trees.Budget < 0 }
 // Reject records that a match was banned, and charges the check to the work budget.
 func (s *Search) Reject(m Match) {
 	const bytesPerVisit = 8
-	s.trees.Budget -= len(m.Normal) / bytesPerVisit
-	s.waste(1 + len(m.Normal)/bytesPerVisit)
+	s.trees.Budget -= len(m.Normalized) / bytesPerVisit
+	s.waste(1 + len(m.Normalized)/bytesPerVisit)
 }
 
 // waste records visits to hidden or banned phrases. It requests a merge long before such phrases can use up the budget.

@@ -32,7 +32,7 @@ const maxName, secretSize = 128, 32
 // Settings are the indexes, by name.
 var Settings = serve.SettingKind[pb.StoredSuggestIndex, *pb.StoredSuggestIndex]{
 	Name: "suggest index",
-	Valid: func(s *pb.StoredSuggestIndex) bool {
+	Validate: func(s *pb.StoredSuggestIndex) bool {
 		hasIDs := len(s.Id) == pages.OwnerSize && len(s.Secret) == secretSize
 		return hasIDs && s.Index != nil && proto.Equal(s.Index, withDefaults(s.Index)) && checkSettings(s.Index) == nil
 	},
@@ -44,13 +44,13 @@ type Index struct{ *pb.StoredSuggestIndex }
 // Name returns the name of the index.
 func (x Index) Name() string { return x.Index.Index }
 
-// HasSounds reports whether the index supports phonetic matching, which exists only for English.
-func (x Index) HasSounds() bool {
+// SupportsPhonetic reports whether the index supports phonetic matching, which exists only for English.
+func (x Index) SupportsPhonetic() bool {
 	return x.Index.Language == "en" || strings.HasPrefix(x.Index.Language, "en-")
 }
 
-// MaxStale returns how long a node may serve its in-memory copy after last confirming that the copy is current.
-func (x Index) MaxStale() time.Duration {
+// MaxStaleness returns how long a node may serve its in-memory copy after last confirming that the copy is current.
+func (x Index) MaxStaleness() time.Duration {
 	return time.Duration(x.Index.MaxStale * float64(time.Second))
 }
 
@@ -63,8 +63,8 @@ type Hash [machine.HashSize]byte
 // Partition returns the number of the partition that stores the hashed value.
 func (h Hash) Partition() int { return int(h[0]) % machine.Partitions }
 
-// Short returns 64 bits of the hash that are independent of the partition number.
-func (h Hash) Short() uint64 { return binary.BigEndian.Uint64(h[8:]) }
+// Uint64 returns 64 bits of the hash that are independent of the partition number.
+func (h Hash) Uint64() uint64 { return binary.BigEndian.Uint64(h[8:]) }
 
 // Purpose provides domain separation for hashes. Its values are part of the stored format.
 type Purpose byte
@@ -98,7 +98,7 @@ func (x Index) ProfileOf(user string) int {
 	}
 
 	hash := x.Hash(ForProfile, string(binary.BigEndian.AppendUint32(nil, x.Experiment))+user)
-	point := float64(hash.Short()>>11) / (1 << 53) * sum
+	point := float64(hash.Uint64()>>11) / (1 << 53) * sum
 	for i, p := range profiles {
 		if point -= p.GetShare(); point < 0 {
 			return i
@@ -117,15 +117,15 @@ type Request interface {
 }
 
 // Do executes a query or an idempotent command within serve.RequestTimeout.
-func Do[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, req Request) (P, error) {
+func Do[R any, P message.Pointer[R]](ctx context.Context, n serve.Node, op uint8, req Request) (P, error) {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
-	return calls.At[R, P](ctx, n, pages.SlotOf(req.GetPartition()), Call(op, req))
+	return calls.DoAtSlot[R, P](ctx, n, pages.SlotOf(req.GetPartition()), Call(op, req))
 }
 
-// Once executes a command under the caller's idempotency key, so that a retry does not apply it again. number is the command's
+// DoOnce executes a command under the caller's idempotency key, so that a retry does not apply it again. number is the command's
 // position within the request, from 0.
-func Once[R any, P message.Of[R]](ctx context.Context, n serve.Node, c serve.Caller, number int, op uint8, req Request) (P, error) {
+func DoOnce[R any, P message.Pointer[R]](ctx context.Context, n serve.Node, c serve.Caller, number int, op uint8, req Request) (P, error) {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 
@@ -138,7 +138,7 @@ func Once[R any, P message.Of[R]](ctx context.Context, n serve.Node, c serve.Cal
 	if err != nil {
 		return nil, err
 	}
-	return calls.Decode[R, P](serve.Only(out))
+	return calls.Decode[R, P](serve.SingleResult(out))
 }
 
 // CheckName returns an error if name is not a valid index name.
@@ -189,15 +189,15 @@ func (s *Set) CatchUp(ctx context.Context) error {
 	return s.rules.CatchUp(ctx)
 }
 
-// Known returns an index from this node's cached settings, without contacting the catalog.
-func (s *Set) Known(name string) (_ Index, exists bool) {
+// Cached returns an index from this node's cached settings, without contacting the catalog.
+func (s *Set) Cached(name string) (_ Index, exists bool) {
 	stored, exists := s.indexes.Get(name)
 	return Index{stored.Value}, exists && !stored.Value.Deleting
 }
 
 // Find returns an index, or an error of the kind serve.NotFound.
 func (s *Set) Find(ctx context.Context, name string) (Index, error) {
-	if x, exists := s.Known(name); exists {
+	if x, exists := s.Cached(name); exists {
 		return x, nil
 	}
 	if err := CheckName(name); err != nil {
@@ -205,7 +205,7 @@ func (s *Set) Find(ctx context.Context, name string) (Index, error) {
 	}
 
 	err := s.indexes.CatchUp(ctx)
-	x, exists := s.Known(name)
+	x, exists := s.Cached(name)
 	if !exists {
 		return x, cmp.Or(err, ErrNotFound(name))
 	}

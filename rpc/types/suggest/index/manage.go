@@ -66,7 +66,7 @@ func checkSettings(x *pb.SuggestIndex) error {
 	return c.Err
 }
 
-// ownedBy returns the argument for serve.Settings.CheckShare, for settings whose names begin with the name of their index.
+// ownedBy returns the argument for serve.Settings.CheckFairShare, for settings whose names begin with the name of their index.
 func ownedBy[P any](ctx context.Context) func(serve.Setting[P]) bool {
 	own := tenant.From(ctx, serve.Admin, Area)
 	if own.All() {
@@ -102,10 +102,10 @@ func (s *Set) applyRequest(ctx context.Context, req *pb.SuggestIndex, old *pb.St
 	case stored.GetDeleting():
 		return nil, serve.Errorf(serve.Conflict, "the index is being deleted: delete it again first")
 	case old == nil:
-		if err := s.indexes.CheckShare(ownedBy[*pb.StoredSuggestIndex](ctx)); err != nil {
+		if err := s.indexes.CheckFairShare(ownedBy[*pb.StoredSuggestIndex](ctx)); err != nil {
 			return nil, err
 		}
-		stored = &pb.StoredSuggestIndex{Id: randomBytes(pages.OwnerSize), Secret: randomBytes(secretSize), Share: access.From(ctx).Share()}
+		stored = &pb.StoredSuggestIndex{Id: randomBytes(pages.OwnerSize), Secret: randomBytes(secretSize), Share: access.From(ctx).AccountName()}
 		x.QuotaBytes = cmp.Or(x.QuotaBytes, quota.Initial(s.node, false))
 	default:
 		x.QuotaBytes = cmp.Or(x.QuotaBytes, stored.Index.QuotaBytes)

@@ -20,15 +20,15 @@ import (
 
 // RuleSettings are the rules, keyed by index name, a space, and rule name.
 var RuleSettings = serve.SettingKind[pb.SuggestRule, *pb.SuggestRule]{
-	Name:  "suggest rule",
-	Valid: func(r *pb.SuggestRule) bool { return checkRule(r) == nil },
+	Name:     "suggest rule",
+	Validate: func(r *pb.SuggestRule) bool { return checkRule(r) == nil },
 }
 
 // An index may have maxRules rules that use maxRulesCost bytes of memory in total. A rule may have maxWords words.
 const maxRules, maxRulesCost, maxWords = 1000, 3 << 20, 5000
 
-// CostOf returns about how much memory a node needs for a rule, in bytes. It is more than the size of the rule.
-func CostOf(r *pb.SuggestRule) int64 {
+// RuleMemoryBytes returns about how much memory a node needs for a rule, in bytes. It is more than the size of the rule.
+func RuleMemoryBytes(r *pb.SuggestRule) int64 {
 	const textCost, byteCost = 48, 8
 	cost := proto.Size(r)
 	for _, text := range append([]string{r.Text, r.Prefix}, r.Words...) {
@@ -37,9 +37,9 @@ func CostOf(r *pb.SuggestRule) int64 {
 	return int64(cost)
 }
 
-// FormOf returns the normal form of text, which may be empty, or an error of the kind serve.Invalid. what is the field name to use
+// Normalize returns the normal form of text, which may be empty, or an error of the kind serve.Invalid. what is the field name to use
 // in the error.
-func FormOf(what, text string) (string, error) {
+func Normalize(what, text string) (string, error) {
 	if !utf8.ValidString(text) || utf8.RuneCountInString(text) > normal.MaxLength {
 		return "", serve.Invalidf("%s must be UTF-8 with at most %d characters", what, normal.MaxLength)
 	}
@@ -51,10 +51,10 @@ func FormOf(what, text string) (string, error) {
 	return form, nil
 }
 
-// PhraseFormOf returns the normal form of a text that may be shown as a suggestion. In addition to the checks of FormOf, it
+// NormalizePhrase returns the normal form of a text that may be shown as a suggestion. In addition to the checks of Normalize, it
 // rejects empty texts and control characters.
-func PhraseFormOf(what, text string) (string, error) {
-	form, err := FormOf(what, text)
+func NormalizePhrase(what, text string) (string, error) {
+	form, err := Normalize(what, text)
 	isControl := func(r rune) bool { return unicode.IsControl(r) || r == '\u202d' || r == '\u202e' } // these two override the text direction
 	if err == nil && (form == "" || strings.ContainsFunc(text, isControl)) {
 		return "", serve.Invalidf("%s must not be empty, nor have control characters", what)
@@ -77,7 +77,7 @@ func checkRule(r *pb.SuggestRule) error {
 			c.Failf("a ban needs words, and takes neither text, prefix nor factor")
 		}
 	case pb.Pin:
-		_, err := FormOf("prefix", r.Prefix)
+		_, err := Normalize("prefix", r.Prefix)
 		if c.Add(err); hasWords || hasFactor {
 			c.Failf("a pin takes text and prefix, but neither words nor factor")
 		}
@@ -92,7 +92,7 @@ func checkRule(r *pb.SuggestRule) error {
 
 	c.AtMost("words", len(r.Words), maxWords, "entries")
 	for _, text := range texts[:min(len(texts), maxWords)] {
-		form, err := PhraseFormOf("a text or word", text)
+		form, err := NormalizePhrase("a text or word", text)
 		if c.Add(err); r.Action == pb.Ban {
 			c.AtMost("a word", len(form), normal.MaxWord, "bytes")
 		}
@@ -122,14 +122,14 @@ func (s *Set) PutRule(ctx context.Context, c serve.Caller, req *pb.SuggestRule) 
 	if err := s.CatchUp(ctx); err != nil {
 		return err
 	}
-	if _, exists := s.Known(req.Index); !exists {
+	if _, exists := s.Cached(req.Index); !exists {
 		return ErrNotFound(req.Index)
 	}
 
-	key, count, size := req.Index+" "+req.Name, 1, CostOf(req)
+	key, count, size := req.Index+" "+req.Name, 1, RuleMemoryBytes(req)
 	for _, other := range s.RulesOf(req.Index) {
 		if other.Name != key {
-			count, size = count+1, size+CostOf(other.Value)
+			count, size = count+1, size+RuleMemoryBytes(other.Value)
 		}
 	}
 
@@ -138,7 +138,7 @@ func (s *Set) PutRule(ctx context.Context, c serve.Caller, req *pb.SuggestRule) 
 	}
 
 	if _, exists := s.rules.Get(key); !exists {
-		if err := s.rules.CheckShare(ownedBy[*pb.SuggestRule](ctx)); err != nil {
+		if err := s.rules.CheckFairShare(ownedBy[*pb.SuggestRule](ctx)); err != nil {
 			return err
 		}
 	}

@@ -129,8 +129,8 @@ func keystrokesOf(r rune) string {
 	return norm.NFKD.String(keys)
 }
 
-// Clean sanitizes user input for display to others. It removes invisible characters and long runs of combining marks.
-func Clean(text string) string {
+// Sanitize sanitizes user input for display to others. It removes invisible characters and long runs of combining marks.
+func Sanitize(text string) string {
 	const joiner, maxMarks = '\u200d', 4
 	marks := 0
 	text = strings.Map(func(r rune) rune {

@@ -40,7 +40,7 @@ func TestStartsYieldsLeadingWordOrCharacterOffsets(t *testing.T) {
 	} {
 		form := Form(text)
 		var got []string
-		for start := range Starts(form) {
+		for start := range MatchOffsets(form) {
 			got = append(got, form[start:])
 		}
 
@@ -61,7 +61,7 @@ func TestWordSetMatchesOnlyWholeWords(t *testing.T) {
 		"se\u200cx": true, "se\u200ax": true, "sex\u200bdoll": true, "sex\u3164tape": true, "sex™": true,
 		"bad-word": true, "a bad, word": true, "bad words": false, "learn c# now": true, "vitamin c": false, "有料配信中": true,
 	} {
-		if got := set.IsIn(text, Form(text)); got != want {
+		if got := set.Matches(text, Form(text)); got != want {
 			t.Errorf("%q: got %v, want %v", text, got, want)
 		}
 	}
@@ -72,7 +72,7 @@ func TestAddressesCardsAndPhoneNumbersLookPrivate(t *testing.T) {
 		"ann@example.com": true, "mail ann ＠ example.com": true, "4111 1111 1111 1111": true, "+1 (555) 010-9999": true, "٠١٢٣٤٥٦٧٨": true,
 		"555−123_4567": true, "iphone 15 pro 256": false, "1920x1080": false, "@nasa": false, "meet @ noon": false,
 	} {
-		if got := LooksPrivate(Form(text)); got != want {
+		if got := MayContainPII(Form(text)); got != want {
 			t.Errorf("%q: got %v, want %v", text, got, want)
 		}
 	}
@@ -84,7 +84,7 @@ func TestWordsThatSoundAlikeHaveOneKey(t *testing.T) {
 		"sm# ": {"smith", "smyth"}, "nxn ": {"nation", "nashun"}, "brj ": {"bridge", "brij"}, "sn ": {"sign", "scene"}, "wl 11 ": {"whale 11", "wail-11"},
 	} {
 		for _, text := range texts {
-			if got := string(AppendSound(nil, text)); got != want {
+			if got := string(AppendPhoneticKey(nil, text)); got != want {
 				t.Errorf("%q: got %q, want %q", text, got, want)
 			}
 		}
@@ -99,12 +99,12 @@ func FuzzAnyTextHasAFormThatIsFoundFromItsBeginning(f *testing.F) {
 			t.Fatalf("Form = %q, want trimmed UTF-8 without NUL", form)
 		}
 
-		starts := slices.Collect(Starts(form))
+		starts := slices.Collect(MatchOffsets(form))
 		if form != "" && (len(starts) == 0 || starts[0] != 0 || starts[len(starts)-1] >= len(form)) {
 			t.Errorf("Starts = %v for %q, want offsets within the form, beginning with 0", starts, form)
 		}
 
-		if sound := AppendSound(nil, form); !utf8.Valid(sound) {
+		if sound := AppendPhoneticKey(nil, form); !utf8.Valid(sound) {
 			t.Errorf("AppendSound = %q, want valid UTF-8", sound)
 		}
 	})

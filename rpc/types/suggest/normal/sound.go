@@ -2,9 +2,9 @@ package normal
 
 import "strings"
 
-// AppendSound appends the phonetic key of a normal form: the Metaphone code of each word, followed by a space. See Lawrence
+// AppendPhoneticKey appends the phonetic key of a normal form: the Metaphone code of each word, followed by a space. See Lawrence
 // Philips, "Hanging on the Metaphone" (1990). Digits are kept, and characters other than ASCII letters are dropped.
-func AppendSound(dst []byte, form string) []byte {
+func AppendPhoneticKey(dst []byte, form string) []byte {
 	for text := range strings.FieldsFuncSeq(form, func(r rune) bool { return r == ' ' || r == '-' }) {
 		w := word(withoutSilentStart(text))
 		before := len(dst)

@@ -14,8 +14,8 @@ import (
 // characters.
 const firstWords, firstCharacters = 4, 8
 
-// Starts yields the offsets in a normal form at which a match can start. The first offset is 0.
-func Starts(form string) iter.Seq[int] {
+// MatchOffsets yields the offsets in a normal form at which a match can start. The first offset is 0.
+func MatchOffsets(form string) iter.Seq[int] {
 	return func(yield func(int) bool) {
 		words := 0
 		characters := 0
@@ -101,9 +101,9 @@ func punctuationToSpaces(form string) string {
 	return strings.Join(words, " ")
 }
 
-// IsIn reports whether text, whose normal form is form, contains one of the entries as a whole word. In scripts without spaces, any
+// Matches reports whether text, whose normal form is form, contains one of the entries as a whole word. In scripts without spaces, any
 // substring counts.
-func (s *WordSet) IsIn(text, form string) bool {
+func (s *WordSet) Matches(text, form string) bool {
 	if s.parts == nil {
 		return false
 	}
@@ -169,5 +169,5 @@ func (s *WordSet) hasPartOf(form string) bool {
 // personalData matches an e-mail address, or seven digits separated only by spaces or punctuation.
 var personalData = regexp.MustCompile(`[^ ] ?@ ?[^ ]+\.|[^ ]@[^ ]|\p{Nd}(?:[^\pL\pN]{0,3}\p{Nd}){6}`)
 
-// LooksPrivate reports whether a normal form may contain an e-mail address, a card or a phone number.
-func LooksPrivate(form string) bool { return personalData.MatchString(form) }
+// MayContainPII reports whether a normal form may contain an e-mail address, a card or a phone number.
+func MayContainPII(form string) bool { return personalData.MatchString(form) }

@@ -19,7 +19,7 @@ import (
 const MaxLimit = 50
 
 // categoryLift is the score boost for a preferred category at a personal weight of 1.
-const categoryLift = 2 * corpus.Doubling
+const categoryLift = 2 * corpus.ScorePerDoubling
 
 // User holds a user's personalization data. The zero value is an unknown user. It is safe for concurrent use.
 type User struct {
@@ -48,7 +48,7 @@ type Query struct {
 	Limit int
 	// Trending and Personal are the weights of the profile.
 	Trending, Personal float64
-	BySound, Explains  bool
+	Phonetic, Explain  bool
 	// EndsWord means that the text ends with a space.
 	EndsWord bool
 }
@@ -78,10 +78,10 @@ func Suggest(query *Query) (_ []*pb.Suggestion, isPartial bool) {
 	r := &ranking{Query: query, search: query.View.Search()}
 	for _, form := range query.Forms {
 		r.words = append(r.words, tree.NewPattern(form))
-		if !query.BySound {
+		if !query.Phonetic {
 			continue
 		}
-		if sound := normal.AppendSound(nil, form); len(sound) > 0 {
+		if sound := normal.AppendPhoneticKey(nil, form); len(sound) > 0 {
 			r.sounds = append(r.sounds, tree.NewPattern(string(sound)))
 		}
 	}
@@ -100,7 +100,7 @@ func Suggest(query *Query) (_ []*pb.Suggestion, isPartial bool) {
 	for i := range suggestions {
 		c := &all[i]
 		suggestions[i] = &pb.Suggestion{Text: c.Text, Kind: c.kind, Edits: uint32(c.Edits), Category: c.Category}
-		if query.Explains {
+		if query.Explain {
 			suggestions[i].Why = c.why()
 		}
 	}
@@ -110,7 +110,7 @@ func Suggest(query *Query) (_ []*pb.Suggestion, isPartial bool) {
 
 func indexOf(list []candidate, form string) int {
 	for i := range list {
-		if list[i].Normal == form {
+		if list[i].Normalized == form {
 			return i
 		}
 	}
@@ -120,10 +120,10 @@ func indexOf(list []candidate, form string) int {
 // addFirst appends a pinned or recent phrase to r.leading, unless it is a duplicate or banned. The phrase need not be in the
 // index.
 func (r *ranking) addFirst(p corpus.Phrase, kind, rule string) {
-	if indexOf(r.leading, p.Normal) >= 0 || r.Rules.Bans(p.Text, p.Normal) {
+	if indexOf(r.leading, p.Normalized) >= 0 || r.Rules.IsBanned(p.Text, p.Normalized) {
 		return
 	}
-	known, _ := r.View.Find(p.Normal)
+	known, _ := r.View.Find(p.Normalized)
 	p.Category = known.Category
 	r.leading = append(r.leading, candidate{Match: corpus.Match{Phrase: p}, kind: kind, rule: rule})
 }
@@ -181,22 +181,22 @@ func (r *ranking) addTrends() {
 
 // add adds a match unless the phrase is banned or already has a better match. It reports whether the phrase is new and not demoted.
 func (r *ranking) add(m corpus.Match, kind string) bool {
-	if indexOf(r.leading, m.Normal) >= 0 {
+	if indexOf(r.leading, m.Normalized) >= 0 {
 		return false
 	}
 
-	old := indexOf(r.others, m.Normal)
-	if old >= 0 && r.others[old].Cost <= m.Cost {
+	old := indexOf(r.others, m.Normalized)
+	if old >= 0 && r.others[old].Penalty <= m.Penalty {
 		return false
 	}
 
-	if r.Rules.Bans(m.Text, m.Normal) {
+	if r.Rules.IsBanned(m.Text, m.Normalized) {
 		r.search.Reject(m)
 		return false
 	}
 
-	c := candidate{Match: m, kind: kind, boost: r.Rules.boosts[m.Normal]}
-	if lift := r.Trends.lifts[m.Normal]; lift > 0 && r.Trending > 0 {
+	c := candidate{Match: m, kind: kind, boost: r.Rules.boosts[m.Normalized]}
+	if lift := r.Trends.lifts[m.Normalized]; lift > 0 && r.Trending > 0 {
 		c.kind = pb.Trending
 		c.trend = int32(r.Trending * float64(lift))
 	}
@@ -205,7 +205,7 @@ func (r *ranking) add(m corpus.Match, kind string) bool {
 		c.category = int32(r.Personal * categoryLift)
 	}
 
-	if c.rank = corpus.Rank(m.Score-m.Cost+c.trend+c.boost+c.category, m.Normal); old >= 0 {
+	if c.rank = corpus.Rank(m.Score-m.Penalty+c.trend+c.boost+c.category, m.Normalized); old >= 0 {
 		r.others[old] = c
 		return false
 	}
@@ -300,7 +300,7 @@ func (r *ranking) collectAdjusted() {
 
 	for i := range r.User.recent {
 		if m, matches := r.User.recent[i].match(r.words, r.sounds); matches && r.Personal > 0 {
-			m.Score = singleSearchScore(time.Now(), machine.Slow)
+			m.Score = singleSearchScore(time.Now(), machine.PopularityHalfLife)
 			r.add(m, pb.Recent)
 		}
 	}
@@ -323,7 +323,7 @@ func (r *ranking) keepExact() {
 
 	r.allowEdits(0, false)
 	for m := range r.search.Matches(r.words, nil) {
-		if r.Rules.boosts[m.Normal] >= 0 && r.add(m, pb.Popular) {
+		if r.Rules.boosts[m.Normalized] >= 0 && r.add(m, pb.Popular) {
 			last := limit - 1
 			for r.others[last].Edits == 0 {
 				last--
@@ -352,12 +352,12 @@ func (c *candidate) why() string {
 		return "a recent search of the user"
 	}
 
-	parts := []string{formatRounded(factorOf(c.Score-singleSearchScore(time.Now(), machine.Slow))) + " searches, by their age"}
-	editCost := int32(c.Edits) * corpus.EditCost
+	parts := []string{formatRounded(factorOf(c.Score-singleSearchScore(time.Now(), machine.PopularityHalfLife))) + " searches, by their age"}
+	editCost := int32(c.Edits) * corpus.EditPenalty
 	for _, part := range []struct {
 		score  int32
 		reason string
-	}{{-editCost, "typos"}, {editCost - c.Cost, "later word"}, {c.trend, "trend"}, {c.boost, "boost"}, {c.category, "category"}} {
+	}{{-editCost, "typos"}, {editCost - c.Penalty, "later word"}, {c.trend, "trend"}, {c.boost, "boost"}, {c.category, "category"}} {
 		switch {
 		case part.score > 0:
 			parts = append(parts, part.reason+" ×"+formatRounded(factorOf(part.score)))

@@ -31,12 +31,12 @@ type pin struct {
 }
 
 func phraseFor(text string) keyedPhrase {
-	return withKeys(corpus.Phrase{Normal: normal.Form(text), Text: text})
+	return withKeys(corpus.Phrase{Normalized: normal.Form(text), Text: text})
 }
 
 // Compile returns the rules that apply at a time. Pins keep their order.
 func Compile(all []*pb.SuggestRule, now time.Time) *Rules {
-	const maxBoost = 40 * corpus.Doubling
+	const maxBoost = 40 * corpus.ScorePerDoubling
 	r := &Rules{from: now, boosts: make(map[string]int32)}
 	for _, rule := range all {
 		switch {
@@ -58,7 +58,7 @@ func Compile(all []*pb.SuggestRule, now time.Time) *Rules {
 		case pb.Pin:
 			r.pins = append(r.pins, pin{p, normal.Form(rule.Prefix), rule.Name})
 		case pb.Boost:
-			r.boosts[p.Normal] = min(max(r.boosts[p.Normal]+scoreOfFactor(rule.Factor), -maxBoost), maxBoost)
+			r.boosts[p.Normalized] = min(max(r.boosts[p.Normalized]+scoreOfFactor(rule.Factor), -maxBoost), maxBoost)
 			if rule.Factor > 1 {
 				r.promoted = append(r.promoted, p)
 			}
@@ -74,32 +74,32 @@ func (r *Rules) endAt(t time.Time) {
 	}
 }
 
-// HoldAt reports whether the same rules apply at another time.
-func (r *Rules) HoldAt(t time.Time) bool {
+// ValidAt reports whether the same rules apply at another time.
+func (r *Rules) ValidAt(t time.Time) bool {
 	return !t.Before(r.from) && (r.until.IsZero() || t.Before(r.until))
 }
 
-// Bans reports whether text, whose normal form is form, is banned.
-func (r *Rules) Bans(text, form string) bool { return r.banned.IsIn(text, form) }
+// IsBanned reports whether text, whose normal form is form, is banned.
+func (r *Rules) IsBanned(text, form string) bool { return r.banned.Matches(text, form) }
 
 // AllBans returns the ban rules in the form that package corpus uses.
-func (r *Rules) AllBans() corpus.Bans { return corpus.Bans{Version: r.banHash, Has: r.Bans} }
+func (r *Rules) AllBans() corpus.Bans { return corpus.Bans{Version: r.banHash, Has: r.IsBanned} }
 
-// In returns the rules prepared for queries on v, with their phrases resolved against the index.
-func (r *Rules) In(v *corpus.View) *Rules {
+// Resolve returns the rules prepared for queries on v, with their phrases resolved against the index.
+func (r *Rules) Resolve(v *corpus.View) *Rules {
 	bound := *r
 	bound.pins = slices.Clone(r.pins)
 	bound.promoted = nil
 
 	for i, p := range r.pins {
-		if known, exists := v.Find(p.Normal); exists {
+		if known, exists := v.Find(p.Normalized); exists {
 			known.Text = p.Text
 			bound.pins[i].keyedPhrase = withKeys(known)
 		}
 	}
 
 	for _, p := range r.promoted {
-		if known, exists := v.Find(p.Normal); exists {
+		if known, exists := v.Find(p.Normalized); exists {
 			bound.promoted = append(bound.promoted, withKeys(known))
 		}
 	}

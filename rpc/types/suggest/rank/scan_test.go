@@ -80,7 +80,7 @@ func startBit(r rune) uint64 { return 1 << (r % 64) }
 
 func newReferencePhrase(p corpus.Phrase) referencePhrase {
 	plain := referencePhrase{Phrase: p}
-	for _, form := range strings.FieldsFunc(p.Normal+"\x00"+p.Aliases, func(r rune) bool { return r == 0 }) {
+	for _, form := range strings.FieldsFunc(p.Normalized+"\x00"+p.Aliases, func(r rune) bool { return r == 0 }) {
 		words := strings.Fields(form)
 		for i := range min(len(words), 4) {
 			plain.keys, plain.costs = append(plain.keys, []rune(strings.Join(words[i:], " "))), append(plain.costs, int32(min(i, 1)*corpus.LaterWordCost))
@@ -116,7 +116,7 @@ func scan(all []referencePhrase, text string, maxEdits int, anyStart bool) (hits
 				continue
 			}
 
-			if rank := corpus.Rank(p.Score-p.costs[i]-int32(edits)*corpus.EditCost, p.Normal); best.text == "" || rank > best.rank {
+			if rank := corpus.Rank(p.Score-p.costs[i]-int32(edits)*corpus.EditPenalty, p.Normalized); best.text == "" || rank > best.rank {
 				best = hit{p.Text, edits, rank}
 			}
 		}
@@ -206,26 +206,26 @@ func (fx *fixture) text() string {
 func (fx *fixture) change(count, size int) {
 	var changes []corpus.Phrase
 	for range count {
-		p := corpus.Phrase{Normal: fx.text(), Score: fx.rng.Int32N(4) * fx.rng.Int32N(4*corpus.Doubling)}
+		p := corpus.Phrase{Normalized: fx.text(), Score: fx.rng.Int32N(4) * fx.rng.Int32N(4*corpus.ScorePerDoubling)}
 		if len(fx.reference) > 0 && fx.rng.IntN(3) == 0 {
-			p.Normal = fx.reference[fx.rng.IntN(len(fx.reference))].Normal
+			p.Normalized = fx.reference[fx.rng.IntN(len(fx.reference))].Normalized
 		}
 		if fx.rng.IntN(10) == 0 {
 			p.Aliases = fx.text() + "\x00"
 		}
 
-		p.Text = strings.ToUpper(p.Normal)
-		if _, exists := fx.indexByForm[p.Normal]; !exists {
-			fx.indexByForm[p.Normal], fx.reference = len(fx.reference), append(fx.reference, referencePhrase{})
+		p.Text = strings.ToUpper(p.Normalized)
+		if _, exists := fx.indexByForm[p.Normalized]; !exists {
+			fx.indexByForm[p.Normalized], fx.reference = len(fx.reference), append(fx.reference, referencePhrase{})
 		}
 
-		fx.reference[fx.indexByForm[p.Normal]], changes = newReferencePhrase(p), append(changes, p)
+		fx.reference[fx.indexByForm[p.Normalized]], changes = newReferencePhrase(p), append(changes, p)
 		if len(fx.reference) > size {
 			i := fx.rng.IntN(len(fx.reference))
 			last := len(fx.reference) - 1
-			gone := fx.reference[i].Normal
-			fx.indexByForm[fx.reference[last].Normal], fx.reference[i] = i, fx.reference[last]
-			fx.reference, changes = fx.reference[:last], append(changes, corpus.Phrase{Normal: gone})
+			gone := fx.reference[i].Normalized
+			fx.indexByForm[fx.reference[last].Normalized], fx.reference[i] = i, fx.reference[last]
+			fx.reference, changes = fx.reference[:last], append(changes, corpus.Phrase{Normalized: gone})
 			delete(fx.indexByForm, gone)
 		}
 	}
@@ -269,7 +269,7 @@ func compareWithReference(t *testing.T, size, queries int) {
 	fx := &fixture{rng: rand.New(rand.NewPCG(1, 0)), corpus: corpus.New(nil, true), indexByForm: make(map[string]int)}
 	fx.change(2*size, size)
 
-	req := Query{Trends: new(Rising).Trends(corpus.Bans{}), Rules: Compile(nil, time.Now()), Limit: 10}
+	req := Query{Trends: new(TrendTracker).Trends(corpus.Bans{}), Rules: Compile(nil, time.Now()), Limit: 10}
 	compared := 0
 	for i := range queries {
 		if i%50 == 0 {

@@ -17,23 +17,23 @@ import (
 
 // scoreOfFactor returns what a factor adds to a score.
 func scoreOfFactor(factor float64) int32 {
-	return int32(math.Round(corpus.Doubling * math.Log2(factor)))
+	return int32(math.Round(corpus.ScorePerDoubling * math.Log2(factor)))
 }
 
-func factorOf(score int32) float64 { return math.Exp2(float64(score) / corpus.Doubling) }
+func factorOf(score int32) float64 { return math.Exp2(float64(score) / corpus.ScorePerDoubling) }
 
 func scoreOf(s *state.Sum) int32 {
-	return int32(s.GetEra())*corpus.Doubling + scoreOfFactor(float64(max(s.GetUnits(), 1))/machine.One)
+	return int32(s.GetEra())*corpus.ScorePerDoubling + scoreOfFactor(float64(max(s.GetUnits(), 1))/machine.UnitWeight)
 }
 
 // singleSearchScore returns the score of a single search at a time.
 func singleSearchScore(now time.Time, halfLife int64) int32 {
-	return scoreOf(machine.Weigh(machine.One, fsm.Time(now.UnixMilli()), halfLife))
+	return scoreOf(machine.WeightAt(machine.UnitWeight, fsm.Time(now.UnixMilli()), halfLife))
 }
 
 // PhraseOf converts a stored phrase to its in-memory form.
 func PhraseOf(p *state.Phrase) corpus.Phrase {
-	converted := corpus.Phrase{Normal: p.Normal, Text: p.Text, Category: p.Category, Score: scoreOf(p.Slow)}
+	converted := corpus.Phrase{Normalized: p.Normal, Text: p.Text, Category: p.Category, Score: scoreOf(p.Slow)}
 	if len(p.Aliases) > 0 {
 		converted.Aliases = strings.Join(p.Aliases, "\x00") + "\x00"
 	}
@@ -47,14 +47,14 @@ type keyedPhrase struct {
 	sounds []string
 }
 
-func withKeys(p corpus.Phrase) keyedPhrase { return keyedPhrase{p, p.Keys(), p.Sounds()} }
+func withKeys(p corpus.Phrase) keyedPhrase { return keyedPhrase{p, p.Keys(), p.PhoneticKeys()} }
 
 // match returns the lowest-cost match for any of the patterns, with the same costs as corpus.Search.Matches.
 func (k *keyedPhrase) match(words, sounds []*tree.Pattern) (best corpus.Match, matches bool) {
 	for _, p := range sounds {
 		for _, key := range k.sounds {
 			if _, ok := p.Match(key); ok {
-				best = corpus.Match{Phrase: k.Phrase, Edits: 1, Cost: corpus.EditCost}
+				best = corpus.Match{Phrase: k.Phrase, Edits: 1, Penalty: corpus.EditPenalty}
 				matches = true
 			}
 		}
@@ -63,8 +63,8 @@ func (k *keyedPhrase) match(words, sounds []*tree.Pattern) (best corpus.Match, m
 	for _, p := range words {
 		for _, key := range k.keys {
 			edits, ok := p.Match(key.Text)
-			if cost := key.Cost + int32(edits)*corpus.EditCost; ok && (!matches || cost < best.Cost) {
-				best = corpus.Match{Phrase: k.Phrase, Edits: edits, Cost: cost}
+			if cost := key.Penalty + int32(edits)*corpus.EditPenalty; ok && (!matches || cost < best.Penalty) {
+				best = corpus.Match{Phrase: k.Phrase, Edits: edits, Penalty: cost}
 				matches = true
 			}
 		}
@@ -85,23 +85,23 @@ func (t *trend) lift(oneSlow, oneFast int32) int32 {
 	// The threshold is just under 20, because searches have decayed slightly by the time they are published.
 	const minSearches, minRatio = 19.5, 4
 	recent := t.fast - oneFast
-	ratio := recent + scoreOfFactor(machine.Slow/machine.Fast) - (t.Score - oneSlow)
+	ratio := recent + scoreOfFactor(machine.PopularityHalfLife/machine.TrendHalfLife) - (t.Score - oneSlow)
 	if recent < scoreOfFactor(minSearches) || ratio < scoreOfFactor(minRatio) {
 		return 0
 	}
 	return ratio
 }
 
-// Rising tracks the trending phrases of an index. Its zero value is empty. It is not safe for concurrent use.
-type Rising struct {
+// TrendTracker tracks the trending phrases of an index. Its zero value is empty. It is not safe for concurrent use.
+type TrendTracker struct {
 	byForm    map[string]*trend
 	latest    *Trends
 	bans      uint64
 	isChanged bool
 }
 
-// Note records a change to a phrase. Only phrases with a fast-decaying count are tracked.
-func (r *Rising) Note(p *state.Phrase) {
+// Record records a change to a phrase. Only phrases with a fast-decaying count are tracked.
+func (r *TrendTracker) Record(p *state.Phrase) {
 	if r.byForm[p.Normal] == nil && p.Fast == nil {
 		return
 	}
@@ -127,28 +127,30 @@ type Trends struct {
 }
 
 // Trends returns the trends that are not banned. Without a change, they stay the same within a minute.
-func (r *Rising) Trends(bans corpus.Bans) *Trends {
+func (r *TrendTracker) Trends(bans corpus.Bans) *Trends {
 	const maxTrends = 1000
 	now := time.Now().Truncate(time.Minute) // so that all nodes compute the same trends
 	if r.latest != nil && !r.isChanged && r.latest.at.Equal(now) && r.bans == bans.Version {
 		return r.latest
 	}
 
-	oneSlow := singleSearchScore(now, machine.Slow)
-	oneFast := singleSearchScore(now, machine.Fast)
+	oneSlow := singleSearchScore(now, machine.PopularityHalfLife)
+	oneFast := singleSearchScore(now, machine.TrendHalfLife)
 
 	// A lift can only fall until the phrase next changes, so phrases without one can be forgotten.
 	maps.DeleteFunc(r.byForm, func(_ string, t *trend) bool { return t.lift(oneSlow, oneFast) == 0 })
-	best := slices.SortedFunc(maps.Values(r.byForm), func(a, b *trend) int { return cmp.Or(cmp.Compare(b.fast, a.fast), strings.Compare(a.Normal, b.Normal)) })
+	best := slices.SortedFunc(maps.Values(r.byForm), func(a, b *trend) int {
+		return cmp.Or(cmp.Compare(b.fast, a.fast), strings.Compare(a.Normalized, b.Normalized))
+	})
 	if r.bans = bans.Version; r.bans != 0 {
-		best = slices.DeleteFunc(best, func(t *trend) bool { return bans.Has(t.Text, t.Normal) })
+		best = slices.DeleteFunc(best, func(t *trend) bool { return bans.Has(t.Text, t.Normalized) })
 	}
 
 	r.latest = &Trends{at: now, best: best[:min(len(best), maxTrends)], lifts: make(map[string]int32)}
 	r.isChanged = false
 
 	for _, t := range r.latest.best {
-		if r.latest.lifts[t.Normal] = t.lift(oneSlow, oneFast); t.keys == nil {
+		if r.latest.lifts[t.Normalized] = t.lift(oneSlow, oneFast); t.keys == nil {
 			t.keyedPhrase = withKeys(t.Phrase)
 		}
 	}

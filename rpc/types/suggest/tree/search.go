@@ -18,8 +18,8 @@ type Match struct {
 // Search finds the matches in several trees, best first. It first walks to all nodes at which a pattern is complete, and then
 // follows only the best paths below them. It is not safe for concurrent use.
 type Search struct {
-	// EditCost is subtracted from a key's rank for each edit.
-	EditCost int64
+	// EditPenalty is subtracted from a key's rank for each edit.
+	EditPenalty int64
 	// Budget is the number of nodes that the search may still visit. If it is negative, matches may have been missed.
 	Budget int
 
@@ -46,7 +46,7 @@ func (*branches) Push(any) {}
 func (*branches) Pop() any { return nil }
 
 func (s *Search) push(b branch) {
-	b.Rank = b.tree.nodes[b.ID].rank - int64(b.Edits)*s.EditCost
+	b.Rank = b.tree.nodes[b.ID].rank - int64(b.Edits)*s.EditPenalty
 	s.frontier = append(s.frontier, b)
 	heap.Fix(&s.frontier, len(s.frontier)-1)
 }

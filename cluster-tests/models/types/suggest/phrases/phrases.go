@@ -184,12 +184,12 @@ type Index struct {
 func NewIndex(all []*suggest.Phrase) *Index {
 	converted := make([]corpus.Phrase, len(all))
 	for i, p := range all {
-		slow := machine.Weigh(uint64(p.Weight*machine.One), fsm.Time(time.Now().UnixMilli()), machine.Slow)
+		slow := machine.WeightAt(uint64(p.Weight*machine.UnitWeight), fsm.Time(time.Now().UnixMilli()), machine.PopularityHalfLife)
 		converted[i] = rank.PhraseOf(&state.Phrase{Normal: normal.Form(p.Text), Text: p.Text, Slow: slow})
 	}
 
 	c := corpus.New(converted, true)
-	return &Index{c.Bytes(), rank.Query{View: c.View(), Trends: new(rank.Rising).Trends(corpus.Bans{}), Rules: rank.Compile(nil, time.Now()), Limit: 10, Trending: 1}}
+	return &Index{c.Bytes(), rank.Query{View: c.View(), Trends: new(rank.TrendTracker).Trends(corpus.Bans{}), Rules: rank.Compile(nil, time.Now()), Limit: 10, Trending: 1}}
 }
 
 // Complete returns the ten best suggestions for text, which must not be empty.

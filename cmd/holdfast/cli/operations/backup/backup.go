@@ -69,16 +69,16 @@ func (s summary) addTo(t *cli.Table, extraColumns ...string) {
 	t.Add(append([]string{s.ID, fmt.Sprint(s.Shards), fmt.Sprint(s.Rows), sizeText(s.Bytes), key}, extraColumns...)...)
 }
 
-// sizeText formats a number of bytes. Unlike cli.BytesText, it prints zero as "0 B" and not as a dash.
+// sizeText formats a number of bytes. Unlike cli.FormatBytes, it prints zero as "0 B" and not as a dash.
 func sizeText(n int64) string {
 	if n == 0 {
 		return "0 B"
 	}
-	return cli.BytesText(float64(n))
+	return cli.FormatBytes(float64(n))
 }
 
 func rateText(bytes int64, d time.Duration) string {
-	return cli.BytesText(float64(bytes)/max(d, time.Millisecond).Seconds()) + "/s"
+	return cli.FormatBytes(float64(bytes)/max(d, time.Millisecond).Seconds()) + "/s"
 }
 
 func newCreate(c *cli.CLI) *cobra.Command {
@@ -117,9 +117,9 @@ func (t *writeFlags) create(ctx context.Context, c *cli.CLI, dir string) error {
 	bar := c.Progress("backing up", 0)
 	begin := time.Now()
 	result, err := sdk.Create(ctx, cluster.Conn(), dir, sdk.Options{
-		Ring: ring, Plain: t.plain, Rate: int64(t.rate),
+		Ring: ring, AllowUnencrypted: t.plain, Rate: int64(t.rate),
 		Progress: func(shard, shards int, bytes int64) {
-			bar.Say(fmt.Sprintf("shard %d of %d, %s, %s", shard, shards, sizeText(bytes), rateText(bytes, time.Since(begin))))
+			bar.SetMessage(fmt.Sprintf("shard %d of %d, %s, %s", shard, shards, sizeText(bytes), rateText(bytes, time.Since(begin))))
 		},
 	})
 	bar.Done()
@@ -130,13 +130,13 @@ func (t *writeFlags) create(ctx context.Context, c *cli.CLI, dir string) error {
 	s := summarize(result.Manifest)
 	took := time.Since(begin)
 	table := summaryTable("written", "took", "rate")
-	s.addTo(table, sizeText(result.Written), took.Round(time.Millisecond).String(), rateText(s.Bytes, took))
+	s.addTo(table, sizeText(result.BytesWritten), took.Round(time.Millisecond).String(), rateText(s.Bytes, took))
 
 	return c.PrintValue(struct {
 		summary
 		WrittenBytes int64   `json:"writtenBytes"`
 		Seconds      float64 `json:"seconds"`
-	}{s, result.Written, took.Seconds()}, table)
+	}{s, result.BytesWritten, took.Seconds()}, table)
 }
 
 func newList(c *cli.CLI) *cobra.Command {

@@ -147,6 +147,6 @@ func (s *ScheduleFlags) Schedule(ctx context.Context, encrypted bool) (none serv
 		}
 	}
 
-	return service.Schedule{Dir: s.dir, Every: s.interval, Keep: s.keep, Ring: t.load, Plain: t.plain, Rate: int64(t.rate)},
+	return service.Schedule{Dir: s.dir, Interval: s.interval, Keep: s.keep, Ring: t.load, Unencrypted: t.plain, Rate: int64(t.rate)},
 		errors.Join(t.check(), checkRetention("backup-", s.keep))
 }

@@ -40,7 +40,7 @@ The cluster reads the original's objects in the bucket, but deletes none of them
 	}
 
 	flags.add(cmd)
-	cmd.Flags().StringSliceVar(&opts.Types, "type", nil, "restore only "+serve.Enumerate(all.Types.Parts().Names(), "or")+" (default all)")
+	cmd.Flags().StringSliceVar(&opts.Types, "type", nil, "restore only "+serve.JoinWords(all.Types.BackupParts().Names(), "or")+" (default all)")
 	cmd.Flags().StringVar(&opts.Bucket, "bucket", "", "another bucket that may have the objects, such as that of a backup below feature level 14")
 	cmd.Flags().BoolVar(&opts.AcceptDamaged, "accept-damaged", false, "restore inconsistent rows, even though they can halt a shard")
 	cmd.Flags().BoolVar(&opts.AcceptMissing, "accept-missing", false, "restore without checking that the objects in the bucket, and the keys of objects and secrets, are available")
@@ -48,7 +48,7 @@ The cluster reads the original's objects in the bucket, but deletes none of them
 }
 
 func (s *readFlags) restore(ctx context.Context, c *cli.CLI, dir string, opts load.Options) error {
-	if _, err := all.Types.Parts().IDs(opts.Types); err != nil {
+	if _, err := all.Types.BackupParts().IDs(opts.Types); err != nil {
 		return cli.UsageErrorf("--type: %v", err)
 	}
 
@@ -73,11 +73,11 @@ func (s *readFlags) restore(ctx context.Context, c *cli.CLI, dir string, opts lo
 	if errors.Is(err, load.ErrMissing) {
 		return fmt.Errorf("%w; nothing was restored: check the nodes' AWS_ variables, name the objects' bucket with --bucket, choose a newer backup, or pass --accept-missing", err)
 	}
-	if errors.Is(err, load.ErrDisagree) || errors.Is(err, backup.ErrCorrupt) {
+	if errors.Is(err, load.ErrInconsistent) || errors.Is(err, backup.ErrCorrupt) {
 		return fmt.Errorf("%w; nothing was restored: choose another backup with --id, or other types with --type", err)
 	}
 	// Use the exit code of the cause, but keep the whole message, which says how to finish the restore.
-	if _, unfinished := errors.AsType[*load.UnfinishedError](err); unfinished {
+	if _, unfinished := errors.AsType[*load.InterruptedError](err); unfinished {
 		return &cli.ExitError{Code: cli.ExitCode(cli.WithExitCode(err)), Err: err}
 	}
 	if err != nil {
@@ -91,7 +91,7 @@ func (s *readFlags) restore(ctx context.Context, c *cli.CLI, dir string, opts lo
 // callback prints a line every two seconds instead.
 func restoreProgress(c *cli.CLI, bar *cli.Progress) func(step string, done, total int64) {
 	interval := 100 * time.Millisecond
-	report := bar.Say
+	report := bar.SetMessage
 	if !cli.IsTerminal(c.Stderr) {
 		interval = 2 * time.Second
 		report = func(text string) { fmt.Fprintln(c.Stderr, text) }
@@ -186,7 +186,7 @@ It takes only what the cluster of the backup wrote or still owns. Without --yes,
 	cmd.Flags().BoolVar(&allFolders, "all", false, "if the backup is from a copy, also take the objects of that copy's original")
 
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		return c.With(cmd.Context(), func(ctx context.Context, cluster *client.Client) error {
+		return c.WithClient(cmd.Context(), func(ctx context.Context, cluster *client.Client) error {
 			resp, err := pb.NewRestoreClient(cluster.Conn()).TakeOverObjects(ctx, &pb.TakeOverObjectsRequest{DryRun: !yes, All: allFolders})
 			if err != nil {
 				return err

@@ -32,7 +32,7 @@ func newStatus(c *cli.CLI) *cobra.Command {
 		Example: "  holdfast backup status",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return c.With(cmd.Context(), func(ctx context.Context, cluster *client.Client) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cluster *client.Client) error {
 				state, err := pb.NewRestoreClient(cluster.Conn()).GetRestore(ctx, &pb.GetRestoreRequest{List: true})
 				if err != nil {
 					return err
@@ -121,7 +121,7 @@ that cluster stopped to --drop-due-before. Such tasks are cancelled, and such me
 
 // request validates the flags and builds the request. isFlagSet reports whether a flag was on the command line.
 func (r *resumeFlags) request(isFlagSet func(flag string) bool) (*pb.ResumeDeliveriesRequest, error) {
-	if _, err := all.Types.Parts().IDs(r.types); err != nil {
+	if _, err := all.Types.BackupParts().IDs(r.types); err != nil {
 		return nil, cli.UsageErrorf("--type: %v", err)
 	}
 	if isFlagSet("type") && len(r.types) == 0 {

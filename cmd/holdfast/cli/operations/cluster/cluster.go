@@ -44,7 +44,7 @@ func completeNode(c *cli.CLI, position int) cobra.CompletionFunc {
 		ctx, cancel := context.WithTimeout(cmd.Context(), completeTimeout)
 		defer cancel()
 
-		err := c.With(ctx, func(ctx context.Context, cl *client.Client) error {
+		err := c.WithClient(ctx, func(ctx context.Context, cl *client.Client) error {
 			resp, err := pb.NewDataClient(cl.Conn()).ClusterMap(ctx, &pb.ClusterMapRequest{})
 			for _, n := range resp.GetNodes() {
 				names = append(names, n.Name)

@@ -21,26 +21,26 @@ func TestCommandsThatMoveReplicas(t *testing.T) {
 		code       int
 		wantOutput string
 	}{
-		{"cluster health --wait 60s", cli.ExitDone, "healthy: 1 more node may fail"},
-		{"cluster rebalance", cli.ExitDone, "the cluster is balanced"},
-		{"cluster drain n4 --dry-run", cli.ExitDone, "n4 is draining"},
-		{"cluster drain n4", cli.ExitDone, "n4 is empty"},
-		{"cluster status", cli.ExitDone, "draining"},
+		{"cluster health --wait 60s", cli.ExitOK, "healthy: 1 more node may fail"},
+		{"cluster rebalance", cli.ExitOK, "the cluster is balanced"},
+		{"cluster drain n4 --dry-run", cli.ExitOK, "n4 is draining"},
+		{"cluster drain n4", cli.ExitOK, "n4 is empty"},
+		{"cluster status", cli.ExitOK, "draining"},
 		{"cluster replicas 4", cli.ExitRejected, "add nodes first"},
 		{"cluster drain n3", cli.ExitRejected, "no other node can take"},
-		{"cluster undrain n4", cli.ExitDone, "n4 takes replicas"},
-		{"cluster repair-after off", cli.ExitDone, "not replaced"},
-		{"cluster repair-after 10m", cli.ExitDone, "replaced after 10m\n"},
-		{"cluster remove n4", cli.ExitDone, "n4 is removed"},
+		{"cluster undrain n4", cli.ExitOK, "n4 takes replicas"},
+		{"cluster repair-after off", cli.ExitOK, "not replaced"},
+		{"cluster repair-after 10m", cli.ExitOK, "replaced after 10m\n"},
+		{"cluster remove n4", cli.ExitOK, "n4 is removed"},
 		{"cluster remove n4", cli.ExitRejected, "it was removed"},
-		{"cluster events", cli.ExitDone, "node removed"},
-		{"cluster replicas 1", cli.ExitDone, "replicas of each shard: 1"},
-		{"cluster replicas 3", cli.ExitDone, "replicas of each shard: 3"},
-		{"stop", cli.ExitDone, ""},
+		{"cluster events", cli.ExitOK, "node removed"},
+		{"cluster replicas 1", cli.ExitOK, "replicas of each shard: 1"},
+		{"cluster replicas 3", cli.ExitOK, "replicas of each shard: 3"},
+		{"stop", cli.ExitOK, ""},
 		{"cluster status", cli.ExitRejected, "n3 does not respond"},
 		{"cluster remove n3", cli.ExitRejected, "--force"},
-		{"start", cli.ExitDone, ""},
-		{"cluster health --wait 60s", cli.ExitDone, "healthy"},
+		{"start", cli.ExitOK, ""},
+		{"cluster health --wait 60s", cli.ExitOK, "healthy"},
 	} {
 		switch step.line {
 		case "stop":
@@ -83,7 +83,7 @@ func TestInterruptedCommandPrintsHint(t *testing.T) {
 }
 
 func TestClusterExitCodes(t *testing.T) {
-	shell.CheckExit(t, cli.ExitDone, map[string]string{
+	shell.CheckExit(t, cli.ExitOK, map[string]string{
 		"cluster status":    "",
 		"cluster health":    "",
 		"cluster rebalance": "",

@@ -34,7 +34,7 @@ func newMetric(c *cli.CLI) *cobra.Command {
 		}
 
 		query.Metric, query.Where, query.Seconds = args[0], args[1:], uint32(last.Seconds())
-		return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+		return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 			resp, err := pb.NewMonitorClient(cl.Conn()).QueryMetrics(ctx, &pb.QueryMetricsRequest{Queries: []*pb.MetricQuery{query}})
 			if err != nil {
 				return err
@@ -75,7 +75,7 @@ func newDiagnostics(c *cli.CLI) *cobra.Command {
 		Use: "diagnostics", Short: "List the slow calls of all nodes; with -o json, also their settings and builds",
 		Example: "  holdfast cluster diagnostics\n  holdfast cluster diagnostics -o json > report.json", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				resp, err := pb.NewMonitorClient(cl.Conn()).Inspect(ctx, &pb.InspectRequest{})
 				if err != nil {
 					return err
@@ -105,7 +105,7 @@ flight for the last seconds of a node that runs with --flight-recorder.`,
 
 	seconds := cmd.Flags().Uint32("seconds", 5, "how long to record cpu and trace, 1 to 5")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+		return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 			resp, err := pb.NewMonitorClient(cl.Conn()).Profile(ctx, &pb.ProfileRequest{Node: args[0], Kind: args[1], Seconds: *seconds})
 			if err != nil {
 				return err

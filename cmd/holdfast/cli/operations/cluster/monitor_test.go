@@ -18,11 +18,11 @@ func TestCommandsThatInspectNodes(t *testing.T) {
 		code       int
 		wantOutput string
 	}{
-		{"cluster profile n1 heap " + file, cli.ExitDone, "wrote"},
+		{"cluster profile n1 heap " + file, cli.ExitOK, "wrote"},
 		{"cluster profile n9 heap " + file, cli.ExitRejected, "no node"},
 		{"cluster profile n1 disk " + file, cli.ExitUsage, "unknown kind"},
-		{"cluster diagnostics -o json", cli.ExitDone, "go1."},
-		{"cluster metric nothing", cli.ExitDone, "no values"},
+		{"cluster diagnostics -o json", cli.ExitOK, "go1."},
+		{"cluster metric nothing", cli.ExitOK, "no values"},
 		{"cluster metric nothing mail", cli.ExitUsage, "LABEL=VALUE"},
 	} {
 		if out, errs, code := runOn(t.Context(), c, step.line); code != step.code || !strings.Contains(out+errs, step.wantOutput) {

@@ -255,7 +255,7 @@ func newRepairAfter(c *cli.CLI) *cobra.Command {
 				return o.printPlan(plan, err)
 			}
 
-			text := "the replicas of a node that is down are replaced after " + cli.DurationText(after)
+			text := "the replicas of a node that is down are replaced after " + cli.FormatDuration(after)
 			switch {
 			case after == 0:
 				text = "the replicas of a node that is down are not replaced"

@@ -140,7 +140,7 @@ func (o *operation) autoSplit(ctx context.Context, req *pb.ConfigureRequest) err
 		bySize = "at " + size.String()
 	}
 	if s.SplitAfter > 0 {
-		byLoad = "when busy for " + cli.DurationText(time.Duration(s.SplitAfter)*time.Second)
+		byLoad = "when busy for " + cli.FormatDuration(time.Duration(s.SplitAfter)*time.Second)
 	}
 	return o.Print(s, textTable("splits by size: "+bySize, "splits by load: "+byLoad))
 }

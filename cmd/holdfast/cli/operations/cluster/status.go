@@ -20,7 +20,7 @@ import (
 
 // showStatus prints the status of the cluster. With field set, JSON and YAML contain only that field.
 func showStatus(ctx context.Context, c *cli.CLI, field string, toTable func(*pb.ClusterStatusResponse) *cli.Table) (resp *pb.ClusterStatusResponse, err error) {
-	err = c.With(ctx, func(ctx context.Context, cl *client.Client) error {
+	err = c.WithClient(ctx, func(ctx context.Context, cl *client.Client) error {
 		if resp, err = pb.NewClusterClient(cl.Conn()).Status(ctx, &pb.ClusterStatusRequest{}); err != nil {
 			return err
 		}
@@ -120,7 +120,7 @@ func waitHealthy(ctx context.Context, c *cli.CLI, wait time.Duration, ignored []
 	defer bar.Done()
 
 	for deadline := time.Now().Add(wait); ; {
-		err = c.With(ctx, func(ctx context.Context, cl *client.Client) (err error) {
+		err = c.WithClient(ctx, func(ctx context.Context, cl *client.Client) (err error) {
 			h, err = pb.NewClusterClient(cl.Conn()).Health(ctx, &pb.ClusterHealthRequest{})
 			return err
 		})
@@ -128,7 +128,7 @@ func waitHealthy(ctx context.Context, c *cli.CLI, wait time.Duration, ignored []
 			return h, err
 		}
 
-		bar.Say(unhealthyReason(h, err))
+		bar.SetMessage(unhealthyReason(h, err))
 		if sleep.For(ctx, healthPollInterval) != nil {
 			return h, err
 		}
@@ -269,7 +269,7 @@ func shardsTable(resp *pb.ClusterStatusResponse) *cli.Table {
 			if name == "" { // the node was removed, but is still a member of the Raft group
 				name = replica.NodeId
 			}
-			t.Add(shard, slots, name, replica.Role, replica.State, formatCount(replica.Term), formatCount(replica.AppliedIndex), formatCount(replica.Lag), cli.BytesText(replica.GetSizeBytes()), split)
+			t.Add(shard, slots, name, replica.Role, replica.State, formatCount(replica.Term), formatCount(replica.AppliedIndex), formatCount(replica.Lag), cli.FormatBytes(replica.GetSizeBytes()), split)
 		}
 	}
 
@@ -290,7 +290,7 @@ func newEvents(c *cli.CLI) *cobra.Command {
 		Use: "events", Short: "List changes to nodes, shards and replicas with their reasons, newest first",
 		Example: "  holdfast cluster events\n  holdfast cluster events --limit 500 -o json", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				resp, err := pb.NewClusterClient(cl.Conn()).Events(ctx, &pb.ClusterEventsRequest{Limit: limit})
 				if err != nil {
 					return err

@@ -79,7 +79,7 @@ func (o *operation) awaitRewinds(ctx context.Context) error {
 			return nil
 		}
 
-		bar.Say(h.Findings[i].Advice)
+		bar.SetMessage(h.Findings[i].Advice)
 		if err := sleep.For(ctx, pollInterval); err != nil {
 			return err
 		}

@@ -21,30 +21,30 @@ func NewApproval(c *cli.CLI) *cobra.Command {
 
 	columns := []string{"id", "state", "target", "person", "created_at", "decided_by"}
 	reasonFlag := flagHelp{"reason": "the reason for the decision"}
-	return c.Parent("approval", "Require a second person for changes to flags and policies",
-		cli.Verb{
+	return c.CommandGroup("approval", "Require a second person for changes to flags and policies",
+		cli.RPCCommand{
 			Use: "protect KIND PATTERN", Short: "Protect a name or a prefix; KIND is flag, policy, envoy or session-policy",
 			Example: example + "protect flag 'shop/prod/*'\n" + example + "protect policy login",
 			Method:  service + "Protect", Args: protectionFields, Columns: protectionFields,
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "unprotect KIND PATTERN", Short: "Request the removal of a protection", Example: example + "unprotect policy login",
 			Method: service + "Unprotect", Args: protectionFields, Columns: protectionFields,
 		},
-		cli.Verb{Use: "protections", Short: "List the protections", Example: example + "protections", Method: service + "ListProtections", Columns: protectionFields},
-		cli.Verb{
+		cli.RPCCommand{Use: "protections", Short: "List the protections", Example: example + "protections", Method: service + "ListProtections", Columns: protectionFields},
+		cli.RPCCommand{
 			Use: "list", Short: "List the requests, newest first", Example: example + "list --state pending",
 			Method: service + "ListApprovals", Flags: flagHelp{"state": "pending, applying, applied, rejected, expired, failed or unknown"}, Columns: columns,
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "get ID", Short: "Show what a request changes; -o json includes the whole request", Example: example + "get 7",
 			Method: service + "GetApproval", Args: idArg, Table: approvalTable,
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "approve ID", Short: "Approve and apply another person's request", Example: example + "approve 7",
 			Method: service + "Approve", Args: idArg, Flags: reasonFlag, Columns: columns,
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "reject ID", Short: "Reject or withdraw a request", Example: example + "reject 7 --reason 'not before the release'",
 			Method: service + "Reject", Args: idArg, Flags: reasonFlag, Columns: columns,
 		},

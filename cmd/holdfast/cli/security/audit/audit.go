@@ -23,7 +23,7 @@ type flagHelp = map[string]string
 
 var filterFlags = flagHelp{
 	"kind": "config, data, read, denial or eviction", "who": "a principal such as key:deploy, or a person",
-	"area": serve.Enumerate(all.Types.Areas(), "or"), "operation": "an operation such as Kill",
+	"area": serve.JoinWords(all.Types.Areas(), "or"), "operation": "an operation such as Kill",
 	"target": "a part of the target", "subject": "the id of a user, client or session", "outcome": "OK, STARTED or the reason of an error",
 	"recorded_after as since": "only records from this time on", "recorded_before as until": "only records before this time",
 	"after_id": "only records with a greater id",
@@ -34,7 +34,7 @@ func New(c *cli.CLI) *cobra.Command {
 	flags := flagHelp{"page_size": "records per page (default 100)", "page_token": "continue an earlier list"}
 	maps.Copy(flags, filterFlags)
 
-	cmd := c.Parent("audit", "Show who changed or read what", cli.Verb{
+	cmd := c.CommandGroup("audit", "Show who changed or read what", cli.RPCCommand{
 		Use: "list", Short: "List records, newest first; -o json includes their differences",
 		Example: "  holdfast audit list --kind config --since 24h\n  holdfast audit list --target shop/prod/checkout -o json",
 		Method:  "holdfast.audit.v1.Audit/ListRecords", Flags: flags,
@@ -88,7 +88,7 @@ func newRetention(c *cli.CLI) *cobra.Command {
 		Use: "retention", Short: "Show or set how long records are kept", Args: cobra.NoArgs,
 		Example: "  holdfast audit retention\n  holdfast audit retention --days 90",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) (err error) {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) (err error) {
 				var r *audit.Retention
 				if cmd.Flags().Changed("days") {
 					r, err = cl.Audit().SetRetention(ctx, days)

@@ -21,8 +21,8 @@ import (
 // New returns the "holdfast key" command.
 func New(c *cli.CLI) *cobra.Command {
 	const service = "holdfast.keys.v1.Keys/"
-	cmd := c.Parent("key", "API keys and the grants of certificates: create, list, rotate, rotate-signing, access-key, quota, revoke, effects, whoami",
-		cli.Verb{
+	cmd := c.CommandGroup("key", "API keys and the grants of certificates: create, list, rotate, rotate-signing, access-key, quota, revoke, effects, whoami",
+		cli.RPCCommand{
 			Use: "revoke NAME", Short: "Revoke an API key, or all client certificates with a name",
 			Example: "  holdfast key revoke shop\n  holdfast key revoke billing --certificate",
 			Method:  service + "RevokeKey", Args: []string{"name"},
@@ -34,18 +34,18 @@ func New(c *cli.CLI) *cobra.Command {
 			},
 			Table: revokedTable, Rejected: func(m proto.Message) bool { return m.(*pb.Key).Effects.GetIncomplete() },
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "effects NAME", Short: "List the resources that a key created: schedules, webhooks, logout receivers and other keys",
 			Example: "  holdfast key effects shop", Method: service + "ListEffects", Args: []string{"name"},
 			Flags: map[string]string{"certificate": "NAME is the common name of client certificates"}, Table: effectsTable, Rejected: isIncomplete,
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "stop-effects NAME", Short: "Pause the resources that a key created, or free its idempotency records, even after revocation",
 			Example: "  holdfast key stop-effects shop --pause --free-records", Method: service + "StopEffects", Args: []string{"name"},
 			Flags: map[string]string{"certificate": "NAME is the common name of client certificates", "pause": pauseHelp, "free_records": freeHelp},
 			Table: effectsTable, Rejected: isIncomplete,
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "rotate-signing", Short: "Replace the keys that sign tickets, share links and the links in notifications",
 			Example: "  holdfast key rotate-signing\n  holdfast key rotate-signing --type files --revoke-previous     # after a leak",
 			Method:  service + "RotateSigningKeys", Table: rotatedTable,
@@ -54,7 +54,7 @@ func New(c *cli.CLI) *cobra.Command {
 				"revoke_previous": "reject everything signed by earlier keys, including share links and the unsubscribe links in sent mail",
 			},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "quota NAME", Short: "Set the per-node request limits of an API key",
 			Example: "  holdfast key quota shop --requests-per-second 5000 --requests-in-progress 200\n  holdfast key quota shop     # no limits",
 			Method:  service + "SetKeyQuota", Args: []string{"name"}, Columns: []string{"name", "requests_per_second", "requests_in_progress"},
@@ -63,15 +63,15 @@ func New(c *cli.CLI) *cobra.Command {
 				"requests_in_progress": "concurrent requests on each node, including long polls (default: no limit)",
 			},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "whoami", Short: "Show the name and grants of your credential", Example: "  holdfast key whoami",
 			Method: service + "WhoAmI", Columns: []string{"name", "person", "grants"}, Vertical: true,
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "logins", Short: "List console logins", Example: "  holdfast key logins",
 			Method: service + "ListLogins", Columns: []string{"id", "principal", "person", "address", "created_at", "last_used_at"},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "logout ID", Short: "Revoke a console login", Example: "  holdfast key logout 5f0c2a9d41e7b386",
 			Method: service + "EndLogin", Args: []string{"id"}, Columns: []string{"id", "principal", "person"},
 		},
@@ -92,7 +92,7 @@ func newCreate(c *cli.CLI) *cobra.Command {
 
 A grant is ROLE, ROLE:AREA or ROLE:AREA:PATTERN.
   ROLE      read, write or admin
-  AREA      ` + serve.Enumerate(append(all.Types.Areas(), "*"), "or") + `
+  AREA      ` + serve.JoinWords(append(all.Types.Areas(), "*"), "or") + `
   PATTERN   a name, or a prefix followed by *`,
 		Example: `  holdfast key create shop --grant 'write:queues:shop/*' --grant 'read:flags:shop/prod' > shop.key
   holdfast key create ann --role write --scope 'flags:shop/*' --owner ann@example.com --expires-in 90d
@@ -115,7 +115,7 @@ A grant is ROLE, ROLE:AREA or ROLE:AREA:PATTERN.
 			}
 
 			req.Name = args[0]
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				key, err := cl.Keys().Create(ctx, req)
 				if err != nil {
 					return err
@@ -145,12 +145,12 @@ func newRotate(c *cli.CLI) *cobra.Command {
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Name = args[0]
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				key, err := cl.Keys().Rotate(ctx, req)
 				if err != nil {
 					return err
 				}
-				fmt.Fprintf(c.Stderr, "The previous secret expires at %s.\n", cli.TimeText(key.OverlapEndsAt))
+				fmt.Fprintf(c.Stderr, "The previous secret expires at %s.\n", cli.FormatTime(key.OverlapEndsAt))
 				return printSecret(c, key)
 			})
 		},
@@ -171,7 +171,7 @@ and expire with its current secret. A second call replaces them at once; to repl
 		Example: "  holdfast key access-key shop > shop.env",
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				key, err := cl.Keys().CreateAccessKey(ctx, args[0])
 				if err != nil {
 					return err
@@ -196,7 +196,7 @@ func newList(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: "list", Short: "List API keys and the names of certificates", Example: "  holdfast key list\n  holdfast key list -o json", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				list, err := cl.Keys().List(ctx)
 				if err != nil {
 					return err
@@ -224,7 +224,7 @@ func keysTable(list ...*pb.Key) *cli.Table {
 		case key.OverlapEndsAt.AsTime().After(time.Now()):
 			state = "rotating"
 		}
-		t.Add(key.Name, kind, state, strings.Join(key.Grants, " "), key.Owner, cli.TimeText(key.ExpiresAt), cli.TimeText(key.LastUsedAt))
+		t.Add(key.Name, kind, state, strings.Join(key.Grants, " "), key.Owner, cli.FormatTime(key.ExpiresAt), cli.FormatTime(key.LastUsedAt))
 	}
 
 	return t
@@ -238,7 +238,7 @@ const (
 func rotatedTable(m proto.Message) *cli.Table {
 	text := "Nothing has been signed yet, so there is no key to rotate."
 	if types := m.(*pb.RotateSigningKeysResponse).Types; len(types) > 0 {
-		text = "Rotated the signing keys of " + serve.Enumerate(types, "and") + "."
+		text = "Rotated the signing keys of " + serve.JoinWords(types, "and") + "."
 	}
 	return &cli.Table{Rows: [][]string{{text}}}
 }

@@ -19,7 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// flagHelp maps request fields to the help text of their flags; see cli.Verb.
+// flagHelp maps request fields to the help text of their flags; see cli.RPCCommand.
 type flagHelp = map[string]string
 
 const service = "holdfast.activity.v1.Activity/"
@@ -28,8 +28,8 @@ const service = "holdfast.activity.v1.Activity/"
 func New(c *cli.CLI) *cobra.Command {
 	name := []string{"project"}
 	columns := []string{"project", "write_key", "partitions", "retention_days", "drop_properties", "events_per_second", "quota_bytes"}
-	cmd := c.Parent("activity", "Collect and query user activity events",
-		cli.Verb{
+	cmd := c.CommandGroup("activity", "Collect and query user activity events",
+		cli.RPCCommand{
 			Use: "create PROJECT", Short: "Create a project, or change the given settings", Example: "  holdfast activity create shop --drop-property email",
 			Method: service + "PutProject", Args: name, Columns: columns, Vertical: true,
 			Flags: flagHelp{
@@ -39,25 +39,25 @@ func New(c *cli.CLI) *cobra.Command {
 				"quota_bytes": "storage quota in bytes; 0 for no limit (default 20 GiB, or 1 TiB with a bucket)",
 			},
 		},
-		cli.Verb{Use: "get PROJECT", Short: "Show a project with its write key", Example: "  holdfast activity get shop", Method: service + "GetProject", Args: name, Columns: columns, Vertical: true},
-		cli.Verb{
+		cli.RPCCommand{Use: "get PROJECT", Short: "Show a project with its write key", Example: "  holdfast activity get shop", Method: service + "GetProject", Args: name, Columns: columns, Vertical: true},
+		cli.RPCCommand{
 			Use: "list", Short: "List projects", Example: "  holdfast activity list", Method: service + "ListProjects", Columns: columns[:4],
 			Flags: flagHelp{"page_size": "entries per page (default 100)", "page_token": "continue an earlier list"},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "usage PROJECT", Short: "Show how much of its quota a project uses", Example: "  holdfast activity usage shop",
 			Method: service + "GetUsage", Args: name, Columns: []string{"used_bytes", "quota_bytes"},
 		},
-		cli.Verb{Use: "delete PROJECT", Short: "Delete a project with all its events", Example: "  holdfast activity delete shop", Method: service + "DeleteProject", Args: name},
-		cli.Verb{
+		cli.RPCCommand{Use: "delete PROJECT", Short: "Delete a project with all its events", Example: "  holdfast activity delete shop", Method: service + "DeleteProject", Args: name},
+		cli.RPCCommand{
 			Use: "rejected PROJECT", Short: "List rejected events with their reasons", Example: "  holdfast activity rejected shop",
 			Method: service + "ListRejected", Args: name, Columns: []string{"received", "message_id", "reason"},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "deletions PROJECT", Short: "Show how many erasures have not been applied to the files yet", Example: "  holdfast activity deletions shop",
 			Method: service + "GetDeletions", Args: name, Columns: []string{"pending"},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "drop-file PROJECT FILE", Short: "Give up a damaged file with its events", Example: "  holdfast activity drop-file shop 409c046b95f35c9e92fa8e9a93f1e96c",
 			Method: service + "DropFile", Args: []string{"project", "file"}, Columns: []string{"name", "events"},
 		},
@@ -149,7 +149,7 @@ func addTimeRangeFlags(cmd *cobra.Command) *timeRange {
 }
 
 func eventCells(e *pb.ActivityEvent) []string {
-	return []string{cli.TimeText(e.Time), e.Event, e.UserId, e.AnonymousId, e.Path, e.Properties}
+	return []string{cli.FormatTime(e.Time), e.Event, e.UserId, e.AnonymousId, e.Path, e.Properties}
 }
 
 func newTail(c *cli.CLI) *cobra.Command {
@@ -241,7 +241,7 @@ func newForget(c *cli.CLI) *cobra.Command {
 			pending, err := api.Pending(ctx)
 			progress := c.Progress("rewriting files", 0)
 			for err == nil && wait && pending > 0 {
-				progress.Say(fmt.Sprint(pending, " deletions are left"))
+				progress.SetMessage(fmt.Sprint(pending, " deletions are left"))
 				if err = sleep.For(ctx, time.Second); err == nil {
 					pending, err = api.Pending(ctx)
 				}

@@ -176,7 +176,7 @@ func newExport(c *cli.CLI) *cobra.Command {
 		}
 
 		t := &cli.Table{Header: []string{"files", "events", "size"}}
-		t.Add(fmt.Sprint(len(files)), fmt.Sprint(events), cli.BytesText(float64(size)))
+		t.Add(fmt.Sprint(len(files)), fmt.Sprint(events), cli.FormatBytes(float64(size)))
 		return c.Print(&pb.ActivityExport{Files: files}, t)
 	})
 

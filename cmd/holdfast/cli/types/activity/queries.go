@@ -226,7 +226,7 @@ func newSchema(c *cli.CLI) *cobra.Command {
 	return queryCommand(c, cmd, req, nil, func(resp *pb.ActivityAnswer, _ []string) *cli.Table {
 		t := &cli.Table{Header: []string{"event", "property", "types", "events", "first seen", "last seen"}}
 		for _, row := range resp.Schema {
-			t.Add(row.Event, row.Property, strings.Join(row.Types, ", "), fmt.Sprint(row.Events), cli.TimeText(row.FirstSeen), cli.TimeText(row.LastSeen))
+			t.Add(row.Event, row.Property, strings.Join(row.Types, ", "), fmt.Sprint(row.Events), cli.FormatTime(row.FirstSeen), cli.FormatTime(row.LastSeen))
 		}
 		return t
 	})

@@ -25,9 +25,9 @@ const (
 // New returns the "file" command and its subcommands.
 func New(c *cli.CLI) *cobra.Command {
 	id := []string{"file_id"}
-	cmd := c.Parent("file", "Upload, download and share files",
-		cli.Verb{Use: "info ID", Short: "Describe a file", Example: "  holdfast file info " + exampleID, Method: service + "GetFile", Args: id, Table: infoTable},
-		cli.Verb{
+	cmd := c.CommandGroup("file", "Upload, download and share files",
+		cli.RPCCommand{Use: "info ID", Short: "Describe a file", Example: "  holdfast file info " + exampleID, Method: service + "GetFile", Args: id, Table: infoTable},
+		cli.RPCCommand{
 			Use: "list SPACE", Short: "List the files of a space, newest first", Example: "  holdfast file list photos --type 'image/*' --owner ann",
 			Method: service + "ListFiles", Args: []string{"space"}, Columns: []string{"file_id", "name", "size", "content_type", "state", "owner", "created_at"},
 			Flags: help{
@@ -36,7 +36,7 @@ func New(c *cli.CLI) *cobra.Command {
 				"page_size": "entries per page (default 100)", "page_token": "continue an earlier list",
 			},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "update ID", Short: "Replace fields of a file", Example: "  holdfast file update " + exampleID + " --tag invoice --retain-until 3650d",
 			Method: service + "UpdateFile", Args: id, Table: infoTable,
 			Flags: help{
@@ -45,17 +45,17 @@ func New(c *cli.CLI) *cobra.Command {
 				"retain_until as retain-until": "prevent its deletion for this duration, or until this time", "clear": "field to remove, such as expires_at; repeatable",
 			},
 		},
-		cli.Verb{Use: "delete ID", Short: "Delete a file", Example: "  holdfast file delete " + exampleID, Method: service + "DeleteFile", Args: id},
-		cli.Verb{
+		cli.RPCCommand{Use: "delete ID", Short: "Delete a file", Example: "  holdfast file delete " + exampleID, Method: service + "DeleteFile", Args: id},
+		cli.RPCCommand{
 			Use: "share ID", Short: "Create a share link for a file, like a presigned URL", Example: "  holdfast file share " + exampleID + " --expires-in 1h --max-downloads 3",
 			Method: service + "CreateShare", Args: id, Columns: []string{"url", "share_id", "expires_at"}, Vertical: true,
 			Flags: help{"expires_in in seconds": "validity period (default 24h)", "max_downloads": "maximum number of downloads (default unlimited)"},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "unshare ID SHARE", Short: "Revoke a share", Example: "  holdfast file unshare " + exampleID + " 9b7e4c3d8a5b1e0f",
 			Method: service + "DeleteShare", Args: []string{"file_id", "share_id"},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "ticket SPACE USER", Short: "Create a short-lived token for one user's browser", Example: "  holdfast file ticket photos ann --expires-in 10m",
 			Method: service + "CreateTicket", Args: []string{"space", "user_id"}, Columns: []string{"ticket", "expires_at"}, Vertical: true,
 			Flags: help{"expires_in in seconds": "validity period (default 1h)", "max_bytes": "maximum file size in bytes"},
@@ -77,8 +77,8 @@ func newSpace(c *cli.CLI) *cobra.Command {
 	name := []string{"space"}
 	columns := []string{"space", "max_bytes", "quota_bytes", "types", "steps", "public"}
 	allColumns := append([]string{"images", "serve_unscanned", "cdn_url", "storage_class", "expire_days", "webhook_url", "webhook_paused"}, columns...)
-	return c.Parent("space", "Manage spaces, which hold the settings for their files",
-		cli.Verb{
+	return c.CommandGroup("space", "Manage spaces, which hold the settings for their files",
+		cli.RPCCommand{
 			Use: "put SPACE", Short: "Create a space, or replace all of its settings",
 			Example: "  holdfast file space put photos --type 'image/*' --step scan --step image --image name=medium.jpg,width=1200",
 			Method:  service + "PutSpace", Args: name, Columns: columns, Vertical: true,
@@ -90,13 +90,13 @@ func newSpace(c *cli.CLI) *cobra.Command {
 				"expire_days": "delete new files after this many days", "webhook_url": "URL that receives the events file.ready and file.deleted",
 			},
 		},
-		cli.Verb{Use: "get SPACE", Short: "Show a space", Example: "  holdfast file space get photos", Method: service + "GetSpace", Args: name, Columns: allColumns, Vertical: true},
-		cli.Verb{
+		cli.RPCCommand{Use: "get SPACE", Short: "Show a space", Example: "  holdfast file space get photos", Method: service + "GetSpace", Args: name, Columns: allColumns, Vertical: true},
+		cli.RPCCommand{
 			Use: "list", Short: "List spaces", Example: "  holdfast file space list", Method: service + "ListSpaces", Columns: columns,
 			Flags: help{"page_size": "entries per page (default 100)", "page_token": "continue an earlier list"},
 		},
-		cli.Verb{Use: "usage SPACE", Short: "Show what a space stores", Example: "  holdfast file space usage photos", Method: service + "GetUsage", Args: name, Table: usageTable},
-		cli.Verb{Use: "delete SPACE", Short: "Delete a space that has no files", Example: "  holdfast file space delete photos", Method: service + "DeleteSpace", Args: name},
+		cli.RPCCommand{Use: "usage SPACE", Short: "Show what a space stores", Example: "  holdfast file space usage photos", Method: service + "GetUsage", Args: name, Table: usageTable},
+		cli.RPCCommand{Use: "delete SPACE", Short: "Delete a space that has no files", Example: "  holdfast file space delete photos", Method: service + "DeleteSpace", Args: name},
 	)
 }
 
@@ -104,7 +104,7 @@ func sizeText(bytes int64) string {
 	if bytes == 0 {
 		return "0 B"
 	}
-	return cli.BytesText(float64(bytes))
+	return cli.FormatBytes(float64(bytes))
 }
 
 func infoTable(response proto.Message) *cli.Table {
@@ -133,8 +133,8 @@ func infoTable(response proto.Message) *cli.Table {
 	add("scan", f.Scan)
 	add("tags", strings.Join(f.Tags, ", "))
 	add("readers", strings.Join(f.Readers, ", "))
-	add("expires", cli.TimeText(f.ExpiresAt))
-	add("retained until", cli.TimeText(f.RetainUntil))
+	add("expires", cli.FormatTime(f.ExpiresAt))
+	add("retained until", cli.FormatTime(f.RetainUntil))
 
 	for _, s := range f.Steps {
 		add("step "+s.Name, strings.TrimSpace(s.State+" "+s.Reason))
@@ -145,7 +145,7 @@ func infoTable(response proto.Message) *cli.Table {
 	}
 
 	for _, s := range f.Shares {
-		add("share "+s.ShareId, "until "+cli.TimeText(s.ExpiresAt))
+		add("share "+s.ShareId, "until "+cli.FormatTime(s.ExpiresAt))
 	}
 
 	for _, key := range slices.Sorted(maps.Keys(f.Metadata)) {
@@ -166,6 +166,6 @@ func usageTable(response proto.Message) *cli.Table {
 	t.Add("unfinished and derived", fmt.Sprint(u.Uploading), sizeText(u.UsedBytes-u.Bytes))
 	t.Add("all", fmt.Sprint(u.Files+u.Uploading), sizeText(u.UsedBytes))
 	t.Add("deleted, still stored", "", sizeText(u.PendingDeletionBytes))
-	t.Add("quota", "", cli.BytesText(float64(u.QuotaBytes)))
+	t.Add("quota", "", cli.FormatBytes(float64(u.QuotaBytes)))
 	return t
 }

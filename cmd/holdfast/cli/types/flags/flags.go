@@ -71,7 +71,7 @@ func (s *scope) command(use, short, example string, run func(context.Context, in
 	}
 
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return s.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+		return s.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 			if hasFile {
 				ctx = cmd.Context()
 			}
@@ -95,7 +95,7 @@ func actor() string {
 	return quoted[1 : len(quoted)-1]
 }
 
-// help maps request fields to help texts, see cli.Verb.
+// help maps request fields to help texts, see cli.RPCCommand.
 type help = map[string]string
 
 const reasonHelp = "why the change is made, for the history"

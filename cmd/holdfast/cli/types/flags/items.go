@@ -155,7 +155,7 @@ func (s *scope) history(k kind) *cobra.Command {
 
 		t := &cli.Table{Header: []string{"revision", "at", "key", "action", "actor", "reason", "difference"}}
 		for _, change := range resp.Changes {
-			addChange(t, change, fmt.Sprint(change.Revision), cli.TimeText(change.At), change.Key, change.Action, change.Actor, change.Reason)
+			addChange(t, change, fmt.Sprint(change.Revision), cli.FormatTime(change.At), change.Key, change.Action, change.Actor, change.Reason)
 		}
 		return s.Print(resp, withPageHint(t, resp.NextPageToken))
 	}), req, pageHelp)
@@ -252,8 +252,8 @@ func (s *scope) copies() *cobra.Command {
 
 			t.Add(n.Node, "", fmt.Sprint(n.Revision), note)
 			for _, w := range n.Watchers {
-				if note = "since " + cli.TimeText(w.StartedAt); w.EndedAt != nil {
-					note = "ended " + cli.TimeText(w.EndedAt)
+				if note = "since " + cli.FormatTime(w.StartedAt); w.EndedAt != nil {
+					note = "ended " + cli.FormatTime(w.EndedAt)
 				}
 				t.Add(n.Node, strings.TrimSpace(w.Protocol+" "+w.Client+" "+w.Address), fmt.Sprint(w.Revision), note)
 			}

@@ -53,7 +53,7 @@ func itemTable(kind string, items ...*pb.Item) *cli.Table {
 
 		_ = json.Unmarshal([]byte(item.Definition), &d) // a field of another shape only leaves its cell empty
 		revision := fmt.Sprint(item.Revision)
-		at := cli.TimeText(item.UpdatedAt)
+		at := cli.FormatTime(item.UpdatedAt)
 		state := strings.ToLower(d.State)
 		serves := cmp.Or(d.DefaultVariant, "code default")
 

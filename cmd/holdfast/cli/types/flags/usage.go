@@ -40,7 +40,7 @@ func (s *scope) stale() *cobra.Command {
 				return err
 			}
 			resp.Flags = append(resp.Flags, f)
-			t.Add(f.Key, f.Reason, f.Variant, cli.TimeText(f.LastReportedAt), strings.Join(f.Owners, ", "))
+			t.Add(f.Key, f.Reason, f.Variant, cli.FormatTime(f.LastReportedAt), strings.Join(f.Owners, ", "))
 		}
 		return s.Print(resp, t)
 	})

@@ -85,7 +85,7 @@ func newCheck(c *cli.CLI) *cobra.Command {
 				Weight: &req.Weight, Policies: req.Policies, Async: lease,
 			}
 
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				limits := pb.NewLimitsClient(cl.Conn())
 				decide := limits.Check
 				if peek {
@@ -122,7 +122,7 @@ func printDecision(c *cli.CLI, resp *pb.CheckResponse) error {
 
 	for _, l := range resp.Limits {
 		t.Add(decisionText(l.Denied, l.Shadow), l.PolicyName, l.Scope, strconv.Itoa(int(l.RemainingQuota)), limitText(l.Limit, l.Window, l.Calendar, l.Concurrency),
-			cli.UntilText(l.ResetTime), secondsText(l.RetryAfter))
+			cli.FormatTimeUntil(l.ResetTime), secondsText(l.RetryAfter))
 	}
 
 	if len(resp.Limits) == 0 {
@@ -157,7 +157,7 @@ func limitText(quota uint32, window float64, calendar string, concurrency bool) 
 	case calendar != "":
 		return fmt.Sprintf("%d per calendar %s", quota, calendar)
 	}
-	return fmt.Sprintf("%d per %s", quota, cli.DurationText(time.Duration(window*float64(time.Second))))
+	return fmt.Sprintf("%d per %s", quota, cli.FormatDuration(time.Duration(window*float64(time.Second))))
 }
 
 // secondsText formats a retry delay in seconds. A negative delay means that waiting does not help.
@@ -189,7 +189,7 @@ func newStatus(c *cli.CLI) *cobra.Command {
 			}
 
 			msg := &pb.LimitStatusRequest{ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region, PolicyId: policy}
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				resp, err := pb.NewLimitsClient(cl.Conn()).Status(ctx, msg)
 				if err != nil {
 					return err
@@ -207,7 +207,7 @@ func statesTable(list []*pb.LimitState) *cli.Table {
 	t := &cli.Table{Header: []string{"policy", "id", "scope", "used", "remaining", "limit", "reset in"}}
 	for _, l := range list {
 		t.Add(l.PolicyName, l.PolicyId, l.Scope, strconv.Itoa(int(l.CurrentUsage)), strconv.Itoa(int(l.RemainingQuota)),
-			limitText(l.Limit, l.Window, l.Calendar, l.Concurrency), cli.UntilText(l.ResetTime))
+			limitText(l.Limit, l.Window, l.Calendar, l.Concurrency), cli.FormatTimeUntil(l.ResetTime))
 	}
 	return t
 }
@@ -232,7 +232,7 @@ func newRecord(c *cli.CLI) *cobra.Command {
 			msg := &pb.RecordRequest{
 				ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region, Policies: req.Policies, Tokens: tokens,
 			}
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				resp, err := pb.NewLimitsClient(cl.Conn()).Record(ctx, msg)
 				if err != nil {
 					return err
@@ -265,7 +265,7 @@ func newReset(c *cli.CLI) *cobra.Command {
 			}
 
 			msg := &pb.LimitResetRequest{ClientId: req.Client, ApiKey: req.APIKey, Resource: req.Resource, Ip: req.IP, Region: req.Region, PolicyId: policy}
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				resp, err := pb.NewLimitsClient(cl.Conn()).Reset(ctx, msg)
 				if err != nil {
 					return err

@@ -130,8 +130,8 @@ func TestPolicyImport(t *testing.T) {
 		code       int
 		wantOutput string
 	}{
-		{good, "--dry-run", cli.ExitDone, "false"},
-		{good, "--dry-run=false", cli.ExitDone, "true"},
+		{good, "--dry-run", cli.ExitOK, "false"},
+		{good, "--dry-run=false", cli.ExitOK, "true"},
 		{strings.Replace(good, "minute", "fortnight", 1), "--dry-run", cli.ExitUsage, `holdfast: yaml: edge.path: unit "fortnight"`},
 	} {
 		if err := os.WriteFile(path, []byte(tt.text), 0o600); err != nil {

@@ -35,7 +35,7 @@ func NewPolicy(c *cli.CLI) *cobra.Command {
 
 // withPolicies connects and calls f with the client of the Policies service.
 func withPolicies(c *cli.CLI, cmd *cobra.Command, f func(context.Context, pb.PoliciesClient) error) error {
-	return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+	return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 		return f(ctx, pb.NewPoliciesClient(cl.Conn()))
 	})
 }
@@ -77,7 +77,7 @@ func newPolicyCreate(c *cli.CLI) *cobra.Command {
 		Example: `  holdfast policy create api --rate 100 --window 1m
   holdfast policy create login --algorithm sliding_log --rate 5 --window 5m --scope ip
   holdfast policy create quota --algorithm fixed_window --rate 100000 --calendar month`,
-		Args: cli.ArgFor("name"),
+		Args: cli.ArgOrFlag("name"),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return withPolicies(c, cmd, func(ctx context.Context, api pb.PoliciesClient) error {
 				resp, err := api.CreatePolicy(ctx, &pb.CreatePolicyRequest{
@@ -155,7 +155,7 @@ func newPolicyList(c *cli.CLI) *cobra.Command {
 	}
 
 	cmd.Flags().StringVar(&req.Contains, "text", "", "only policies whose name contains this text")
-	cli.AlsoAs(cmd, map[string]string{"contains": "text"})
+	cli.AliasFlags(cmd, map[string]string{"contains": "text"})
 	cmd.Flags().StringVar(&req.Scope, "scope", "", "only policies with this scope")
 	cmd.Flags().StringVar(&req.Algorithm, "algorithm", "", "only policies with this algorithm")
 	return cmd
@@ -239,7 +239,7 @@ func newPolicyDelete(c *cli.CLI) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return c.Print(resp, cli.Done())
+				return c.Print(resp, cli.DoneTable())
 			})
 		},
 	}
@@ -355,10 +355,10 @@ func newPolicyClients(c *cli.CLI) *cobra.Command {
 					case a.Unlimited:
 						rate = "unlimited"
 					}
-					t.Add(a.ClientId, rate, optionalText(a.OverrideBurstCapacity), optionalText(a.Priority), cli.TimeText(a.EffectiveFrom), cli.TimeText(a.EffectiveTo))
+					t.Add(a.ClientId, rate, optionalText(a.OverrideBurstCapacity), optionalText(a.Priority), cli.FormatTime(a.EffectiveFrom), cli.FormatTime(a.EffectiveTo))
 				}
 
-				t.AddMore(resp.NextPageToken)
+				t.AddNextPageHint(resp.NextPageToken)
 				if resp.NextPageToken != "" && resp.Total != nil {
 					t.Add(fmt.Sprintf("%d clients in total", *resp.Total))
 				}
@@ -372,7 +372,7 @@ func newPolicyClients(c *cli.CLI) *cobra.Command {
 	cmd.Flags().BoolVar(&blocked, "blocked", false, "only blocked clients")
 	cmd.Flags().BoolVar(&unlimited, "unlimited", false, "only unlimited clients")
 	cmd.Flags().StringVar(&after, "page-token", "", "continue an earlier list")
-	cli.AlsoAs(cmd, map[string]string{"size": "page-size", "after": "page-token", "contains": "text"})
+	cli.AliasFlags(cmd, map[string]string{"size": "page-size", "after": "page-token", "contains": "text"})
 	return cmd
 }
 
@@ -396,7 +396,7 @@ func newPolicyHistory(c *cli.CLI) *cobra.Command {
 
 				t := &cli.Table{Header: []string{"at", "action", "revision", "actor", "detail"}}
 				for _, h := range resp.Changes {
-					t.Add(cli.TimeText(h.At), h.Action, strconv.Itoa(int(h.Revision)), h.Actor, h.Detail)
+					t.Add(cli.FormatTime(h.At), h.Action, strconv.Itoa(int(h.Revision)), h.Actor, h.Detail)
 				}
 				return c.Print(resp, t)
 			})

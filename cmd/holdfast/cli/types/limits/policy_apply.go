@@ -36,7 +36,7 @@ Fields have the names and defaults of the REST API. Policies and clients that ar
 unless you use --prune. Policies without clients in the file keep all their clients even then.`,
 		Example: `  holdfast policy apply policies.yaml --dry-run
   holdfast policy apply policies.yaml`,
-		Args: cli.ArgFor("file"),
+		Args: cli.ArgOrFlag("file"),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			text, err := readFile(file)
 			if err != nil {

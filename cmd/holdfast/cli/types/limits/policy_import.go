@@ -80,7 +80,7 @@ func newPolicyDomains(c *cli.CLI) *cobra.Command {
 
 				t := &cli.Table{Header: []string{"domain", "size", "imported", "by"}}
 				for _, d := range resp.Domains {
-					t.Add(d.Domain, cli.BytesText(float64(len(d.Yaml))), cli.TimeText(d.UpdatedAt), d.Actor)
+					t.Add(d.Domain, cli.FormatBytes(float64(len(d.Yaml))), cli.FormatTime(d.UpdatedAt), d.Actor)
 				}
 				return c.Print(resp, t)
 			})
@@ -97,7 +97,7 @@ func newPolicyDeleteDomain(c *cli.CLI) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return c.Print(resp, cli.Done())
+				return c.Print(resp, cli.DoneTable())
 			})
 		},
 	}

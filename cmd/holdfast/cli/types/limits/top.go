@@ -23,7 +23,7 @@ func newTop(c *cli.CLI) *cobra.Command {
   holdfast limit top --domain edge --prefix remote_address=10. -o json`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				resp, err := pb.NewLimitsClient(cl.Conn()).Top(ctx, &req)
 				if err != nil {
 					return err
@@ -49,7 +49,7 @@ func printTop(c *cli.CLI, resp *pb.LimitTopResponse) error {
 		t.Add(row.Client, row.Policy, fmt.Sprintf("%.0f", row.Denied), fmt.Sprintf("%.0f", row.ShadowDenied))
 	}
 
-	t.AddMore(resp.NextPageToken)
+	t.AddNextPageHint(resp.NextPageToken)
 	if err := c.Print(resp, t); err != nil || c.Format != "table" {
 		return err
 	}

@@ -26,34 +26,34 @@ func newDomain(c *cli.CLI) *cobra.Command {
 		"max_alias_length": "length of the longest alias (default 20)",
 	}
 
-	return c.Parent("domain", "Manage the domains of short links",
-		cli.Verb{
+	return c.CommandGroup("domain", "Manage the domains of short links",
+		cli.RPCCommand{
 			Use: "add NAME", Short: "Add a domain that can be used at once", Example: "  holdfast link domain add go.example.com --default",
 			Method: service + "AddDomain", Args: name, Columns: columns,
 			Flags: mergeFlags(settings, flags{"default": "use this name for all links that were created without a domain"}),
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "claim NAME", Short: "Add a domain, and show the TXT record that verifies it", Example: "  holdfast link domain claim s.example.org",
 			Method: service + "ClaimDomain", Args: name, Columns: []string{"name", "txt_name", "txt_value"},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "verify NAME", Short: "Look for the TXT record of a claimed domain", Example: "  holdfast link domain verify s.example.org",
 			Method: service + "VerifyDomain", Args: name, Columns: columns,
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "get NAME", Short: "Show a domain", Example: "  holdfast link domain get go.example.com",
 			Method: service + "GetDomain", Args: name, Columns: details, Vertical: true,
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "update NAME", Short: "Change a domain; an empty string or 0 restores a default",
 			Example: `  holdfast link domain update go.example.com --not-found-page "$(cat 404.html)"`,
 			Method:  service + "UpdateDomain", Args: name, Columns: details, Vertical: true, Flags: settings,
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "list", Short: "List domains", Example: "  holdfast link domain list",
 			Method: service + "ListDomains", Columns: columns, Flags: mergeFlags(pageFlags, flags{"text": "only names with this text"}),
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "delete NAME", Short: "Delete a domain that has no links", Example: "  holdfast link domain delete s.example.org",
 			Method: service + "DeleteDomain", Args: name,
 		},

@@ -12,7 +12,7 @@ import (
 
 const domainHelp = "domain of the link (default: the default domain)"
 
-// flags maps request fields to help texts, see cli.Verb.
+// flags maps request fields to help texts, see cli.RPCCommand.
 type flags = map[string]string
 
 // Flags that several commands share.
@@ -63,8 +63,8 @@ func New(c *cli.CLI) *cobra.Command {
 		"expired", "expires_at", "has_password", "redirect_status", "forward_query", "utm", "rules", "created_at", "updated_at",
 	}
 
-	cmd := c.Parent("link", "Short links, their QR codes, statistics and domains",
-		cli.Verb{
+	cmd := c.CommandGroup("link", "Short links, their QR codes, statistics and domains",
+		cli.RPCCommand{
 			Use: "create URL", Short: "Create a short link",
 			Example: `  holdfast link create https://example.com/a/long/path --alias home --expires-in 24h
   holdfast link create https://example.com/sale --max-clicks 100 --tag spring --utm-source poster
@@ -76,11 +76,11 @@ func New(c *cli.CLI) *cobra.Command {
 				"reuse":       "return the owner's existing link if it has the same target and settings",
 			}),
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "get CODE", Short: "Show a short link", Example: "  holdfast link get home",
 			Method: service + "Resolve", Args: code, Columns: details, Vertical: true, Flags: flags{"domain": domainHelp},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "update CODE", Short: "Change a short link; tags, rules and UTM parameters are each replaced as a whole",
 			Example: `  holdfast link update home --long-url https://example.com/new
   holdfast link update home --alias start --clear password
@@ -91,19 +91,19 @@ func New(c *cli.CLI) *cobra.Command {
 				"clear": "field to remove: expires_at, max_clicks, password, rules, tags, title, user_id or utm; repeat the flag for more",
 			}),
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "list", Short: "List and search short links, newest first",
 			Example: "  holdfast link list --tag spring\n  holdfast link list --user ann --text invoice --created-after 24h",
 			Method:  service + "Search", Flags: mergeFlags(filterFlags, pageFlags),
 			Columns: []string{"short_url", "clicks", "user_id", "created_at", "long_url"},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "takedown CODE", Short: "Stop a short link in a way that update cannot undo",
 			Example: "  holdfast link takedown home --reason phishing\n  holdfast link takedown home --lift",
 			Method:  service + "TakeDown", Args: code, Columns: []string{"short_url", "long_url", "takedown_reason"},
 			Flags: flags{"domain": domainHelp, "reason": "reason, which visitors do not see", "lift": "end the takedown"},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "delete CODE", Short: "Delete a short link; its code can be used again", Example: "  holdfast link delete home",
 			Method: service + "Delete", Args: code, Flags: flags{"domain": domainHelp},
 		},

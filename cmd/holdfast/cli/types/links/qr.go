@@ -26,7 +26,7 @@ func newQR(c *cli.CLI) *cobra.Command {
 			req.ShortCode = args[0]
 			req.Format = cmp.Or(req.Format, extension(file), "text")
 
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				image, err := pb.NewLinksClient(cl.Conn()).QRCode(ctx, req)
 				if err != nil {
 					return err

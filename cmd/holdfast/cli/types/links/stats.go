@@ -31,7 +31,7 @@ func newStats(c *cli.CLI) *cobra.Command {
 			}
 
 			req.ShortCode = args[0]
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				api := pb.NewStatisticsClient(cl.Conn())
 				if asCSV {
 					file, err := api.StatsCSV(ctx, req)
@@ -98,8 +98,8 @@ func statsTable(resp *pb.StatsResponse) *cli.Table {
 	return t
 }
 
-func deleteStatsVerb() cli.Verb {
-	return cli.Verb{
+func deleteStatsVerb() cli.RPCCommand {
+	return cli.RPCCommand{
 		Use: "delete-stats CODE", Short: "Delete the statistics of a short link", Example: "  holdfast link delete-stats home",
 		Method: "holdfast.links.v1.Statistics/DeleteStats", Args: []string{"short_code"},
 		Flags: map[string]string{"domain": "domain of the link"},

@@ -16,7 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// flagHelp maps request fields to the help text of their flags; see cli.Verb.
+// flagHelp maps request fields to the help text of their flags; see cli.RPCCommand.
 type flagHelp = map[string]string
 
 const service = "holdfast.metrics.v1.Metrics/"
@@ -32,13 +32,13 @@ func New(root *cli.CLI) *cobra.Command {
 	c := &commands{CLI: root}
 	metric := []string{"metric"}
 	cmd := c.newGroup("metric", "Store and query time series, and alert on them",
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "list", Short: "List metrics", Example: "  holdfast metric list --prefix node_", Method: "ListMetrics",
 			Columns: []string{"name", "type", "active_series", "class", "last_hour"},
 			Flags:   flagHelp{"prefix": "only names that begin with this text", "page_size": "metrics per page (default 100)", "page_token": "continue an earlier list"},
 		},
-		cli.Verb{Use: "delete METRIC", Short: "Delete all samples of a metric", Example: "  holdfast metric delete old_total", Method: "DeleteMetric", Args: metric},
-		cli.Verb{
+		cli.RPCCommand{Use: "delete METRIC", Short: "Delete all samples of a metric", Example: "  holdfast metric delete old_total", Method: "DeleteMetric", Args: metric},
+		cli.RPCCommand{
 			Use: "describe METRIC", Short: "Override the metadata from senders", Example: "  holdfast metric describe sent_bytes --type counter",
 			Method: "PutMetadata", Args: metric, Columns: []string{"metric", "type", "unit", "help"},
 			Flags: flagHelp{"type": "counter, gauge, histogram or summary", "unit": "such as seconds", "help as description": "what it measures"},
@@ -69,14 +69,14 @@ func requireClear(parent *cobra.Command) {
 
 // newGroup returns a command group. A verb with a bare method name inherits --database; a verb with a fully qualified method name
 // does not.
-func (c *commands) newGroup(use, short string, verbs ...cli.Verb) *cobra.Command {
+func (c *commands) newGroup(use, short string, verbs ...cli.RPCCommand) *cobra.Command {
 	for i, v := range verbs {
 		if method, isGlobal := strings.CutPrefix(v.Method, service); !isGlobal {
 			verbs[i].Method = service + method
 			verbs[i].Inherited = map[string]*string{"database": &c.database}
 		}
 	}
-	return c.Parent(use, short, verbs...)
+	return c.CommandGroup(use, short, verbs...)
 }
 
 // withClient returns a RunE that connects to the cluster and calls run with a client for --database. It sets no timeout.
@@ -93,7 +93,7 @@ func (c *commands) withClient(run func(ctx context.Context, api *metrics.Metrics
 
 func (c *commands) newDatabase() *cobra.Command {
 	return c.newGroup("database", "Manage databases and their quotas; the first write creates one",
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "list", Short: "List databases", Example: "  holdfast metric database list", Method: service + "ListDatabases",
 			Flags: flagHelp{"page_size": "databases per page (default 100)", "page_token": "continue an earlier list"},
 			Table: func(resp proto.Message) *cli.Table {
@@ -101,20 +101,20 @@ func (c *commands) newDatabase() *cobra.Command {
 				for _, name := range resp.(*pb.MetricDatabases).Databases {
 					t.Add(name)
 				}
-				t.AddMore(resp.(*pb.MetricDatabases).NextPageToken)
+				t.AddNextPageHint(resp.(*pb.MetricDatabases).NextPageToken)
 				return t
 			},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "put NAME", Short: "Set the quota of a database", Example: "  holdfast metric database put staging --quota-bytes 5000000000",
 			Method: service + "PutDatabase", Args: []string{"database"}, Columns: []string{"database", "quota_bytes"},
 			Flags: flagHelp{"quota_bytes": "storage quota in bytes; 0 for no limit (default 20 GiB, or 1 TiB with a bucket)"},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "usage NAME", Short: "Show how much of its quota a database uses", Example: "  holdfast metric database usage staging",
 			Method: service + "GetUsage", Args: []string{"database"}, Columns: []string{"used_bytes", "quota_bytes"},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "delete NAME", Short: "Delete a database with its samples, rules and classes", Example: "  holdfast metric database delete staging",
 			Method: service + "DeleteDatabase", Args: []string{"database"},
 		},
@@ -136,7 +136,7 @@ func classTable(classes ...*pb.MetricClass) *cli.Table {
 func (c *commands) newClass() *cobra.Command {
 	name := []string{"name"}
 	return c.newGroup("class", "Set the retention, cardinality limit and priority of metrics",
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "put NAME", Short: "Create or replace a class", Method: "PutClass", Args: name,
 			Example: "  holdfast metric class put debug --match 'go_*' --priority low --keep-raw 2 --keep-1m 0",
 			Table:   func(resp proto.Message) *cli.Table { return classTable(resp.(*pb.MetricClass)) },
@@ -147,11 +147,11 @@ func (c *commands) newClass() *cobra.Command {
 				"keep_days.h1 as keep-1h": "retention in days for rollups of an hour (default 730)", "keep_days.d1 as keep-1d": "retention in days for rollups of a day (default 2557)",
 			},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "list", Short: "List classes", Example: "  holdfast metric class list", Method: "ListClasses",
 			Table: func(resp proto.Message) *cli.Table { return classTable(resp.(*pb.MetricClasses).Classes...) },
 		},
-		cli.Verb{Use: "delete NAME", Short: "Delete a class", Example: "  holdfast metric class delete debug", Method: "DeleteClass", Args: name},
+		cli.RPCCommand{Use: "delete NAME", Short: "Delete a class", Example: "  holdfast metric class delete debug", Method: "DeleteClass", Args: name},
 	)
 }
 
@@ -159,23 +159,23 @@ func (c *commands) newReceiver() *cobra.Command {
 	name := []string{"name"}
 	columns := []string{"name", "database", "kind", "url", "paused"}
 	return c.newGroup("receiver", "Manage the receivers of alerts",
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "put NAME KIND URL", Short: "Create or replace a receiver; KIND is alertmanager or webhook", Method: "PutReceiver",
 			Example: "  holdfast metric receiver put pager alertmanager http://alertmanager:9093", Args: []string{"name", "kind", "url"}, Columns: columns,
 			Flags: flagHelp{"labels as label": "NAME=VALUE that each alert gets; repeatable"},
 		},
-		cli.Verb{Use: "list", Short: "List the receivers of all databases", Example: "  holdfast metric receiver list", Method: service + "ListReceivers", Columns: columns},
-		cli.Verb{Use: "delete NAME", Short: "Delete a receiver", Example: "  holdfast metric receiver delete pager", Method: service + "DeleteReceiver", Args: name},
+		cli.RPCCommand{Use: "list", Short: "List the receivers of all databases", Example: "  holdfast metric receiver list", Method: service + "ListReceivers", Columns: columns},
+		cli.RPCCommand{Use: "delete NAME", Short: "Delete a receiver", Example: "  holdfast metric receiver delete pager", Method: service + "DeleteReceiver", Args: name},
 	)
 }
 
 func (c *commands) newRules() *cobra.Command {
 	cmd := c.newGroup("rules", "Manage recording and alerting rules",
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "list", Short: "List rules with their states", Example: "  holdfast metric rules list", Method: "ListAlerts",
 			Columns: []string{"file", "group", "name", "state", "alert_count", "error"},
 		},
-		cli.Verb{Use: "delete NAME", Short: "Delete a rule file", Example: "  holdfast metric rules delete alerts", Method: "DeleteRules", Args: []string{"name"}},
+		cli.RPCCommand{Use: "delete NAME", Short: "Delete a rule file", Example: "  holdfast metric rules delete alerts", Method: "DeleteRules", Args: []string{"name"}},
 	)
 
 	cmd.AddCommand(c.newApply(), &cobra.Command{

@@ -22,28 +22,28 @@ var paging = help{"page_size": "entries per page (default 100)", "page_token": "
 func New(c *cli.CLI) *cobra.Command {
 	job := []string{"job_id"}
 	user := []string{"user_id"}
-	cmd := c.Parent("notify", "Send notifications by push, e-mail, SMS, voice, inbox and webhook",
-		cli.Verb{
+	cmd := c.CommandGroup("notify", "Send notifications by push, e-mail, SMS, voice, inbox and webhook",
+		cli.RPCCommand{
 			Use: "status JOB", Short: "Show the progress of a job", Example: "  holdfast notify status 6f1c0d2a9b7e4c3d8a5b1e0f2d4c6a8b",
 			Method: service + "Status", Args: job, Table: statusTable,
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "cancel JOB", Short: "Cancel a job; messages already in flight still arrive", Example: "  holdfast notify cancel 6f1c0d2a9b7e4c3d8a5b1e0f2d4c6a8b",
 			Method: service + "CancelNotifications", Args: job, Table: statusTable,
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "jobs", Short: "List recurring jobs and multi-user jobs that are still fanning out", Example: "  holdfast notify jobs",
 			Method: service + "ListOpenJobs", Columns: []string{"job_id", "template_id", "status", "cron", "next_run_at"}, Flags: paging,
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "log USER", Short: "Show what happened to a user's notifications, and why", Example: "  holdfast notify log ann",
 			Method: service + "Log", Args: user, Table: logTable, Flags: paging,
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "inbox USER", Short: "Show a user's inbox", Example: "  holdfast notify inbox ann",
 			Method: service + "GetInbox", Args: user, Columns: []string{"id", "created_at", "read", "title", "body"}, Flags: paging,
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "erase USER", Short: "Erase a user's profile, devices, preferences, notifications and inbox (GDPR)", Example: "  holdfast notify erase ann",
 			Method: service + "Erase", Args: user,
 		},
@@ -59,8 +59,8 @@ func New(c *cli.CLI) *cobra.Command {
 
 func newProfile(c *cli.CLI) *cobra.Command {
 	columns := []string{"user_id", "email", "phone", "voice_phone", "timezone", "language", "attributes", "suppressed", "devices"}
-	return c.Parent("profile", "Manage the addresses of users",
-		cli.Verb{
+	return c.CommandGroup("profile", "Manage the addresses of users",
+		cli.RPCCommand{
 			Use: "put USER", Short: "Replace a profile; fields that are left out become empty",
 			Example: "  holdfast notify profile put ann --email ann@example.com --timezone Europe/Berlin --attribute plan=pro",
 			Method:  service + "PutProfile", Args: []string{"user_id"}, Columns: columns, Vertical: true,
@@ -70,7 +70,7 @@ func newProfile(c *cli.CLI) *cobra.Command {
 				"language": "language such as de-AT", "attributes as attribute": "NAME=VALUE, for segments and templates; repeatable",
 			},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "get USER", Short: "Show a profile", Example: "  holdfast notify profile get ann",
 			Method: service + "GetProfile", Args: []string{"user_id"}, Columns: columns, Vertical: true,
 		},
@@ -91,7 +91,7 @@ func logTable(response proto.Message) *cli.Table {
 	t := &cli.Table{Header: strings.Fields("created job template channel state reason due detail")}
 	for _, n := range log.Notifications {
 		for _, d := range n.Deliveries {
-			t.Add(cli.TimeText(n.CreatedAt), n.JobId, n.TemplateId, d.Channel, d.State, d.Reason, cli.TimeText(d.DueAt), d.Detail)
+			t.Add(cli.FormatTime(n.CreatedAt), n.JobId, n.TemplateId, d.Channel, d.State, d.Reason, cli.FormatTime(d.DueAt), d.Detail)
 		}
 	}
 

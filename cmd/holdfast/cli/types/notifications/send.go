@@ -41,7 +41,7 @@ func newSend(c *cli.CLI) *cobra.Command {
 				return err
 			}
 
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				return opts.send(ctx, c, cl.Notifications(), criteria)
 			})
 		},
@@ -122,7 +122,7 @@ func (opts *sendFlags) send(ctx context.Context, c *cli.CLI, api *sdk.Notificati
 		for _, rejected := range job.Rejected {
 			c.Warnf("--user %q was left out: %s", opts.users[rejected.Index], rejected.Detail)
 		}
-		return c.Print(job, &cli.Table{Header: []string{"job", "status", "begins"}, Rows: [][]string{{job.JobId, job.Status, cli.TimeText(job.EstimatedDelivery)}}})
+		return c.Print(job, &cli.Table{Header: []string{"job", "status", "begins"}, Rows: [][]string{{job.JobId, job.Status, cli.FormatTime(job.EstimatedDelivery)}}})
 	}
 
 	var job *sdk.BulkJob

@@ -18,22 +18,22 @@ import (
 func newTemplate(c *cli.CLI) *cobra.Command {
 	id := []string{"template_id"}
 	columns := []string{"template_id", "category", "channels", "priority", "mandatory", "route", "version"}
-	cmd := c.Parent("template", "Manage templates",
-		cli.Verb{
+	cmd := c.CommandGroup("template", "Manage templates",
+		cli.RPCCommand{
 			Use: "list", Short: "List templates", Example: "  holdfast notify template list --category offers",
 			Method: service + "ListTemplates", Columns: columns,
 			Flags: help{"category": "only this category", "prefix": "only ids that begin with this text", "page_size": paging["page_size"], "page_token": paging["page_token"]},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "get TEMPLATE", Short: "Show a template; -o json prints what put --file reads", Example: "  holdfast notify template get welcome -o json",
 			Method: service + "GetTemplate", Args: id, Vertical: true,
 			Columns: slices.Concat(columns, []string{"digest_seconds", "escalate_seconds", "content", "variants"}),
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "stats TEMPLATE", Short: "Show daily counts, and compare variants", Example: "  holdfast notify template stats offer --days 7",
 			Method: service + "Stats", Args: id, Table: statsTable, Flags: help{"days": "how many days to look back (default 30)"},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "delete TEMPLATE", Short: "Delete a template; existing jobs are not affected", Example: "  holdfast notify template delete welcome",
 			Method: service + "DeleteTemplate", Args: id,
 		},
@@ -63,7 +63,7 @@ func newPutTemplate(c *cli.CLI) *cobra.Command {
 			}
 
 			template.TemplateId = args[0]
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				t, err := cl.Notifications().PutTemplate(ctx, template)
 				if err != nil {
 					return err
@@ -121,8 +121,8 @@ func statsTable(response proto.Message) *cli.Table {
 
 func newProvider(c *cli.CLI) *cobra.Command {
 	columns := []string{"name", "kind", "url", "from", "rate_policy", "hosts", "public_key", "paused"}
-	cmd := c.Parent("provider", "Manage the external services that deliver messages",
-		cli.Verb{
+	cmd := c.CommandGroup("provider", "Manage the external services that deliver messages",
+		cli.RPCCommand{
 			Use: "put NAME", Short: "Store a provider; a channel tries its providers in the order of their names",
 			Example: `  holdfast notify provider put mail --kind smtp --url smtp://shop@mail.example.com --from shop@example.com --secret-file password.txt
   holdfast notify provider put hook --kind webhook --url https://chat.example.com/notify
@@ -134,8 +134,8 @@ func newProvider(c *cli.CLI) *cobra.Command {
 				"hosts as host": "for webpush: an allowed host for subscription endpoints; repeatable",
 			},
 		},
-		cli.Verb{Use: "list", Short: "List providers", Example: "  holdfast notify provider list", Method: service + "ListProviders", Columns: columns},
-		cli.Verb{
+		cli.RPCCommand{Use: "list", Short: "List providers", Example: "  holdfast notify provider list", Method: service + "ListProviders", Columns: columns},
+		cli.RPCCommand{
 			Use: "delete NAME", Short: "Delete a provider", Example: "  holdfast notify provider delete mail",
 			Method: service + "DeleteProvider", Args: []string{"name"},
 		},

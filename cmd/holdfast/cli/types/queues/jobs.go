@@ -20,11 +20,11 @@ const jobPollInterval = 200 * time.Millisecond
 func newJob(c *cli.CLI) *cobra.Command {
 	job := []string{"queue", "job_id"}
 	cmd := newGroup(c, "job", "Retry, cancel or delete all tasks that match",
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "get QUEUE JOB", Short: "Show the progress of a job", Example: "  holdfast queue job get mail 3",
 			Method: "Queues/GetJob", Args: job, Table: tableOf(jobTable),
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "stop QUEUE JOB", Short: "End a job early", Example: "  holdfast queue job stop mail 3",
 			Method: "Queues/StopJob", Args: job, Table: tableOf(jobTable),
 		},
@@ -81,7 +81,7 @@ func asJobCommand(c *cli.CLI, request *pb.JobRequest, cmd *cobra.Command) *cobra
 
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		request.Queue = args[0]
-		return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+		return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 			job, err := pb.NewQueuesClient(cl.Conn()).StartJob(ctx, request)
 			if err != nil {
 				return err

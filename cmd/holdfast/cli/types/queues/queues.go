@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/queues/restjson"
 )
 
-// flags maps request fields to help texts, see cli.Verb.
+// flags maps request fields to help texts, see cli.RPCCommand.
 type flags = map[string]string
 
 // Groups of flags that several commands have.
@@ -57,12 +57,12 @@ func mergeFlags(groups ...flags) flags {
 }
 
 // newGroup returns a command group whose verbs call the queue services. Their output renders payloads as the REST API does.
-func newGroup(c *cli.CLI, use, short string, verbs ...cli.Verb) *cobra.Command {
+func newGroup(c *cli.CLI, use, short string, verbs ...cli.RPCCommand) *cobra.Command {
 	for i := range verbs {
 		verbs[i].Method = "holdfast.queues.v1." + verbs[i].Method
-		verbs[i].Rewrite = restjson.Form{}.Rewrite
+		verbs[i].Rewrite = restjson.Codec{}.Rewrite
 	}
-	return c.Parent(use, short, verbs...)
+	return c.CommandGroup(use, short, verbs...)
 }
 
 // New returns the command "queue".
@@ -77,10 +77,10 @@ func New(c *cli.CLI) *cobra.Command {
 	return cmd
 }
 
-func queueVerbs() []cli.Verb {
+func queueVerbs() []cli.RPCCommand {
 	queue, details := []string{"queue"}, tableOf(queueTable)
 	oneType := flags{"type": "only this type of tasks"}
-	return []cli.Verb{
+	return []cli.RPCCommand{
 		{
 			Use: "list", Short: "List queues", Example: "  holdfast queue list --prefix shop/",
 			Method: "Queues/ListQueues", Flags: mergeFlags(prefixFlag, pageFlags), Table: tableOf(queuesTable),

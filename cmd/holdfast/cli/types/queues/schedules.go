@@ -26,27 +26,27 @@ func newSchedule(c *cli.CLI) *cobra.Command {
 	})
 
 	return newGroup(c, "schedule", "Inspect and control the recurring tasks that cron has created",
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "list", Short: "List schedules", Example: "  holdfast queue schedule list",
 			Method: "Schedules/ListSchedules", Flags: mergeFlags(prefixFlag, pageFlags), Table: tableOf(schedulesTable),
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "get NAME", Short: "Show a schedule", Example: "  holdfast queue schedule get report -o yaml",
 			Method: "Schedules/GetSchedule", Args: name, Table: scheduleTable,
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "pause NAME", Short: "Stop a schedule", Example: "  holdfast queue schedule pause report",
 			Method: "Schedules/PauseSchedule", Args: name, Table: scheduleTable,
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "resume NAME", Short: "Resume a paused schedule", Example: "  holdfast queue schedule resume report",
 			Method: "Schedules/ResumeSchedule", Args: name, Table: scheduleTable,
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "run NAME", Short: "Enqueue the task of a schedule now, without changing the schedule", Example: "  holdfast queue schedule run report",
 			Method: "Schedules/RunSchedule", Args: name, Columns: []string{"task_id", "state"},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "delete NAME", Short: "Delete a schedule; its tasks stay", Example: "  holdfast queue schedule delete report",
 			Method: "Schedules/DeleteSchedule", Args: name,
 		},
@@ -119,7 +119,7 @@ func (r *cronCommand) run(cmd *cobra.Command, c *cli.CLI) (err error) {
 		}
 	}
 
-	return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error { return r.put(ctx, c, cl, cmd.Flags()) })
+	return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error { return r.put(ctx, c, cl, cmd.Flags()) })
 }
 
 // put creates the schedule or updates the settings whose flags were set, then prints the next run times.

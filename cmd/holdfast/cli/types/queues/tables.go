@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// tableOf adapts a function for one type of response to cli.Verb.Table.
+// tableOf adapts a function for one type of response to cli.RPCCommand.Table.
 func tableOf[M proto.Message](table func(M) *cli.Table) func(proto.Message) *cli.Table {
 	return func(m proto.Message) *cli.Table { return table(m.(M)) }
 }
@@ -57,7 +57,7 @@ func queueTable(q *pb.Queue) *cli.Table {
 		t.Add(fmt.Sprintf("  of type %q", s.Type), text)
 	}
 
-	addRow(t, "bytes", cli.BytesText(q.Bytes))
+	addRow(t, "bytes", cli.FormatBytes(q.Bytes))
 	if q.Outbox > 0 {
 		addRow(t, "outbox", q.Outbox)
 	}
@@ -94,7 +94,7 @@ func queueTable(q *pb.Queue) *cli.Table {
 		addRow(t, "max tasks", n)
 	}
 	if n := s.GetMaxBytes(); n > 0 {
-		addRow(t, "max bytes", cli.BytesText(n))
+		addRow(t, "max bytes", cli.FormatBytes(n))
 	}
 
 	t.Add("rate policy", s.GetRatePolicy())
@@ -108,7 +108,7 @@ func queueTable(q *pb.Queue) *cli.Table {
 }
 
 func secondsText(s float64) string {
-	return cli.DurationText(time.Duration(s * float64(time.Second)).Round(time.Millisecond))
+	return cli.FormatDuration(time.Duration(s * float64(time.Second)).Round(time.Millisecond))
 }
 
 // countsText formats the non-zero task counts by state, such as "3 ready, 1 dead".
@@ -182,7 +182,7 @@ func workflowTable(w *pb.Workflow) *cli.Table {
 func schedulesTable(resp *pb.ListSchedulesResponse) *cli.Table {
 	t := &cli.Table{Header: []string{"name", "schedule", "zone", "queue", "type", "paused", "last run", "next run", "skipped"}}
 	for _, s := range resp.Schedules {
-		addRow(t, s.Name, s.Cron, s.Zone, s.Task.GetQueue(), s.Task.GetType(), s.Paused, cli.TimeText(s.LastRunAt), cli.TimeText(s.NextRunAt), uint64(s.SkippedRuns))
+		addRow(t, s.Name, s.Cron, s.Zone, s.Task.GetQueue(), s.Task.GetType(), s.Paused, cli.FormatTime(s.LastRunAt), cli.FormatTime(s.NextRunAt), uint64(s.SkippedRuns))
 	}
 	return withNextPageHint(t, resp.NextPageToken)
 }

@@ -14,7 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-func taskVerbs() []cli.Verb {
+func taskVerbs() []cli.RPCCommand {
 	id := []string{"task_id"}
 	lease := []string{"task_id", "lease_token"}
 	outcome := []string{"task_id", "state", "run_at"}
@@ -26,7 +26,7 @@ func taskVerbs() []cli.Verb {
 	}
 
 	force := flags{"force": "end the task's lease first, for a worker that is known to be dead; needs the role admin"}
-	return []cli.Verb{
+	return []cli.RPCCommand{
 		{
 			Use: "enqueue QUEUE", Short: "Add a task",
 			Example: `  holdfast queue enqueue mail --type welcome --payload '{"to":"ann"}'
@@ -130,7 +130,7 @@ func newComplete(c *cli.CLI) *cobra.Command {
 			request.LeaseToken = args[1]
 			request.FollowUps = file.Tasks
 
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				resp, err := pb.NewTasksClient(cl.Conn()).Complete(ctx, &request)
 				if err != nil {
 					return err
@@ -164,7 +164,7 @@ func newBatch(c *cli.CLI) *cobra.Command {
 			}
 
 			request.Queue = args[0]
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				resp, err := pb.NewTasksClient(cl.Conn()).EnqueueBatch(ctx, &request)
 				if err != nil {
 					return err

@@ -14,20 +14,20 @@ import (
 func newWorkflow(c *cli.CLI) *cobra.Command {
 	id := []string{"workflow_id"}
 	cmd := newGroup(c, "workflow", "Sets of tasks that depend on each other",
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "list", Short: "List workflows, until a week after their end", Example: "  holdfast queue workflow list --state failed",
 			Method: "Workflows/ListWorkflows", Columns: []string{"workflow_id", "state", "completed", "tasks", "created_at"},
 			Flags: mergeFlags(prefixFlag, pageFlags, flags{"state": "only workflows that are running, completed, failed or cancelled"}),
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "get ID", Short: "Show a workflow and the states of its tasks", Example: "  holdfast queue workflow get order-17",
 			Method: "Workflows/GetWorkflow", Args: id, Table: tableOf(workflowTable),
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "cancel ID", Short: "Cancel the unfinished tasks of a workflow", Example: "  holdfast queue workflow cancel order-17",
 			Method: "Workflows/CancelWorkflow", Args: id, Table: tableOf(workflowTable),
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "dependency TASK DEPENDENCY", Short: "Show one dependency of a task, with its result", Example: "  holdfast queue workflow dependency 146770 81234",
 			Method: "Workflows/GetDependency", Args: []string{"task_id", "dependency_id"},
 			Columns: []string{"task_id", "name", "state", "result", "error"}, Vertical: true,
@@ -59,7 +59,7 @@ func newSubmit(c *cli.CLI) *cobra.Command {
 			}
 
 			request.WorkflowId = cmp.Or(id, request.WorkflowId)
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				w, err := pb.NewWorkflowsClient(cl.Conn()).Submit(ctx, &request)
 				if err != nil {
 					return err

@@ -31,7 +31,7 @@ func policyTable(list []*pb.SessionPolicy) *cli.Table {
 		if seconds == 0 {
 			return "never"
 		}
-		return cli.DurationText(time.Duration(seconds * float64(time.Second)))
+		return cli.FormatDuration(time.Duration(seconds * float64(time.Second)))
 	}
 
 	limitText := func(n uint32) string {

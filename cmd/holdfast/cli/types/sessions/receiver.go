@@ -8,8 +8,8 @@ import (
 
 func newReceiver(c *cli.CLI) *cobra.Command {
 	const service = "holdfast.sessions.v1.LogoutNotices/"
-	cmd := c.Parent("receiver", "Manage back-channel logout receivers: put, list, delete, set-key",
-		cli.Verb{
+	cmd := c.CommandGroup("receiver", "Manage back-channel logout receivers: put, list, delete, set-key",
+		cli.RPCCommand{
 			Use: "put NAME URL", Short: "Create or replace a receiver; a generated secret is shown only once",
 			Example: `  holdfast session receiver put chat https://chat.example.com/hooks/logout
   holdfast session receiver put audit https://audit.example.com/in --reasons revoked --reasons suspicious --secret-file secret.txt
@@ -25,16 +25,16 @@ func newReceiver(c *cli.CLI) *cobra.Command {
 				"secret":      "for webhook: `file` with the secret (default: keep it, or generate one)",
 			},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "list", Short: "List the receivers with their backlog and last error",
 			Example: "  holdfast session receiver list\n  holdfast session receiver list -o json", Method: service + "ListReceivers",
 			Columns: []string{"name", "protocol", "url", "backlog", "delivered", "dropped", "missing_shards", "last_error"},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "delete NAME", Short: "Delete a receiver and its backlog", Example: "  holdfast session receiver delete chat",
 			Method: service + "DeleteReceiver", Args: []string{"name"},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "set-key", Short: "Replace the key that signs the logout tokens of OpenID Connect",
 			Example: "  holdfast session receiver set-key --private-key-file issuer.pem --key-id 2026-01\n  holdfast session receiver set-key --generate",
 			Method:  service + "SetLogoutKey", Columns: []string{"key_id", "algorithm"},

@@ -32,7 +32,7 @@ func newSearch(c *cli.CLI) *cobra.Command {
 
 				t := &cli.Table{Header: []string{"session", "user", "type", "state", "device", "ip", "created"}}
 				for _, session := range resp.Sessions {
-					t.Add(session.SessionId, session.UserId, session.Type, stateText(session), structText(session.Device), session.Ip, cli.TimeText(session.CreatedAt))
+					t.Add(session.SessionId, session.UserId, session.Type, stateText(session), structText(session.Device), session.Ip, cli.FormatTime(session.CreatedAt))
 				}
 
 				if resp.NextPageToken != "" {

@@ -42,7 +42,7 @@ the shell history and the process list.`,
 
 // withSessions connects and calls f with the client of the Sessions service.
 func withSessions(c *cli.CLI, cmd *cobra.Command, f func(context.Context, pb.SessionsClient) error) error {
-	return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+	return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 		return f(ctx, pb.NewSessionsClient(cl.Conn()))
 	})
 }
@@ -188,11 +188,11 @@ func printTokens(c *cli.CLI, resp *pb.SessionTokens) error {
 	t := &cli.Table{}
 	t.Add("session", resp.SessionId)
 	t.Add("token", resp.Token)
-	t.Add("expires", cli.TimeText(resp.ExpiresAt))
+	t.Add("expires", cli.FormatTime(resp.ExpiresAt))
 
 	if resp.RefreshToken != nil {
 		t.Add("refresh token", resp.GetRefreshToken())
-		t.Add("refresh expires", cli.TimeText(resp.RefreshExpiresAt))
+		t.Add("refresh expires", cli.FormatTime(resp.RefreshExpiresAt))
 	}
 
 	if resp.Evicted > 0 {
@@ -248,7 +248,7 @@ func printValidation(c *cli.CLI, resp *pb.ValidateSessionResponse) error {
 		if s.Ended != "" {
 			verdict += ", " + s.Ended
 		}
-		t.Add(verdict, s.UserId, s.Type, s.SessionId, cli.TimeText(s.LastSeenAt), cli.UntilText(s.ExpiresAt))
+		t.Add(verdict, s.UserId, s.Type, s.SessionId, cli.FormatTime(s.LastSeenAt), cli.FormatTimeUntil(s.ExpiresAt))
 	} else {
 		t.Add(verdict)
 	}

@@ -25,7 +25,7 @@ func logIn(t *testing.T, verb string, args ...string) (l login) {
 	return l
 }
 
-func showsToken(text string) bool { return cli.WithoutSecrets(text) != text }
+func showsToken(text string) bool { return cli.RedactSecrets(text) != text }
 
 // expectRejected runs a command line that a node must reject, and checks that the error contains no token.
 func expectRejected(t *testing.T, wantText string, args ...string) {

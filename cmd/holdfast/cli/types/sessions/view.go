@@ -45,14 +45,14 @@ func detailsTable(s *pb.Session) *cli.Table {
 	row("user", s.UserId)
 	row("type", s.Type)
 	row("state", stateText(s))
-	row("created", cli.TimeText(s.CreatedAt))
-	row("last seen", cli.TimeText(s.LastSeenAt))
-	row("expires", cli.TimeText(s.ExpiresAt))
-	row("refresh expires", cli.TimeText(s.RefreshExpiresAt))
-	row("ended", cli.TimeText(s.EndedAt))
+	row("created", cli.FormatTime(s.CreatedAt))
+	row("last seen", cli.FormatTime(s.LastSeenAt))
+	row("expires", cli.FormatTime(s.ExpiresAt))
+	row("refresh expires", cli.FormatTime(s.RefreshExpiresAt))
+	row("ended", cli.FormatTime(s.EndedAt))
 
 	if s.IdleTimeout > 0 {
-		row("idle timeout", cli.DurationText(time.Duration(s.IdleTimeout*float64(time.Second))))
+		row("idle timeout", cli.FormatDuration(time.Duration(s.IdleTimeout*float64(time.Second))))
 	}
 
 	row("device", structText(s.Device))
@@ -114,7 +114,7 @@ func newList(c *cli.CLI) *cobra.Command {
 
 				t := &cli.Table{Header: []string{"session", "type", "state", "device", "ip", "created", "last seen", "expires in"}}
 				for _, session := range resp.Sessions {
-					t.Add(session.SessionId, session.Type, stateText(session), structText(session.Device), session.Ip, cli.TimeText(session.CreatedAt), cli.TimeText(session.LastSeenAt), cli.UntilText(session.ExpiresAt))
+					t.Add(session.SessionId, session.Type, stateText(session), structText(session.Device), session.Ip, cli.FormatTime(session.CreatedAt), cli.FormatTime(session.LastSeenAt), cli.FormatTimeUntil(session.ExpiresAt))
 				}
 				return c.Print(resp, t)
 			})
@@ -135,7 +135,7 @@ func newHistory(c *cli.CLI) *cobra.Command {
 
 				t := &cli.Table{Header: []string{"session", "type", "ended", "why", "device", "ip", "created", "last seen"}}
 				for _, session := range resp.Sessions {
-					t.Add(session.SessionId, session.Type, cli.TimeText(session.EndedAt), session.Ended, structText(session.Device), session.Ip, cli.TimeText(session.CreatedAt), cli.TimeText(session.LastSeenAt))
+					t.Add(session.SessionId, session.Type, cli.FormatTime(session.EndedAt), session.Ended, structText(session.Device), session.Ip, cli.FormatTime(session.CreatedAt), cli.FormatTime(session.LastSeenAt))
 				}
 				return c.Print(resp, t)
 			})

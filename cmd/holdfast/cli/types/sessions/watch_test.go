@@ -42,7 +42,7 @@ func TestWatchPrintsEvents(t *testing.T) {
 		}
 	}
 
-	if code := stop(); code != cli.ExitDone {
+	if code := stop(); code != cli.ExitOK {
 		t.Errorf("exit code %d, want ExitDone", code)
 	}
 }

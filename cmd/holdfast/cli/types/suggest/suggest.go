@@ -16,7 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-// flagHelp maps request fields to the help text of their flags; see cli.Verb.
+// flagHelp maps request fields to the help text of their flags; see cli.RPCCommand.
 type flagHelp = map[string]string
 
 const service = "holdfast.suggest.v1.Suggest/"
@@ -25,8 +25,8 @@ const service = "holdfast.suggest.v1.Suggest/"
 func New(c *cli.CLI) *cobra.Command {
 	index := []string{"index"}
 	settings := []string{"index", "language", "public", "min_users", "max_stale", "quota_bytes"}
-	cmd := c.Parent("suggest", "Complete what people type",
-		cli.Verb{
+	cmd := c.CommandGroup("suggest", "Complete what people type",
+		cli.RPCCommand{
 			Use: "create INDEX", Short: "Create an index, or replace its settings", Method: service + "PutIndex", Args: index, Columns: settings,
 			Example: "  holdfast suggest create shop/de-AT --language de-AT --public\n  holdfast suggest create shop --profile name=usual --profile name=calm,trending=0",
 			Flags: flagHelp{
@@ -38,13 +38,13 @@ func New(c *cli.CLI) *cobra.Command {
 				"quota_bytes":          "storage quota in bytes for phrases and users; 0 for no limit (default: unchanged, or 20 GiB for a new index)",
 			},
 		},
-		cli.Verb{Use: "get INDEX", Short: "Show the settings of an index", Example: "  holdfast suggest get shop -o yaml", Method: service + "GetIndex", Args: index, Columns: settings},
-		cli.Verb{
+		cli.RPCCommand{Use: "get INDEX", Short: "Show the settings of an index", Example: "  holdfast suggest get shop -o yaml", Method: service + "GetIndex", Args: index, Columns: settings},
+		cli.RPCCommand{
 			Use: "list", Short: "List indexes", Example: "  holdfast suggest list", Method: service + "ListIndexes", Columns: settings,
 			Flags: flagHelp{"page_size": "indexes per page (default 100)", "page_token": "continue an earlier list"},
 		},
-		cli.Verb{Use: "delete INDEX", Short: "Delete an index with its phrases, rules and users", Example: "  holdfast suggest delete shop", Method: service + "DeleteIndex", Args: index},
-		cli.Verb{
+		cli.RPCCommand{Use: "delete INDEX", Short: "Delete an index with its phrases, rules and users", Example: "  holdfast suggest delete shop", Method: service + "DeleteIndex", Args: index},
+		cli.RPCCommand{
 			Use: "try INDEX TEXT", Short: "Show the suggestions for a text", Method: service + "Complete", Args: []string{"index", "q"}, Table: suggestionsTable,
 			Example: "  holdfast suggest try shop macbok --explain\n  holdfast suggest try shop nite --input voice --alt night",
 			Flags: flagHelp{
@@ -52,11 +52,11 @@ func New(c *cli.CLI) *cobra.Command {
 				"input": "text or voice (default text)", "alt": "an alternative transcription of voice input; repeatable",
 			},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "remove INDEX TEXT...", Short: "Delete phrases", Example: "  holdfast suggest remove shop Walkman Discman",
 			Method: service + "DeletePhrases", Args: []string{"index", "texts"},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "stats INDEX", Short: "Show searches, clicks and conversions, and compare the profiles", Method: service + "GetStats", Args: index, Table: statsTable,
 			Example: "  holdfast suggest stats shop --days 7\n  holdfast suggest stats shop --text MacBook",
 			Flags:   flagHelp{"text": "show the totals of one phrase", "days": "up to 90 (default 30)"},
@@ -90,7 +90,7 @@ func statsTable(r proto.Message) *cli.Table {
 	add := func(what string, count float64, note string) { t.Add(what, fmt.Sprintf("%.0f", count), note) }
 
 	if len(s.Profiles) > 0 { // only index-wide statistics have profiles
-		add("phrases", s.Phrases, cli.BytesText(s.MemoryBytes)+" on each node")
+		add("phrases", s.Phrases, cli.FormatBytes(s.MemoryBytes)+" on each node")
 		add("stored bytes", s.UsedBytes, "")
 	}
 
@@ -123,7 +123,7 @@ func newBan(c *cli.CLI) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			hash := sha256.Sum256([]byte(args[1])) // the audit log shows names, and a word may be personal
 			rule := &suggest.Rule{Index: args[0], Name: fmt.Sprintf("ban-%x", hash[:6]), Action: suggest.Ban, Words: args[1:]}
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			return c.WithClient(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				if err := cl.Suggest(args[0]).PutRule(ctx, rule); err != nil {
 					return err
 				}
@@ -143,14 +143,14 @@ func rulesTable(rules ...*pb.SuggestRule) *cli.Table {
 		case pb.Boost:
 			what = fmt.Sprintf("%q ×%v", r.Text, r.Factor)
 		}
-		t.Add(r.Name, r.Action, what, cli.TimeText(r.From), cli.TimeText(r.Until))
+		t.Add(r.Name, r.Action, what, cli.FormatTime(r.From), cli.FormatTime(r.Until))
 	}
 	return t
 }
 
 func newRule(c *cli.CLI) *cobra.Command {
-	return c.Parent("rule", "Ban, pin, boost and demote phrases",
-		cli.Verb{
+	return c.CommandGroup("rule", "Ban, pin, boost and demote phrases",
+		cli.RPCCommand{
 			Use: "put INDEX NAME ACTION", Short: "Create or replace a rule; ACTION is ban, pin or boost", Method: service + "PutRule", Args: []string{"index", "name", "action"},
 			Example: "  holdfast suggest rule put shop rude ban --word damn --word heck\n  holdfast suggest rule put shop launch pin --prefix mac --text MacBook --until 7d\n" +
 				"  holdfast suggest rule put shop old boost --text Walkman --factor 0.01",
@@ -160,27 +160,27 @@ func newRule(c *cli.CLI) *cobra.Command {
 				"factor": "for boost: multiplies the score; below 1 it demotes", "from": "when it begins: a time, or a duration from now", "until": "when it ends",
 			},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "list INDEX", Short: "List rules", Example: "  holdfast suggest rule list shop", Method: service + "ListRules", Args: []string{"index"},
 			Table: func(r proto.Message) *cli.Table { return rulesTable(r.(*pb.SuggestRules).Rules...) },
 		},
-		cli.Verb{Use: "delete INDEX NAME", Short: "Delete a rule", Example: "  holdfast suggest rule delete shop launch", Method: service + "DeleteRule", Args: []string{"index", "name"}},
+		cli.RPCCommand{Use: "delete INDEX NAME", Short: "Delete a rule", Example: "  holdfast suggest rule delete shop launch", Method: service + "DeleteRule", Args: []string{"index", "name"}},
 	)
 }
 
 func newUser(c *cli.CLI) *cobra.Command {
 	args := []string{"index", "user"}
-	return c.Parent("user", "Manage a user's categories, searches and tickets",
-		cli.Verb{
+	return c.CommandGroup("user", "Manage a user's categories, searches and tickets",
+		cli.RPCCommand{
 			Use: "get INDEX USER", Short: "Show a user's categories and searches", Example: "  holdfast suggest user get shop ann",
 			Method: service + "GetUser", Args: args, Columns: []string{"user", "categories", "recent"},
 		},
-		cli.Verb{
+		cli.RPCCommand{
 			Use: "put INDEX USER", Short: "Replace the categories that a user prefers", Example: "  holdfast suggest user put shop ann --category books",
 			Method: service + "PutUser", Args: args, Columns: []string{"user", "categories"}, Flags: flagHelp{"categories as category": "a category; repeatable"},
 		},
-		cli.Verb{Use: "delete INDEX USER", Short: "Delete a user's categories and searches", Example: "  holdfast suggest user delete shop ann", Method: service + "DeleteUser", Args: args},
-		cli.Verb{
+		cli.RPCCommand{Use: "delete INDEX USER", Short: "Delete a user's categories and searches", Example: "  holdfast suggest user delete shop ann", Method: service + "DeleteUser", Args: args},
+		cli.RPCCommand{
 			Use: "ticket INDEX USER", Short: "Let a browser act as one user", Example: "  holdfast suggest user ticket shop ann --ttl 30m",
 			Method: service + "CreateTicket", Args: args, Columns: []string{"ticket", "expires_at"}, Flags: flagHelp{"ttl in seconds": "how long it lasts, up to 24h (default 1h)"},
 		},

@@ -14,9 +14,9 @@ import (
 
 // Rule is a compiled rule. It is immutable.
 type Rule struct {
-	root  node
-	Refs  []Ref // the first use of each shared rule
-	Timed bool  // the rule may read the time; rules in Refs are not considered
+	root          node
+	Refs          []Ref // the first use of each shared rule
+	DependsOnTime bool  // the rule may read the time; rules in Refs are not considered
 }
 
 // Ref is a reference ($ref) to a shared rule, that is, a segment. Pointer is the JSON pointer of the reference.
@@ -141,19 +141,19 @@ func Compile(rule any, pointer string) (*Rule, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Rule{root: root, Refs: c.refs, Timed: c.readsTime}, nil
+	return &Rule{root: root, Refs: c.refs, DependsOnTime: c.readsTime}, nil
 }
 
 // Keys returns a rule that is true if an attribute is one of keys. If it is not, and otherwise is not nil, the rule evaluates
 // otherwise.
 func Keys(attribute string, keys []any, otherwise *Rule) *Rule {
 	variable := node{op: operators["var"], args: []node{{value: attribute}}, bare: true}
-	rule := &Rule{root: node{op: keysOperator, value: setOf(keys), args: []node{variable}}, Timed: ReadsBuiltins(attribute)}
+	rule := &Rule{root: node{op: keysOperator, value: setOf(keys), args: []node{variable}}, DependsOnTime: ReadsBuiltins(attribute)}
 
 	if otherwise != nil {
 		rule.root = node{op: operators["or"], args: []node{rule.root, otherwise.root}}
 		rule.Refs = otherwise.Refs
-		rule.Timed = rule.Timed || otherwise.Timed
+		rule.DependsOnTime = rule.DependsOnTime || otherwise.DependsOnTime
 	}
 	return rule
 }
@@ -267,8 +267,8 @@ func setOf(elements []any) stringSet {
 	return set
 }
 
-// IsTest reports whether an operator only ever gives true, false or null.
-func IsTest(name string) bool {
+// IsPredicate reports whether an operator only ever gives true, false or null.
+func IsPredicate(name string) bool {
 	op := operators[name]
 	return name == "all" || name == "some" || name == "none" || (op != nil && op.traced && !strings.HasPrefix(name, "missing"))
 }

@@ -66,7 +66,7 @@ func (m *Machine) fractional(n *node) any {
 			if m.tracing() {
 				m.Trace.Addf("fractional puts the context in bucket %d of %d; %s has buckets %d to %d", bucket, total, Describe(variant), end-weight, end-1)
 			}
-			m.Drawn = variant
+			m.SplitVariant = variant
 			return variant
 		}
 	}

@@ -24,12 +24,12 @@ type Library interface {
 // Machine is the interpreter for the rules of one evaluation, which share a budget of steps. Once Err is set, results are
 // meaningless. A Machine is not safe for concurrent use.
 type Machine struct {
-	Context  any
-	Now      int64 // Unix seconds
-	OldSplit bool  // hash as flagd 0.15 to 0.18 did
-	Library  Library
-	Trace    *Trace // nil unless an explanation is wanted
-	Drawn    any    // the variant that "fractional" last chose in the latest Run, or nil
+	Context      any
+	Now          int64 // Unix seconds
+	OldSplit     bool  // hash as flagd 0.15 to 0.18 did
+	Library      Library
+	Trace        *Trace // nil unless an explanation is wanted
+	SplitVariant any    // the variant that "fractional" last chose in the latest Run, or nil
 
 	flagKey      any
 	data         any            // what var reads: rootScope, or the element of a loop
@@ -58,7 +58,7 @@ func (m *Machine) reset(flagKey any) {
 	m.data = rootScope{}
 	m.refResults = nil
 	m.stack = m.stackBuf[:0]
-	m.Drawn = nil
+	m.SplitVariant = nil
 }
 
 // Fail ends the evaluation with err, unless it has failed already.
@@ -76,8 +76,8 @@ func (m *Machine) Spend(steps int) bool {
 	return m.err == nil
 }
 
-// Left returns the number of steps that the evaluation may still take.
-func (m *Machine) Left() int { return max(maxSteps-m.steps, 0) }
+// StepsLeft returns the number of steps that the evaluation may still take.
+func (m *Machine) StepsLeft() int { return max(maxSteps-m.steps, 0) }
 
 func (m *Machine) failType(want string, got any) {
 	if m.err == nil {

@@ -6,8 +6,8 @@ import (
 	"strconv"
 )
 
-// Name returns the name of the variant that a result selects. Only strings, booleans and numbers select one.
-func Name(result any) (string, bool) {
+// VariantName returns the name of the variant that a result selects. Only strings, booleans and numbers select one.
+func VariantName(result any) (string, bool) {
 	switch v := result.(type) {
 	case string:
 		return v, true

@@ -104,7 +104,7 @@ func describeFlat(v any) string {
 		return fmt.Sprintf("%q", s)
 	}
 
-	if name, ok := Name(v); ok {
+	if name, ok := VariantName(v); ok {
 		return name
 	}
 	return TypeOf(v)
