@@ -127,7 +127,7 @@ func FuzzDecodeFrame(f *testing.F) {
 			return
 		}
 		if len(frame.Calls) > MaxOps || frame.Retention > MaxRetention {
-			t.Errorf("decoded frame exceeds MaxOps or MaxRetain: %+v", frame)
+			t.Errorf("decoded frame exceeds MaxOps or MaxRetention: %+v", frame)
 		}
 
 		again, _, err := DecodeFrame(append(frame.Append(nil), rest...))

@@ -69,7 +69,7 @@ func TestARetryFromBeforeARewindGetsItsFirstResult(t *testing.T) {
 	}
 }
 
-func TestOnlyASetBackEntryMovesTimeBack(t *testing.T) {
+func TestOnlyAStartRewindEntryMovesTimeBack(t *testing.T) {
 	r := newHarness(t)
 	r.apply(Entry{Kind: NoopEntry})
 	r.now -= year
@@ -79,6 +79,6 @@ func TestOnlyASetBackEntryMovesTimeBack(t *testing.T) {
 
 	r.now += 2 * year
 	if r.apply(Entry{Kind: StartRewind}); r.m.Applied().Rewinding() || r.m.Applied().Time != r.now {
-		t.Errorf("after a SetBack to a later time: %+v", r.m.Applied())
+		t.Errorf("after a StartRewind to a later time: %+v", r.m.Applied())
 	}
 }

@@ -236,7 +236,7 @@ func (n *Node) startGroup(spec replicaSpec) (*shard.Group, error) {
 		},
 	}
 
-	// The catalog gets no NoSpace check, because repairs, kills and audit records must work while disks are full.
+	// The catalog gets no QuorumDiskFull check, because repairs, kills and audit records must work while disks are full.
 	if group == catalogGroup {
 		cfg.Registry = n.stores.catalogTypes
 		cfg.OnApplied = func(fsm.Applied) { n.catalogChanged() }

@@ -32,7 +32,7 @@ func TestPlanReportsRaisedFeatureLevel(t *testing.T) {
 		r := report("a", 2, 90)
 		r.ClusterLevel = level
 		if p, err := NewPlan([]Report{r}); err != nil || p.PreviousLevel != want {
-			t.Errorf("at level %d: got %+v, %v, want EndsLevel %d", level, p, err, want)
+			t.Errorf("at level %d: got %+v, %v, want PreviousLevel %d", level, p, err, want)
 		}
 	}
 }

@@ -129,7 +129,7 @@ func TestNewTermResetsLeadershipTransferAttempts(t *testing.T) {
 			t.Fatal("the term ended while leadership was offered to the others")
 		}
 		if !l.TransferToBestVoter(t.Context()) {
-			t.Error("HandOver does not report that all voters had their attempt")
+			t.Error("TransferToBestVoter does not report that all voters had their attempt")
 		}
 
 		l.ForceElection("test")

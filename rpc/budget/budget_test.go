@@ -175,7 +175,7 @@ func TestIdleStreamsDoNotStarveRequestsOfSameAccount(t *testing.T) {
 	}
 
 	if err := b.NewReservation(access.Account{Name: "shop"}).TryReserveLongLived(32 << 10); err != nil {
-		t.Errorf("TryLasting() after the streams ended = %v, want nil", err)
+		t.Errorf("TryReserveLongLived() after the streams ended = %v, want nil", err)
 	}
 }
 

@@ -29,9 +29,9 @@ const (
 type ActivityProject struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
-	// 1 to 256; the default is 4. It cannot change.
+	// The number of partitions, 1 to 256. The default is 4. It cannot be changed after the project is created.
 	Partitions uint32 `protobuf:"varint,2,opt,name=partitions,proto3" json:"partitions,omitempty"`
-	// The default is 365, and 0 keeps all events.
+	// How many days events are kept. The default is 365, and 0 keeps them forever.
 	RetentionDays *uint32 `protobuf:"varint,3,opt,name=retention_days,json=retentionDays,proto3,oneof" json:"retention_days,omitempty"`
 	// Properties and traits with these names, at any depth, are removed before anything is stored.
 	DropProperties []string `protobuf:"bytes,4,rep,name=drop_properties,json=dropProperties,proto3" json:"drop_properties,omitempty"`
@@ -43,7 +43,7 @@ type ActivityProject struct {
 	NewWriteKey bool `protobuf:"varint,7,opt,name=new_write_key,json=newWriteKey,proto3" json:"new_write_key,omitempty"`
 	// Only in PutProject: empties drop_properties. In REST, an empty list has the same effect.
 	DropNoProperties bool `protobuf:"varint,8,opt,name=drop_no_properties,json=dropNoProperties,proto3" json:"drop_no_properties,omitempty"`
-	// The most bytes that the project may store; 0 means no limit. A new project gets 20 GiB, or 1 TiB if the nodes have a bucket.
+	// The storage quota in bytes; 0 means no limit. A new project gets 20 GiB, or 1 TiB if the nodes have a bucket.
 	QuotaBytes    *int64 `protobuf:"varint,9,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -387,9 +387,9 @@ func (x *ListActivityProjectsResponse) GetNextPageToken() string {
 type ActivityImportRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
-	// segment (the default) for one event in Segment's JSON per line, or access-log for the Combined Log Format.
+	// The format of lines: "segment" (the default) for one Segment JSON event per line, or "access-log" for the Combined Log Format.
 	Format string `protobuf:"bytes,2,opt,name=format,proto3" json:"format,omitempty"`
-	// At most 10,000. Empty ones are skipped.
+	// The lines to import, at most 10,000. Empty lines are skipped.
 	Lines []string `protobuf:"bytes,3,rep,name=lines,proto3" json:"lines,omitempty"`
 	// The number of lines in the file that precede these. It is part of the message ids that the import generates.
 	LinesBefore uint64 `protobuf:"varint,4,opt,name=lines_before,json=linesBefore,proto3" json:"lines_before,omitempty"`
@@ -696,7 +696,7 @@ type ActivityQuestion struct {
 	Kind string                 `protobuf:"bytes,2,opt,name=kind,proto3" json:"kind,omitempty"`
 	From *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=from,proto3" json:"from,omitempty"`
 	To   *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=to,proto3" json:"to,omitempty"`
-	// All must match.
+	// The query considers only events that match all of these filters.
 	Filters     []*ActivityFilter `protobuf:"bytes,5,rep,name=filters,proto3" json:"filters,omitempty"`
 	IncludeBots bool              `protobuf:"varint,6,opt,name=include_bots,json=includeBots,proto3" json:"include_bots,omitempty"`
 	// For trend and schema. Empty for all events.
@@ -705,15 +705,16 @@ type ActivityQuestion struct {
 	Interval string `protobuf:"bytes,8,opt,name=interval,proto3" json:"interval,omitempty"`
 	// For trend: a zone such as Europe/Berlin. The default is UTC.
 	Zone string `protobuf:"bytes,9,opt,name=zone,proto3" json:"zone,omitempty"`
-	// For trend and funnel: a field as in a filter. A funnel takes it from the first step.
+	// For trend and funnel: the field to group by, in the syntax of ActivityFilter.field. A funnel uses the value from its first
+	// step.
 	GroupBy string `protobuf:"bytes,10,opt,name=group_by,json=groupBy,proto3" json:"group_by,omitempty"`
 	// For trend: the property to add up.
 	Sum string `protobuf:"bytes,11,opt,name=sum,proto3" json:"sum,omitempty"`
-	// For funnel: 1 to 16.
+	// For funnel: the 1 to 16 steps, in order.
 	Steps []*ActivityStep `protobuf:"bytes,12,rep,name=steps,proto3" json:"steps,omitempty"`
-	// For funnel: how long after the first step the others count. The default is a day.
+	// For funnel: the conversion window, measured from the first step. The default is a day.
 	WindowSeconds float64 `protobuf:"fixed64,13,opt,name=window_seconds,json=windowSeconds,proto3" json:"window_seconds,omitempty"`
-	// For paths. Without it, a path begins with its session.
+	// For paths: the event at which paths start. If unset, each path starts at the beginning of its session.
 	Start *ActivityStep `protobuf:"bytes,14,opt,name=start,proto3" json:"start,omitempty"`
 	// For paths: the number of steps after the start, up to 10. The default is 3.
 	Depth uint32 `protobuf:"varint,15,opt,name=depth,proto3" json:"depth,omitempty"`
@@ -721,11 +722,11 @@ type ActivityQuestion struct {
 	ExperimentId string `protobuf:"bytes,16,opt,name=experiment_id,json=experimentId,proto3" json:"experiment_id,omitempty"`
 	// For experiment: the variant with which the others are compared.
 	Control string `protobuf:"bytes,17,opt,name=control,proto3" json:"control,omitempty"`
-	// For experiment.
+	// For experiment: the event that counts as a conversion.
 	Goal *ActivityStep `protobuf:"bytes,18,opt,name=goal,proto3" json:"goal,omitempty"`
 	// For experiment: 0.5 to 0.9999. The default is 0.95.
 	Confidence float64 `protobuf:"fixed64,19,opt,name=confidence,proto3" json:"confidence,omitempty"`
-	// For experiment: the intended shares of the variants. Without them, uneven variants only cause a warning.
+	// For experiment: the intended traffic share of each variant. If unset, an uneven split only causes a warning.
 	Weights       map[string]float64 `protobuf:"bytes,20,rep,name=weights,proto3" json:"weights,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"fixed64,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -906,15 +907,15 @@ func (x *ActivityQuestion) GetWeights() map[string]float64 {
 type ActivityAnswer struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Kind  string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
-	// By time and group. Intervals without events are left out.
+	// Sorted by time and group. Intervals without events are omitted.
 	Trend []*ActivityTrendRow `protobuf:"bytes,2,rep,name=trend,proto3" json:"trend,omitempty"`
-	// By group.
+	// Sorted by group.
 	Funnel []*ActivityFunnelRow `protobuf:"bytes,3,rep,name=funnel,proto3" json:"funnel,omitempty"`
-	// The 100 most common ones.
+	// The 100 most common paths.
 	Paths []*ActivityPathRow `protobuf:"bytes,4,rep,name=paths,proto3" json:"paths,omitempty"`
-	// By event and property.
+	// Sorted by event and property.
 	Schema []*ActivitySchemaRow `protobuf:"bytes,5,rep,name=schema,proto3" json:"schema,omitempty"`
-	// By name.
+	// Sorted by name.
 	Variants []*ActivityVariant `protobuf:"bytes,6,rep,name=variants,proto3" json:"variants,omitempty"`
 	// For experiment: the number of people who saw several variants. Each is counted under the first variant they saw.
 	Crossovers    uint32 `protobuf:"varint,7,opt,name=crossovers,proto3" json:"crossovers,omitempty"`
@@ -1141,7 +1142,7 @@ func (x *ActivityFunnelRow) GetPeople() []uint32 {
 
 type ActivityPathRow struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The start and the steps after it: the paths of page views, and the names of other events.
+	// The start event and the steps after it. A page view is shown as its URL path, and any other event as its name.
 	Path          []string `protobuf:"bytes,1,rep,name=path,proto3" json:"path,omitempty"`
 	People        uint32   `protobuf:"varint,2,opt,name=people,proto3" json:"people,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1196,7 +1197,7 @@ type ActivitySchemaRow struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Event    string                 `protobuf:"bytes,1,opt,name=event,proto3" json:"event,omitempty"`
 	Property string                 `protobuf:"bytes,2,opt,name=property,proto3" json:"property,omitempty"`
-	// Some of array, boolean, null, number, object and string.
+	// The JSON types seen for the property: array, boolean, null, number, object or string.
 	Types         []string               `protobuf:"bytes,3,rep,name=types,proto3" json:"types,omitempty"`
 	Events        uint32                 `protobuf:"varint,4,opt,name=events,proto3" json:"events,omitempty"`
 	FirstSeen     *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=first_seen,json=firstSeen,proto3" json:"first_seen,omitempty"`
@@ -1703,7 +1704,7 @@ type EraseActivityPersonRequest struct {
 	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
 	// A user id, or an anonymous id.
 	Id string `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
-	// erase, the default, or anonymize, which keeps the events under a random id, without properties.
+	// "erase" (the default) deletes the events. "anonymize" keeps them under a random id, without their properties.
 	Mode          string `protobuf:"bytes,3,opt,name=mode,proto3" json:"mode,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2086,7 +2087,7 @@ func (x *ActivityExportRequest) GetTo() *timestamppb.Timestamp {
 
 type ActivityExport struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// identities.parquet comes first. The others may also have events outside of the range.
+	// The first file is identities.parquet. The other files may also contain events outside the requested range.
 	Files         []*ActivityFile `protobuf:"bytes,1,rep,name=files,proto3" json:"files,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2187,9 +2188,9 @@ type ActivityFile struct {
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// A presigned URL that supports range requests. It is valid for 12 hours or until the file is replaced.
 	Url string `protobuf:"bytes,2,opt,name=url,proto3" json:"url,omitempty"`
-	// Empty if the file is in the cluster.
+	// The file's URL in the bucket. Empty if the file is stored in the cluster.
 	BucketUrl string `protobuf:"bytes,3,opt,name=bucket_url,json=bucketUrl,proto3" json:"bucket_url,omitempty"`
-	// 0 for identities.
+	// The number of events in the file. 0 for identities.parquet.
 	Events        uint32 `protobuf:"varint,4,opt,name=events,proto3" json:"events,omitempty"`
 	Bytes         uint32 `protobuf:"varint,5,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields

@@ -274,15 +274,13 @@ func (*ClusterHealthRequest) Descriptor() ([]byte, []int) {
 
 type ClusterHealth struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// True if requests are served, and all health issues are warnings. Every shard and the catalog then have a leader and
-	// all the voters that the settings require. A voter counts only if other nodes reach it, it has disk space, follows the
-	// leader and is at most 1000 log entries behind. With 3 or more replicas, any one node of a healthy cluster can be
-	// restarted without an outage.
+	// True if requests are being served and all health issues are warnings. Every shard and the catalog then have a leader and all
+	// the voters that the settings require. A voter counts only if it is reachable, has disk space, follows the leader and is at most
+	// 1000 log entries behind. With 3 or more replicas, any one node of a healthy cluster can be restarted without an outage.
 	Healthy bool `protobuf:"varint,1,opt,name=healthy,proto3" json:"healthy,omitempty"`
-	// healthy; unavailable, if some requests fail; under_replicated, if voters are missing; or degraded for other health
-	// issues.
+	// "healthy", "unavailable" (some requests fail), "under_replicated" (voters are missing) or "degraded" (other health issues).
 	State string `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
-	// How many more nodes can fail without an outage, whichever they are.
+	// The failure tolerance: how many more nodes can fail, in the worst case, without an outage.
 	MayFail uint32 `protobuf:"varint,3,opt,name=may_fail,json=mayFail,proto3" json:"may_fail,omitempty"`
 	// The advice of all health issues.
 	Advice []string `protobuf:"bytes,4,rep,name=advice,proto3" json:"advice,omitempty"`

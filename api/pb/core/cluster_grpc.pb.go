@@ -50,7 +50,7 @@ type ClusterClient interface {
 	Health(ctx context.Context, in *ClusterHealthRequest, opts ...grpc.CallOption) (*ClusterHealth, error)
 	// Events lists changes of nodes, replicas and settings, with their reasons, newest first.
 	Events(ctx context.Context, in *ClusterEventsRequest, opts ...grpc.CallOption) (*ClusterEventsResponse, error)
-	// Drain moves all replicas of a node, and its vote in the catalog, to other nodes; or only its leadership.
+	// Drain moves all of a node's replicas, and its vote in the catalog, to other nodes. If leaders is set, it moves only leadership.
 	//
 	// The request is rejected if the other nodes cannot take the replicas.
 	Drain(ctx context.Context, in *DrainRequest, opts ...grpc.CallOption) (*PlacementPlan, error)
@@ -81,12 +81,11 @@ type ClusterClient interface {
 	// The request is rejected unless all replicas respond and have halted at that command. Health reports the shard and the
 	// entry.
 	SkipEntry(ctx context.Context, in *SkipEntryRequest, opts ...grpc.CallOption) (*SkipEntryResponse, error)
-	// ResetTime sets the time of all shards to the clocks of the nodes, after these clocks were wrong and have been
-	// corrected.
+	// ResetTime resets the time of all shards to the nodes' clocks. Use it after correcting clocks that were wrong.
 	//
-	// What has expired stays expired, and no schedule fires twice. A shard whose time goes back serves no requests until it
-	// has changed its rows; Health shows that. The request is rejected while the clocks disagree or a shard has no leader.
-	// It is safe to retry.
+	// Expired data stays expired, and no schedule fires twice. A shard whose time moves backward serves no requests until it has
+	// adjusted its rows, which Health reports. The request is rejected while the clocks disagree or a shard has no leader. It is safe
+	// to retry.
 	ResetTime(ctx context.Context, in *ResetTimeRequest, opts ...grpc.CallOption) (*ResetTimeResponse, error)
 	// FinalizeUpgrade raises the feature level of a cluster whose nodes run with --hold-upgrade. Afterwards, older versions
 	// cannot use its data. It fails unless all members are up and run the new version. It is safe to retry.
@@ -247,7 +246,7 @@ type ClusterServer interface {
 	Health(context.Context, *ClusterHealthRequest) (*ClusterHealth, error)
 	// Events lists changes of nodes, replicas and settings, with their reasons, newest first.
 	Events(context.Context, *ClusterEventsRequest) (*ClusterEventsResponse, error)
-	// Drain moves all replicas of a node, and its vote in the catalog, to other nodes; or only its leadership.
+	// Drain moves all of a node's replicas, and its vote in the catalog, to other nodes. If leaders is set, it moves only leadership.
 	//
 	// The request is rejected if the other nodes cannot take the replicas.
 	Drain(context.Context, *DrainRequest) (*PlacementPlan, error)
@@ -278,12 +277,11 @@ type ClusterServer interface {
 	// The request is rejected unless all replicas respond and have halted at that command. Health reports the shard and the
 	// entry.
 	SkipEntry(context.Context, *SkipEntryRequest) (*SkipEntryResponse, error)
-	// ResetTime sets the time of all shards to the clocks of the nodes, after these clocks were wrong and have been
-	// corrected.
+	// ResetTime resets the time of all shards to the nodes' clocks. Use it after correcting clocks that were wrong.
 	//
-	// What has expired stays expired, and no schedule fires twice. A shard whose time goes back serves no requests until it
-	// has changed its rows; Health shows that. The request is rejected while the clocks disagree or a shard has no leader.
-	// It is safe to retry.
+	// Expired data stays expired, and no schedule fires twice. A shard whose time moves backward serves no requests until it has
+	// adjusted its rows, which Health reports. The request is rejected while the clocks disagree or a shard has no leader. It is safe
+	// to retry.
 	ResetTime(context.Context, *ResetTimeRequest) (*ResetTimeResponse, error)
 	// FinalizeUpgrade raises the feature level of a cluster whose nodes run with --hold-upgrade. Afterwards, older versions
 	// cannot use its data. It fails unless all members are up and run the new version. It is safe to retry.

@@ -107,7 +107,7 @@ type FrameRequest struct {
 	Seq uint64 `protobuf:"varint,3,opt,name=seq,proto3" json:"seq,omitempty"`
 	// Acknowledges all frames up to this sequence number, so that the shard can delete their stored results.
 	AckUpTo uint64 `protobuf:"varint,4,opt,name=ack_up_to,json=ackUpTo,proto3" json:"ack_up_to,omitempty"`
-	// Cluster time, in milliseconds, from which the frame is rejected as expired. 0 in the first attempt.
+	// The cluster time, in milliseconds, at which the frame expires and is rejected. 0 in the first attempt.
 	DeadlineMs int64 `protobuf:"varint,5,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
 	Ops        []*Op `protobuf:"bytes,6,rep,name=ops,proto3" json:"ops,omitempty"`
 	// Whether the operations are queries. Such frames have no seq and are not written to the log.
@@ -305,8 +305,8 @@ type FrameResponse struct {
 	ShardTimeMs int64 `protobuf:"varint,5,opt,name=shard_time_ms,json=shardTimeMs,proto3" json:"shard_time_ms,omitempty"`
 	// The frame's deadline. Retries must send it.
 	DeadlineMs int64 `protobuf:"varint,6,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
-	// Number of shards that the node knows. It grows with each split, earlier than the epoch of the cluster map. A client
-	// whose map has fewer shards should fetch it again.
+	// The number of shards that the node knows. After a split, it increases before the cluster map's epoch does. A client whose map
+	// has fewer shards should fetch the map again.
 	Shards        uint32 `protobuf:"varint,7,opt,name=shards,proto3" json:"shards,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -40,7 +40,7 @@ type FileSpace struct {
 	Images []*ImageSize `protobuf:"bytes,6,rep,name=images,proto3" json:"images,omitempty"`
 	// Serves files that the scanner could not check.
 	ServeUnscanned bool `protobuf:"varint,7,opt,name=serve_unscanned,json=serveUnscanned,proto3" json:"serve_unscanned,omitempty"`
-	// Serves the content of files without a credential, and lets caches keep it.
+	// If true, file content is served without authentication and may be cached.
 	Public bool `protobuf:"varint,8,opt,name=public,proto3" json:"public,omitempty"`
 	// The base of the URLs of a public space's files.
 	CdnUrl string `protobuf:"bytes,9,opt,name=cdn_url,json=cdnUrl,proto3" json:"cdn_url,omitempty"`
@@ -48,12 +48,12 @@ type FileSpace struct {
 	StorageClass string `protobuf:"bytes,10,opt,name=storage_class,json=storageClass,proto3" json:"storage_class,omitempty"`
 	// New files expire after this many days. 0 means never.
 	ExpireDays uint32 `protobuf:"varint,11,opt,name=expire_days,json=expireDays,proto3" json:"expire_days,omitempty"`
-	// Receives the events file.ready and file.deleted. Only an admin of all spaces may set or see it.
+	// The URL that receives file.ready and file.deleted events. Only an admin of all spaces may set or read it.
 	WebhookUrl string `protobuf:"bytes,12,opt,name=webhook_url,json=webhookUrl,proto3" json:"webhook_url,omitempty"`
 	// The secret that signs webhook events: whsec_ followed by 24 to 64 bytes in base64. It is never returned. If omitted, the stored
 	// secret is kept.
 	WebhookSecret string `protobuf:"bytes,13,opt,name=webhook_secret,json=webhookSecret,proto3" json:"webhook_secret,omitempty"`
-	// Output only: key revoke --pause has paused the webhook. Its events wait until the space is stored again.
+	// Output only: true if `key revoke --pause` has paused the webhook. Events are queued until PutSpace is called again.
 	WebhookPaused bool `protobuf:"varint,20,opt,name=webhook_paused,json=webhookPaused,proto3" json:"webhook_paused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -187,12 +187,12 @@ func (x *FileSpace) GetWebhookPaused() bool {
 	return false
 }
 
-// ImageSize describes a derived image. It fits into width and height, keeps its proportions, and is never enlarged.
+// ImageSize describes a derived image. The image is scaled to fit width and height, keeps its aspect ratio, and is never enlarged.
 type ImageSize struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the derived file, such as medium.jpg.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Pixels; 0 means any.
+	// The maximum width and height in pixels. 0 means no limit.
 	Width  uint32 `protobuf:"varint,2,opt,name=width,proto3" json:"width,omitempty"`
 	Height uint32 `protobuf:"varint,3,opt,name=height,proto3" json:"height,omitempty"`
 	// jpeg or png. The default is png if the name ends with .png, and otherwise jpeg.
@@ -455,9 +455,10 @@ type FileUsage struct {
 	Types []*FileTypeUsage `protobuf:"bytes,3,rep,name=types,proto3" json:"types,omitempty"`
 	// The days with uploads, oldest first.
 	Days []*FileDay `protobuf:"bytes,4,rep,name=days,proto3" json:"days,omitempty"`
-	// The uploads that are unfinished, or wait to be joined.
+	// The number of uploads that are unfinished or waiting to be concatenated.
 	Uploading int64 `protobuf:"varint,5,opt,name=uploading,proto3" json:"uploading,omitempty"`
-	// What counts against the quota: bytes, derived files, and the declared lengths of these uploads.
+	// The size that counts against the quota: bytes, plus derived files, plus the declared lengths of the uploads counted in
+	// uploading.
 	UsedBytes int64 `protobuf:"varint,6,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
 	// 0 means no limit.
 	QuotaBytes int64 `protobuf:"varint,7,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
@@ -1013,11 +1014,11 @@ type FileInfo struct {
 	Space  string                 `protobuf:"bytes,2,opt,name=space,proto3" json:"space,omitempty"`
 	Name   string                 `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"`
 	Owner  string                 `protobuf:"bytes,4,opt,name=owner,proto3" json:"owner,omitempty"`
-	// 0 while the length is deferred.
+	// The size in bytes. 0 while the uploader has not declared the length.
 	Size int64 `protobuf:"varint,5,opt,name=size,proto3" json:"size,omitempty"`
 	// The number of bytes received so far.
 	Offset int64 `protobuf:"varint,6,opt,name=offset,proto3" json:"offset,omitempty"`
-	// In hex. For a joined file, it is empty until a worker has computed it.
+	// The SHA-256 of the content, in hex. For a file concatenated from partial uploads, it is empty until a worker has computed it.
 	Sha256 string `protobuf:"bytes,7,opt,name=sha256,proto3" json:"sha256,omitempty"`
 	// Detected from the first bytes of the content.
 	ContentType string `protobuf:"bytes,8,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
@@ -1025,14 +1026,14 @@ type FileInfo struct {
 	State string `protobuf:"bytes,9,opt,name=state,proto3" json:"state,omitempty"`
 	// The reason for the rejection, if the state is refused.
 	Reason string `protobuf:"bytes,10,opt,name=reason,proto3" json:"reason,omitempty"`
-	// waiting, clean, infected or unscanned. Empty if the file has no step scan.
+	// The virus scan result: waiting, clean, infected or unscanned. Empty if the file has no "scan" step.
 	Scan    string         `protobuf:"bytes,11,opt,name=scan,proto3" json:"scan,omitempty"`
 	Steps   []*FileStep    `protobuf:"bytes,12,rep,name=steps,proto3" json:"steps,omitempty"`
 	Derived []*DerivedFile `protobuf:"bytes,13,rep,name=derived,proto3" json:"derived,omitempty"`
 	// Metadata from the uploader, merged with metadata reported by steps. Steps take precedence.
 	Metadata map[string]string `protobuf:"bytes,14,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	Tags     []string          `protobuf:"bytes,15,rep,name=tags,proto3" json:"tags,omitempty"`
-	// The users who may read it with their tickets.
+	// The users who may read the file with their tickets.
 	Readers []string `protobuf:"bytes,16,rep,name=readers,proto3" json:"readers,omitempty"`
 	// The shares that can still be used, without their URLs.
 	Shares []*FileShare `protobuf:"bytes,17,rep,name=shares,proto3" json:"shares,omitempty"`
@@ -1412,9 +1413,9 @@ type UpdateFileRequest struct {
 	Tags     []string               `protobuf:"bytes,3,rep,name=tags,proto3" json:"tags,omitempty"`
 	Metadata map[string]string      `protobuf:"bytes,4,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	Readers  []string               `protobuf:"bytes,5,rep,name=readers,proto3" json:"readers,omitempty"`
-	// A ticket can only make it earlier.
+	// When the file will be deleted. A client with a ticket can only move this time earlier.
 	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	// A ticket cannot set it, and only an admin can make it earlier.
+	// The file cannot be deleted before this time. A client with a ticket cannot set it, and only an admin can move it earlier.
 	RetainUntil *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=retain_until,json=retainUntil,proto3" json:"retain_until,omitempty"`
 	// The names of fields to remove. In REST, null or an empty list has the same effect.
 	Clear         []string `protobuf:"bytes,8,rep,name=clear,proto3" json:"clear,omitempty"`
@@ -1629,7 +1630,7 @@ type FileShare struct {
 	Url          string                 `protobuf:"bytes,2,opt,name=url,proto3" json:"url,omitempty"`
 	ExpiresAt    *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	MaxDownloads uint32                 `protobuf:"varint,4,opt,name=max_downloads,json=maxDownloads,proto3" json:"max_downloads,omitempty"`
-	// Counted only if there is a maximum.
+	// The number of downloads so far. Only counted if max_downloads is set.
 	Downloads     uint32 `protobuf:"varint,5,opt,name=downloads,proto3" json:"downloads,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1710,7 +1711,7 @@ type FileStepReport struct {
 	Metadata map[string]string `protobuf:"bytes,5,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Search terms for ListFiles: at most 200 per step, and 400 per file.
 	Words []string `protobuf:"bytes,6,rep,name=words,proto3" json:"words,omitempty"`
-	// Only for the step digest, in hex.
+	// The file's SHA-256 in hex. Only for the "digest" step.
 	Sha256        string `protobuf:"bytes,7,opt,name=sha256,proto3" json:"sha256,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1805,7 +1806,7 @@ type StoredFileSpace struct {
 	// A random value that is fixed until the space is deleted. Tickets contain it, so they are invalid for a new space of the same
 	// name.
 	Epoch string `protobuf:"bytes,4,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	// It was created at feature level 14 or later, and so has a default quota with a bucket too.
+	// True if the space was created at feature level 14 or later, so the default quota applies even if the nodes have a bucket.
 	HasDefaultQuota bool `protobuf:"varint,5,opt,name=has_default_quota,json=hasDefaultQuota,proto3" json:"has_default_quota,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache

@@ -24,15 +24,15 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Isolation says which commits after a commit's base revision conflict with it, and so make it stale.
+// Isolation selects which commits made after the base revision conflict with a commit. A commit with a conflict is stale.
 type Isolation int32
 
 const (
-	// Commits to the same items, and commits with ISOLATION_SET.
+	// Conflicts with commits to the same items, and with commits that have ISOLATION_SET.
 	Isolation_ISOLATION_ITEMS Isolation = 0
-	// All commits to the set.
+	// Conflicts with all commits to the set.
 	Isolation_ISOLATION_SET Isolation = 1
-	// Only commits to the same items. The edits keep the stored definitions, and ignore another writer's reservation.
+	// Conflicts only with commits to the same items. The edits keep the stored definitions, and ignore another writer's reservation.
 	Isolation_ISOLATION_KILL Isolation = 2
 )
 
@@ -85,7 +85,7 @@ type Commit struct {
 	Base      uint32    `protobuf:"varint,2,opt,name=base,proto3" json:"base,omitempty"`
 	Isolation Isolation `protobuf:"varint,3,opt,name=isolation,proto3,enum=holdfast.flags.v1.Isolation" json:"isolation,omitempty"`
 	Edits     []*Edit   `protobuf:"bytes,4,rep,name=edits,proto3" json:"edits,omitempty"`
-	// If chunks is not 0, the edits are those of the Commit that is encoded in the chunks of this upload.
+	// If chunks is not 0, the commit was too large for one frame: its edits are in the Commit encoded in the chunks of this upload.
 	Upload uint64 `protobuf:"fixed64,5,opt,name=upload,proto3" json:"upload,omitempty"`
 	Chunks uint32 `protobuf:"varint,6,opt,name=chunks,proto3" json:"chunks,omitempty"`
 	Actor  string `protobuf:"bytes,7,opt,name=actor,proto3" json:"actor,omitempty"`
@@ -427,7 +427,7 @@ func (x *Capacity) GetHistoryBytes() int64 {
 	return 0
 }
 
-// Receipt is the result of a commit. It is also stored as the idempotency record, which a retry of the request finds.
+// Receipt is the result of a commit. It is also stored as an idempotency record, so that a retry gets the same result.
 type Receipt struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The commit conflicted and nothing was written. The node must validate the write again.

@@ -293,7 +293,7 @@ type DeleteRequest struct {
 	Key      string                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
 	Revision *uint32                `protobuf:"varint,4,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
 	Reason   string                 `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
-	// Required to delete a killed flag, because deleting it ends the kill.
+	// Must be true to delete a killed flag, because deletion also releases its kill switch.
 	Lift          bool `protobuf:"varint,6,opt,name=lift,proto3" json:"lift,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -377,7 +377,7 @@ type DeleteSetRequest struct {
 	// Required, even for the environment "default".
 	Env    string `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	// Required if any flag is killed, because deleting it ends the kill.
+	// Must be true if any flag is killed, because deletion also releases its kill switch.
 	Lift          bool `protobuf:"varint,4,opt,name=lift,proto3" json:"lift,omitempty"`
 	DryRun        bool `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -600,7 +600,7 @@ type KillRequest struct {
 	Key     string                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
 	// The variant to serve. The default is the flag's off variant.
 	Variant string `protobuf:"bytes,4,opt,name=variant,proto3" json:"variant,omitempty"`
-	// Ends the kill.
+	// If true, releases the kill switch instead of setting it.
 	Lift          bool    `protobuf:"varint,5,opt,name=lift,proto3" json:"lift,omitempty"`
 	Revision      *uint32 `protobuf:"varint,6,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
 	Reason        string  `protobuf:"bytes,7,opt,name=reason,proto3" json:"reason,omitempty"`
@@ -872,7 +872,7 @@ type ApplyRequest struct {
 	Env     string                 `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
 	// JSON. A REST request may have the document's fields at the top level instead of this field. $killed applies only to new flags.
 	Document string `protobuf:"bytes,3,opt,name=document,proto3" json:"document,omitempty"`
-	// Deletes the flags and segments that the document does not have.
+	// If true, flags and segments that are not in the document are deleted.
 	Prune  bool `protobuf:"varint,4,opt,name=prune,proto3" json:"prune,omitempty"`
 	DryRun bool `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	// The revision that the set must have.
@@ -1130,7 +1130,8 @@ type Difference struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A JSON pointer into the definition, or /killed_variant.
 	Path string `protobuf:"bytes,1,opt,name=path,proto3" json:"path,omitempty"`
-	// JSON. Empty if the value did not exist before, or does not exist after. A value over 4 KiB is replaced by a text with its size.
+	// The old and new values as JSON, each empty if the value does not exist. A value over 4 KiB is replaced by a placeholder that
+	// gives its size.
 	Before        string `protobuf:"bytes,2,opt,name=before,proto3" json:"before,omitempty"`
 	After         string `protobuf:"bytes,3,opt,name=after,proto3" json:"after,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1320,7 +1321,7 @@ type ListRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
 	Env     string                 `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
-	// Part of the key or the description.
+	// Only items whose key or description contains this text.
 	Text  string `protobuf:"bytes,3,opt,name=text,proto3" json:"text,omitempty"`
 	Owner string `protobuf:"bytes,4,opt,name=owner,proto3" json:"owner,omitempty"`
 	// enabled, disabled or killed.
@@ -1578,7 +1579,8 @@ type ExplainResponse struct {
 	Key       string   `protobuf:"bytes,7,opt,name=key,proto3" json:"key,omitempty"`
 	// kill, state, prerequisite, rule, rollout or default. Empty after an error.
 	DecidedBy string `protobuf:"bytes,8,opt,name=decided_by,json=decidedBy,proto3" json:"decided_by,omitempty"`
-	// Which prerequisite or rule decided, from 1. If the targeting is an if, each of its branches is a rule.
+	// The 1-based position of the prerequisite or rule that decided. If the targeting is an "if" expression, each branch counts as a
+	// rule.
 	Position      uint32 `protobuf:"varint,9,opt,name=position,proto3" json:"position,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1685,7 +1687,7 @@ type ExplainAllRequest struct {
 	Context string `protobuf:"bytes,3,opt,name=context,proto3" json:"context,omitempty"`
 	// The default is now.
 	At *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=at,proto3" json:"at,omitempty"`
-	// Part of the key or the description.
+	// Only flags whose key or description contains this text.
 	Text          string `protobuf:"bytes,5,opt,name=text,proto3" json:"text,omitempty"`
 	PageSize      uint32 `protobuf:"varint,6,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	PageToken     string `protobuf:"bytes,7,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
@@ -1943,7 +1945,7 @@ type NodeCopy struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Node     string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	Revision uint32                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
-	// The node knows no leader of the catalog, so it gets no changes.
+	// True if the node knows no catalog leader, and therefore receives no changes.
 	Isolated bool `protobuf:"varint,3,opt,name=isolated,proto3" json:"isolated,omitempty"`
 	// The number of open watches.
 	Watching uint32 `protobuf:"varint,4,opt,name=watching,proto3" json:"watching,omitempty"`
@@ -2235,7 +2237,7 @@ type ListSetsRequest struct {
 	Project   string `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
 	PageSize  uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	PageToken string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	// Part of PROJECT/ENV, or of the key of a flag or segment in the set.
+	// Only sets whose PROJECT/ENV name, or one of whose flag or segment keys, contains this text.
 	Text          string `protobuf:"bytes,4,opt,name=text,proto3" json:"text,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2578,10 +2580,10 @@ func (x *WatchRequest) GetClusterId() string {
 // one is sent at least every five seconds, as a heartbeat if nothing has changed.
 type Update struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The revision to which the items apply. It is 0 for a snapshot.
+	// The base revision that the items are applied to. 0 for a snapshot.
 	FromRevision uint32 `protobuf:"varint,1,opt,name=from_revision,json=fromRevision,proto3" json:"from_revision,omitempty"`
 	Revision     uint32 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
-	// The items replace the whole set.
+	// If true, the items replace the whole set.
 	Snapshot bool `protobuf:"varint,3,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	// The items have no timestamps. They may include deletions of items that the client does not have.
 	Items []*Item `protobuf:"bytes,4,rep,name=items,proto3" json:"items,omitempty"`
@@ -2590,7 +2592,7 @@ type Update struct {
 	// The catalog's shard time, in milliseconds since 1970.
 	TimeMs    int64  `protobuf:"varint,6,opt,name=time_ms,json=timeMs,proto3" json:"time_ms,omitempty"`
 	ClusterId string `protobuf:"bytes,7,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// The node knows no leader of the catalog, so its copy may be stale. The client should try another node.
+	// True if the node knows no catalog leader, so its copy may be stale. The client should try another node.
 	Isolated      bool `protobuf:"varint,8,opt,name=isolated,proto3" json:"isolated,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -51,12 +51,12 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Flags manages feature flags. The flags and segments of one environment of a project are a flag set. Each write to a set
-// gets the set's next revision, and returns when all live nodes serve it. An empty env means "default".
+// Flags manages feature flags. A flag set holds the flags and segments of one environment of a project. Each write increments the
+// set's revision, and returns once all live nodes serve that revision. An empty env means "default".
 //
-// In REST, fields that are marked JSON are JSON values instead of strings, and are left out if they are empty.
+// In REST, fields that are marked JSON are JSON values instead of strings, and are omitted if they are empty.
 type FlagsClient interface {
-	// Put creates or replaces a flag. It does not lift a kill.
+	// Put creates or replaces a flag. A killed flag stays killed; see Kill.
 	Put(ctx context.Context, in *PutRequest, opts ...grpc.CallOption) (*Item, error)
 	// Get returns a flag.
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*Item, error)
@@ -66,13 +66,13 @@ type FlagsClient interface {
 	List(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*ListResponse, error)
 	// Kill is the kill switch: it makes a flag serve its off variant to all clients until the kill is lifted.
 	Kill(ctx context.Context, in *KillRequest, opts ...grpc.CallOption) (*Item, error)
-	// On makes a boolean flag without targeting serve true. It does not lift a kill.
+	// On sets a boolean flag that has no targeting rules to true. A killed flag stays killed.
 	On(ctx context.Context, in *SwitchRequest, opts ...grpc.CallOption) (*Item, error)
-	// Off makes a boolean flag without targeting serve false. For other flags, use Kill.
+	// Off sets a boolean flag that has no targeting rules to false. For other flags, use Kill.
 	Off(ctx context.Context, in *SwitchRequest, opts ...grpc.CallOption) (*Item, error)
 	// History lists the changes of a flag, newest first.
 	History(ctx context.Context, in *HistoryRequest, opts ...grpc.CallOption) (*HistoryResponse, error)
-	// Revert writes an earlier definition of a flag again. It does not lift a kill.
+	// Revert restores an earlier definition of a flag as a new revision. A killed flag stays killed.
 	Revert(ctx context.Context, in *RevertRequest, opts ...grpc.CallOption) (*Item, error)
 	// Promote copies the definition of a flag to another environment.
 	Promote(ctx context.Context, in *PromoteRequest, opts ...grpc.CallOption) (*WriteResponse, error)
@@ -86,9 +86,9 @@ type FlagsClient interface {
 	DeleteSegment(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*WriteResponse, error)
 	// ListSegments lists segments by key.
 	ListSegments(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*ListResponse, error)
-	// SegmentHistory is History for a segment.
+	// SegmentHistory lists the changes of a segment, newest first.
 	SegmentHistory(ctx context.Context, in *HistoryRequest, opts ...grpc.CallOption) (*HistoryResponse, error)
-	// RevertSegment is Revert for a segment.
+	// RevertSegment restores an earlier definition of a segment as a new revision.
 	RevertSegment(ctx context.Context, in *RevertRequest, opts ...grpc.CallOption) (*Item, error)
 	// Apply atomically writes the flags and segments of a document in flagd's format.
 	Apply(ctx context.Context, in *ApplyRequest, opts ...grpc.CallOption) (*WriteResponse, error)
@@ -96,7 +96,8 @@ type FlagsClient interface {
 	Export(ctx context.Context, in *ExportRequest, opts ...grpc.CallOption) (*ExportResponse, error)
 	// ExplainAll evaluates the flags of a set in key order. Unlike Explain, it omits the steps.
 	ExplainAll(ctx context.Context, in *ExplainAllRequest, opts ...grpc.CallOption) (*ExplainAllResponse, error)
-	// ListCopies reports which revision of a set each node has, and has sent to its watchers. It needs no leader.
+	// ListCopies reports the revision of a set that each node holds, and the revision last sent to each watcher. It works without a
+	// leader.
 	ListCopies(ctx context.Context, in *ListCopiesRequest, opts ...grpc.CallOption) (*ListCopiesResponse, error)
 	// SetHistory lists the changes of all flags and segments of a set, newest first.
 	SetHistory(ctx context.Context, in *SetHistoryRequest, opts ...grpc.CallOption) (*HistoryResponse, error)
@@ -106,8 +107,8 @@ type FlagsClient interface {
 	ListSets(ctx context.Context, in *ListSetsRequest, opts ...grpc.CallOption) (*ListSetsResponse, error)
 	// SetSplit sets the hashing scheme for percentage splits in all environments of a project, including future ones.
 	SetSplit(ctx context.Context, in *SetSplitRequest, opts ...grpc.CallOption) (*ListSetsResponse, error)
-	// Watch streams a flag set and then its changes from the node's own copy. A set that does not exist is empty and has
-	// revision 0.
+	// Watch streams a snapshot of a flag set and then its changes, served from the node's local copy. A set that does not exist is
+	// empty and has revision 0.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Update], error)
 }
 
@@ -392,12 +393,12 @@ type Flags_WatchClient = grpc.ServerStreamingClient[Update]
 // All implementations must embed UnimplementedFlagsServer
 // for forward compatibility.
 //
-// Flags manages feature flags. The flags and segments of one environment of a project are a flag set. Each write to a set
-// gets the set's next revision, and returns when all live nodes serve it. An empty env means "default".
+// Flags manages feature flags. A flag set holds the flags and segments of one environment of a project. Each write increments the
+// set's revision, and returns once all live nodes serve that revision. An empty env means "default".
 //
-// In REST, fields that are marked JSON are JSON values instead of strings, and are left out if they are empty.
+// In REST, fields that are marked JSON are JSON values instead of strings, and are omitted if they are empty.
 type FlagsServer interface {
-	// Put creates or replaces a flag. It does not lift a kill.
+	// Put creates or replaces a flag. A killed flag stays killed; see Kill.
 	Put(context.Context, *PutRequest) (*Item, error)
 	// Get returns a flag.
 	Get(context.Context, *GetRequest) (*Item, error)
@@ -407,13 +408,13 @@ type FlagsServer interface {
 	List(context.Context, *ListRequest) (*ListResponse, error)
 	// Kill is the kill switch: it makes a flag serve its off variant to all clients until the kill is lifted.
 	Kill(context.Context, *KillRequest) (*Item, error)
-	// On makes a boolean flag without targeting serve true. It does not lift a kill.
+	// On sets a boolean flag that has no targeting rules to true. A killed flag stays killed.
 	On(context.Context, *SwitchRequest) (*Item, error)
-	// Off makes a boolean flag without targeting serve false. For other flags, use Kill.
+	// Off sets a boolean flag that has no targeting rules to false. For other flags, use Kill.
 	Off(context.Context, *SwitchRequest) (*Item, error)
 	// History lists the changes of a flag, newest first.
 	History(context.Context, *HistoryRequest) (*HistoryResponse, error)
-	// Revert writes an earlier definition of a flag again. It does not lift a kill.
+	// Revert restores an earlier definition of a flag as a new revision. A killed flag stays killed.
 	Revert(context.Context, *RevertRequest) (*Item, error)
 	// Promote copies the definition of a flag to another environment.
 	Promote(context.Context, *PromoteRequest) (*WriteResponse, error)
@@ -427,9 +428,9 @@ type FlagsServer interface {
 	DeleteSegment(context.Context, *DeleteRequest) (*WriteResponse, error)
 	// ListSegments lists segments by key.
 	ListSegments(context.Context, *ListRequest) (*ListResponse, error)
-	// SegmentHistory is History for a segment.
+	// SegmentHistory lists the changes of a segment, newest first.
 	SegmentHistory(context.Context, *HistoryRequest) (*HistoryResponse, error)
-	// RevertSegment is Revert for a segment.
+	// RevertSegment restores an earlier definition of a segment as a new revision.
 	RevertSegment(context.Context, *RevertRequest) (*Item, error)
 	// Apply atomically writes the flags and segments of a document in flagd's format.
 	Apply(context.Context, *ApplyRequest) (*WriteResponse, error)
@@ -437,7 +438,8 @@ type FlagsServer interface {
 	Export(context.Context, *ExportRequest) (*ExportResponse, error)
 	// ExplainAll evaluates the flags of a set in key order. Unlike Explain, it omits the steps.
 	ExplainAll(context.Context, *ExplainAllRequest) (*ExplainAllResponse, error)
-	// ListCopies reports which revision of a set each node has, and has sent to its watchers. It needs no leader.
+	// ListCopies reports the revision of a set that each node holds, and the revision last sent to each watcher. It works without a
+	// leader.
 	ListCopies(context.Context, *ListCopiesRequest) (*ListCopiesResponse, error)
 	// SetHistory lists the changes of all flags and segments of a set, newest first.
 	SetHistory(context.Context, *SetHistoryRequest) (*HistoryResponse, error)
@@ -447,8 +449,8 @@ type FlagsServer interface {
 	ListSets(context.Context, *ListSetsRequest) (*ListSetsResponse, error)
 	// SetSplit sets the hashing scheme for percentage splits in all environments of a project, including future ones.
 	SetSplit(context.Context, *SetSplitRequest) (*ListSetsResponse, error)
-	// Watch streams a flag set and then its changes from the node's own copy. A set that does not exist is empty and has
-	// revision 0.
+	// Watch streams a snapshot of a flag set and then its changes, served from the node's local copy. A set that does not exist is
+	// empty and has revision 0.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[Update]) error
 	mustEmbedUnimplementedFlagsServer()
 }

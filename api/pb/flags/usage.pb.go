@@ -719,7 +719,7 @@ type StartExperimentRequest struct {
 	Key     string                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
 	// The variant with which the others are compared.
 	Control string `protobuf:"bytes,4,opt,name=control,proto3" json:"control,omitempty"`
-	// The names of 1 to 32 goals. Changing them requires restart.
+	// The names of 1 to 32 conversion goals. To change them, restart must be true.
 	Metrics []string `protobuf:"bytes,5,rep,name=metrics,proto3" json:"metrics,omitempty"`
 	// Discards all exposures and conversions.
 	Restart       bool `protobuf:"varint,6,opt,name=restart,proto3" json:"restart,omitempty"`
@@ -1261,12 +1261,13 @@ type ExperimentResults struct {
 	Confidence float64                `protobuf:"fixed64,2,opt,name=confidence,proto3" json:"confidence,omitempty"`
 	// By metric and variant.
 	Results []*VariantResult `protobuf:"bytes,3,rep,name=results,proto3" json:"results,omitempty"`
-	// The number of units that saw more than one variant. They count for the first.
+	// The number of units that saw more than one variant. Each is counted under the first variant that it saw.
 	Crossovers uint32 `protobuf:"varint,4,opt,name=crossovers,proto3" json:"crossovers,omitempty"`
 	// The p-value of a chi-squared test of the exposures against the weights of the flag's split. Absent unless the flag has
 	// exactly one split with constant weights.
 	SampleRatioPValue *float64 `protobuf:"fixed64,5,opt,name=sample_ratio_p_value,json=sampleRatioPValue,proto3,oneof" json:"sample_ratio_p_value,omitempty"`
-	// Whether that p-value is below 0.001. Then the units were not assigned as planned, and no verdict is given.
+	// True if sample_ratio_p_value is below 0.001, which means that units were not assigned as planned. No verdict is given in that
+	// case.
 	SampleRatioMismatch bool `protobuf:"varint,6,opt,name=sample_ratio_mismatch,json=sampleRatioMismatch,proto3" json:"sample_ratio_mismatch,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
@@ -1350,7 +1351,7 @@ type VariantResult struct {
 	Variant     string                 `protobuf:"bytes,2,opt,name=variant,proto3" json:"variant,omitempty"`
 	Exposures   uint32                 `protobuf:"varint,3,opt,name=exposures,proto3" json:"exposures,omitempty"`
 	Conversions uint32                 `protobuf:"varint,4,opt,name=conversions,proto3" json:"conversions,omitempty"`
-	// With Wilson's score interval.
+	// The conversion rate, with its Wilson score interval.
 	Rate *Estimate `protobuf:"bytes,5,opt,name=rate,proto3" json:"rate,omitempty"`
 	// Absent for the control, and while the control has no exposures.
 	Comparison    *Comparison `protobuf:"bytes,6,opt,name=comparison,proto3" json:"comparison,omitempty"`
@@ -1496,7 +1497,7 @@ type Comparison struct {
 	// The variant's rate minus the control's, with Newcombe's score interval.
 	Difference *Estimate `protobuf:"bytes,1,opt,name=difference,proto3" json:"difference,omitempty"`
 	Z          float64   `protobuf:"fixed64,2,opt,name=z,proto3" json:"z,omitempty"`
-	// Of the two-sided, pooled two-proportion z-test.
+	// The p-value of the two-sided, pooled two-proportion z-test.
 	PValue float64 `protobuf:"fixed64,3,opt,name=p_value,json=pValue,proto3" json:"p_value,omitempty"`
 	// higher, lower, inconclusive, too_few_units or sample_ratio_mismatch.
 	Verdict       string `protobuf:"bytes,4,opt,name=verdict,proto3" json:"verdict,omitempty"`

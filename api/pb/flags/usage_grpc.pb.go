@@ -34,7 +34,7 @@ type FlagUsageClient interface {
 	ReportUsage(ctx context.Context, in *UsageReport, opts ...grpc.CallOption) (*Acknowledged, error)
 	// GetUsage returns the counts of a flag by variant and day.
 	GetUsage(ctx context.Context, in *UsageRequest, opts ...grpc.CallOption) (*Usage, error)
-	// ListStale lists the flags that can be deleted, by key.
+	// ListStale lists the flags that are candidates for removal because they are unused or serve only one variant, sorted by key.
 	ListStale(ctx context.Context, in *ListStaleRequest, opts ...grpc.CallOption) (*ListStaleResponse, error)
 }
 
@@ -86,7 +86,7 @@ type FlagUsageServer interface {
 	ReportUsage(context.Context, *UsageReport) (*Acknowledged, error)
 	// GetUsage returns the counts of a flag by variant and day.
 	GetUsage(context.Context, *UsageRequest) (*Usage, error)
-	// ListStale lists the flags that can be deleted, by key.
+	// ListStale lists the flags that are candidates for removal because they are unused or serve only one variant, sorted by key.
 	ListStale(context.Context, *ListStaleRequest) (*ListStaleResponse, error)
 	mustEmbedUnimplementedFlagUsageServer()
 }
@@ -232,7 +232,7 @@ type ExperimentsClient interface {
 	ListExperiments(ctx context.Context, in *ListExperimentsRequest, opts ...grpc.CallOption) (*ListExperimentsResponse, error)
 	// GetResults compares each variant with the control.
 	GetResults(ctx context.Context, in *ResultsRequest, opts ...grpc.CallOption) (*ExperimentResults, error)
-	// Expose records that a unit saw a variant. Only the first exposure of a unit counts.
+	// Expose records that a unit (the subject of an experiment, such as a user) saw a variant. Only a unit's first exposure counts.
 	Expose(ctx context.Context, in *ExposeRequest, opts ...grpc.CallOption) (*Recorded, error)
 	// Convert records that a unit reached a goal. It counts once for each metric, and only after an exposure.
 	Convert(ctx context.Context, in *ConvertRequest, opts ...grpc.CallOption) (*Recorded, error)
@@ -332,7 +332,7 @@ type ExperimentsServer interface {
 	ListExperiments(context.Context, *ListExperimentsRequest) (*ListExperimentsResponse, error)
 	// GetResults compares each variant with the control.
 	GetResults(context.Context, *ResultsRequest) (*ExperimentResults, error)
-	// Expose records that a unit saw a variant. Only the first exposure of a unit counts.
+	// Expose records that a unit (the subject of an experiment, such as a user) saw a variant. Only a unit's first exposure counts.
 	Expose(context.Context, *ExposeRequest) (*Recorded, error)
 	// Convert records that a unit reached a goal. It counts once for each metric, and only after an exposure.
 	Convert(context.Context, *ConvertRequest) (*Recorded, error)

@@ -24,7 +24,7 @@ const (
 // UsageRow is the usage of one flag.
 type UsageRow struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The variant that was reported last is at the end.
+	// Ordered by the time of the last report, most recent last.
 	Variants      []*VariantDays `protobuf:"bytes,1,rep,name=variants,proto3" json:"variants,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -71,7 +71,7 @@ type VariantDays struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Variant string                 `protobuf:"bytes,1,opt,name=variant,proto3" json:"variant,omitempty"`
 	LastMs  int64                  `protobuf:"varint,2,opt,name=last_ms,json=lastMs,proto3" json:"last_ms,omitempty"`
-	// Days since 1970, ascending, and the count of each.
+	// Parallel lists: days since 1970 in ascending order, and the count for each day.
 	Days          []uint32 `protobuf:"varint,3,rep,packed,name=days,proto3" json:"days,omitempty"`
 	Counts        []uint64 `protobuf:"varint,4,rep,packed,name=counts,proto3" json:"counts,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -437,7 +437,7 @@ func (x *ExperimentRun) GetRun() uint64 {
 type UnitEvent struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Run   uint64                 `protobuf:"fixed64,1,opt,name=run,proto3" json:"run,omitempty"`
-	// A hash.
+	// A hash of the unit's id.
 	Unit    []byte `protobuf:"bytes,2,opt,name=unit,proto3" json:"unit,omitempty"`
 	Variant string `protobuf:"bytes,3,opt,name=variant,proto3" json:"variant,omitempty"`
 	// An index into the metrics of the experiment.
@@ -517,7 +517,7 @@ type UnitRow struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// An index into RunRow.arms, unless variant is set.
 	Arm uint32 `protobuf:"varint,1,opt,name=arm,proto3" json:"arm,omitempty"`
-	// A bit for each metric.
+	// A bitmask with one bit for each metric on which the unit has converted.
 	Converted uint32 `protobuf:"varint,2,opt,name=converted,proto3" json:"converted,omitempty"`
 	Crossed   bool   `protobuf:"varint,3,opt,name=crossed,proto3" json:"crossed,omitempty"`
 	// These fields make the row self-contained, so that it can move to another shard.
@@ -675,7 +675,7 @@ type Arm struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Variant   string                 `protobuf:"bytes,1,opt,name=variant,proto3" json:"variant,omitempty"`
 	Exposures uint32                 `protobuf:"varint,2,opt,name=exposures,proto3" json:"exposures,omitempty"`
-	// By metric. Zeros at the end are left out.
+	// Conversion counts, indexed by metric. Trailing zeros are omitted.
 	Conversions   []uint32 `protobuf:"varint,3,rep,packed,name=conversions,proto3" json:"conversions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

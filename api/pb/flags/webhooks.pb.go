@@ -31,7 +31,7 @@ type PutWebhookRequest struct {
 	Url     string                 `protobuf:"bytes,3,opt,name=url,proto3" json:"url,omitempty"`
 	// By default, the changes of all environments are sent.
 	Envs []string `protobuf:"bytes,4,rep,name=envs,proto3" json:"envs,omitempty"`
-	// whsec_ and a key in base64. By default, the secret is kept or generated.
+	// The signing secret: whsec_ followed by a base64 key. If omitted, the stored secret is kept, or one is generated.
 	Secret        string `protobuf:"bytes,5,opt,name=secret,proto3" json:"secret,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -105,7 +105,7 @@ func (x *PutWebhookRequest) GetSecret() string {
 type PutWebhookResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Only set if it was generated. It cannot be read again.
+	// The signing secret, only if this call generated it. It cannot be read again.
 	Secret        string `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -459,7 +459,7 @@ type ChangedFlags struct {
 	Env      string                 `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
 	Revision uint32                 `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"`
 	Changes  []*Change              `protobuf:"bytes,4,rep,name=changes,proto3" json:"changes,omitempty"`
-	// The revision continues in the next request.
+	// True if the changes of this revision continue in the next request.
 	More          bool `protobuf:"varint,5,opt,name=more,proto3" json:"more,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

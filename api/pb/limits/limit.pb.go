@@ -667,8 +667,8 @@ type LimitTopResponse struct {
 	TotalDenied float64 `protobuf:"fixed64,3,opt,name=total_denied,json=totalDenied,proto3" json:"total_denied,omitempty"`
 	// The same for shadow policies.
 	TotalShadowDenied float64 `protobuf:"fixed64,4,opt,name=total_shadow_denied,json=totalShadowDenied,proto3" json:"total_shadow_denied,omitempty"`
-	// Error bound. A client's counts are never too high, and their sum is at most this much too low. A client that is not
-	// listed has at most this many denials. 0 means that the list is exact.
+	// The error bound. A client's counts are never overestimated, and their sum is underestimated by at most this amount. A client
+	// that is not listed has at most this many denials. 0 means that the list is exact.
 	MaxError float64 `protobuf:"fixed64,5,opt,name=max_error,json=maxError,proto3" json:"max_error,omitempty"`
 	// Start of the first minute that is included.
 	Since *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=since,proto3" json:"since,omitempty"`

@@ -56,12 +56,13 @@ type LimitsClient interface {
 	Reserve(ctx context.Context, in *ReserveRequest, opts ...grpc.CallOption) (*ReserveResponse, error)
 	// Commit ends a reservation and charges the actual cost.
 	//
-	// Unused tokens are returned. Additional ones are taken even if the limit has too few, and later checks pay them off.
+	// Unused tokens are returned. Additional tokens are charged even if that exceeds the limit. The debt reduces the quota of later
+	// checks.
 	Commit(ctx context.Context, in *CommitRequest, opts ...grpc.CallOption) (*CommitResponse, error)
 	// Refund ends a reservation and returns all its tokens.
 	Refund(ctx context.Context, in *RefundRequest, opts ...grpc.CallOption) (*RefundResponse, error)
-	// Record charges tokens that were used without a check, for work whose cost is known only afterwards. It never denies:
-	// tokens beyond the limit are taken too, and later checks pay them off. Concurrency limits ignore it.
+	// Record charges tokens that were used without a check, for work whose cost is known only afterwards. It never denies: tokens
+	// beyond the limit become a debt that reduces the quota of later checks. Concurrency limits ignore Record.
 	Record(ctx context.Context, in *RecordRequest, opts ...grpc.CallOption) (*RecordResponse, error)
 	// Release frees the slots that a check took from concurrency limits.
 	Release(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*ReleaseResponse, error)
@@ -200,12 +201,13 @@ type LimitsServer interface {
 	Reserve(context.Context, *ReserveRequest) (*ReserveResponse, error)
 	// Commit ends a reservation and charges the actual cost.
 	//
-	// Unused tokens are returned. Additional ones are taken even if the limit has too few, and later checks pay them off.
+	// Unused tokens are returned. Additional tokens are charged even if that exceeds the limit. The debt reduces the quota of later
+	// checks.
 	Commit(context.Context, *CommitRequest) (*CommitResponse, error)
 	// Refund ends a reservation and returns all its tokens.
 	Refund(context.Context, *RefundRequest) (*RefundResponse, error)
-	// Record charges tokens that were used without a check, for work whose cost is known only afterwards. It never denies:
-	// tokens beyond the limit are taken too, and later checks pay them off. Concurrency limits ignore it.
+	// Record charges tokens that were used without a check, for work whose cost is known only afterwards. It never denies: tokens
+	// beyond the limit become a debt that reduces the quota of later checks. Concurrency limits ignore Record.
 	Record(context.Context, *RecordRequest) (*RecordResponse, error)
 	// Release frees the slots that a check took from concurrency limits.
 	Release(context.Context, *ReleaseRequest) (*ReleaseResponse, error)

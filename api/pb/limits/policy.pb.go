@@ -50,19 +50,20 @@ type Policy struct {
 	// Percentage of clients to which the policy applies, 0 to 100. Clients are selected by a hash, so the selection is stable.
 	// If the scope does not include the client, the percentage refers to the first field of the scope.
 	RolloutPercent uint32 `protobuf:"varint,9,opt,name=rollout_percent,json=rolloutPercent,proto3" json:"rollout_percent,omitempty"`
-	// If several policies with the same scope match, those with the highest priority apply, and among these the ones with
-	// the most specific resource. If several are left, all of them apply, with one exception: if the client is assigned to
-	// a policy that is not assigned to "*", only the client's own assignments apply. Shadow policies are selected
-	// separately, so they do not replace others.
+	// If several policies with the same scope match, those with the highest priority apply, and among these the ones with the most
+	// specific resource. All remaining policies apply, with one exception: if the client is explicitly assigned to a policy that is
+	// not also assigned to "*", only the client's explicit assignments apply. Shadow policies are selected separately, so they never
+	// displace enforcing policies.
 	Priority int32 `protobuf:"varint,10,opt,name=priority,proto3" json:"priority,omitempty"`
-	// What is counted: client, api_key, ip, region or resource, or several joined with +, such as client+resource.
+	// The request fields by which usage is counted: client, api_key, ip, region or resource, or several joined with +, such as
+	// client+resource.
 	Scope string `protobuf:"bytes,11,opt,name=scope,proto3" json:"scope,omitempty"`
 	// Resource to which the policy applies, or a prefix that ends in *. Empty for all resources.
 	Resource string `protobuf:"bytes,12,opt,name=resource,proto3" json:"resource,omitempty"`
 	// Only for fixed_window: minute, hour, day, week, month or year, instead of time_window.
 	Calendar string `protobuf:"bytes,13,opt,name=calendar,proto3" json:"calendar,omitempty"`
-	// How SDKs decide if the cluster cannot be reached: allow or deny all requests, or apply the last known rate locally
-	// (local).
+	// What SDKs do if the cluster is unreachable: "allow" (fail open), "deny" (fail closed) or "local" (apply the last known rate
+	// locally).
 	OnUnavailable string                 `protobuf:"bytes,14,opt,name=on_unavailable,json=onUnavailable,proto3" json:"on_unavailable,omitempty"`
 	CreatedAt     *timestamppb.Timestamp `protobuf:"bytes,15,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
 	UpdatedAt     *timestamppb.Timestamp `protobuf:"bytes,16,opt,name=updated_at,json=updatedAt,proto3" json:"updated_at,omitempty"`
@@ -1764,7 +1765,7 @@ type ApplyPoliciesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In the order in which they were made.
 	Changes []*AppliedChange `protobuf:"bytes,1,rep,name=changes,proto3" json:"changes,omitempty"`
-	// Not all changes were made, because that would have taken too long. Send the request again to make the others.
+	// True if the call ran out of time before making all changes. Send the request again to make the remaining changes.
 	Incomplete    bool `protobuf:"varint,2,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -184,7 +184,7 @@ func (x *Visits) GetVisits() []*Visit {
 	return nil
 }
 
-// Visit describes clicks that differ only in their visitors.
+// Visit aggregates the clicks that have the same hour and attributes.
 type Visit struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Hour   uint32                 `protobuf:"varint,1,opt,name=hour,proto3" json:"hour,omitempty"`

@@ -163,8 +163,8 @@ type DomainRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A host name without a port.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Makes this the name of the default domain, which has the links that were created without a domain. It can only be
-	// set when the domain is added.
+	// If true, this becomes the name of the default domain, which holds the links created without a domain. It can only be set when
+	// the domain is added.
 	Default bool `protobuf:"varint,2,opt,name=default,proto3" json:"default,omitempty"`
 	// The prefix of short URLs. The default is https:// followed by the name.
 	BaseUrl *string `protobuf:"bytes,3,opt,name=base_url,json=baseUrl,proto3,oneof" json:"base_url,omitempty"`

@@ -46,7 +46,7 @@ type DomainsClient interface {
 	GetDomain(ctx context.Context, in *DomainName, opts ...grpc.CallOption) (*Domain, error)
 	// ListDomains lists domains by name.
 	ListDomains(ctx context.Context, in *ListDomainsRequest, opts ...grpc.CallOption) (*ListDomainsResponse, error)
-	// DeleteDomain deletes a domain that has no links. The default domain only loses its name and keeps its links.
+	// DeleteDomain deletes a domain that has no links. Deleting the default domain only removes its name; its links are kept.
 	DeleteDomain(ctx context.Context, in *DomainName, opts ...grpc.CallOption) (*DeleteDomainResponse, error)
 }
 
@@ -146,7 +146,7 @@ type DomainsServer interface {
 	GetDomain(context.Context, *DomainName) (*Domain, error)
 	// ListDomains lists domains by name.
 	ListDomains(context.Context, *ListDomainsRequest) (*ListDomainsResponse, error)
-	// DeleteDomain deletes a domain that has no links. The default domain only loses its name and keeps its links.
+	// DeleteDomain deletes a domain that has no links. Deleting the default domain only removes its name; its links are kept.
 	DeleteDomain(context.Context, *DomainName) (*DeleteDomainResponse, error)
 	mustEmbedUnimplementedDomainsServer()
 }

@@ -47,7 +47,7 @@ type Link struct {
 	RedirectStatus uint32 `protobuf:"varint,12,opt,name=redirect_status,json=redirectStatus,proto3" json:"redirect_status,omitempty"`
 	// Absent if clicks are not limited.
 	MaxClicks *uint32 `protobuf:"varint,13,opt,name=max_clicks,json=maxClicks,proto3,oneof" json:"max_clicks,omitempty"`
-	// All clicks so far. Without max_clicks, those of the last second may be missing.
+	// The total number of clicks. Unless max_clicks is set, the count may lag by about a second.
 	Clicks uint32 `protobuf:"varint,14,opt,name=clicks,proto3" json:"clicks,omitempty"`
 	// Always present in responses.
 	Active       *bool   `protobuf:"varint,15,opt,name=active,proto3,oneof" json:"active,omitempty"`
@@ -55,12 +55,12 @@ type Link struct {
 	Rules        []*Rule `protobuf:"bytes,17,rep,name=rules,proto3" json:"rules,omitempty"`
 	ForwardQuery bool    `protobuf:"varint,18,opt,name=forward_query,json=forwardQuery,proto3" json:"forward_query,omitempty"`
 	Utm          *UTM    `protobuf:"bytes,19,opt,name=utm,proto3" json:"utm,omitempty"`
-	// Why the link was taken down. Empty if it was not.
+	// The reason for the takedown. Empty if the link is not taken down.
 	TakedownReason string `protobuf:"bytes,20,opt,name=takedown_reason,json=takedownReason,proto3" json:"takedown_reason,omitempty"`
 	// Never present in responses.
 	Private *Private `protobuf:"bytes,21,opt,name=private,proto3,oneof" json:"private,omitempty"`
-	// Why visitors are rejected although the link is active: one of its targets is on the block list, or leads back to the
-	// service. Empty if the link is not blocked.
+	// The reason why an active link does not redirect: one of its targets is on the block list, or points back to this service. Empty
+	// if the link is not blocked.
 	Blocked       string `protobuf:"bytes,22,opt,name=blocked,proto3" json:"blocked,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -250,9 +250,8 @@ func (x *Link) GetBlocked() string {
 	return ""
 }
 
-// Rule sends visitors to another target if they meet all of its conditions, of which it needs at least one. The first
-// matching rule applies. Among matching rules with a language, only those for the visitor's most preferred language
-// count.
+// Rule redirects visitors who meet all of its conditions to another target. At least one condition is required. The first matching
+// rule applies. Among matching rules with a language, only those for the visitor's most preferred language are considered.
 type Rule struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// ios, android, mobile (all phones and tablets) or desktop.
@@ -412,7 +411,7 @@ type Private struct {
 	// The fencing token for renames. It is incremented by each rename that commits or is aborted.
 	Epoch        uint32 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	PasswordHash string `protobuf:"bytes,4,opt,name=password_hash,json=passwordHash,proto3" json:"password_hash,omitempty"`
-	// long_url is inherited and may not be canonical.
+	// True if long_url comes from an inherited link (see id) and may not be normalized.
 	RawUrl bool `protobuf:"varint,5,opt,name=raw_url,json=rawUrl,proto3" json:"raw_url,omitempty"`
 	// If this is set, the row is a pointer instead of a link, and has no other field.
 	Pointer *Pointer `protobuf:"bytes,6,opt,name=pointer,proto3" json:"pointer,omitempty"`
@@ -519,7 +518,7 @@ func (x *Private) GetStatsId() uint64 {
 	return 0
 }
 
-// Ref identifies a link for its whole life. Only nodes see it.
+// Ref is a stable reference to a link that survives renames. Only nodes see it.
 type Ref struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Domain string                 `protobuf:"bytes,1,opt,name=domain,proto3" json:"domain,omitempty"`
@@ -655,13 +654,13 @@ type CreateRequest struct {
 	RedirectStatus uint32 `protobuf:"varint,8,opt,name=redirect_status,json=redirectStatus,proto3" json:"redirect_status,omitempty"`
 	// The link expires after exactly this many clicks. At least 1.
 	MaxClicks *uint32 `protobuf:"varint,9,opt,name=max_clicks,json=maxClicks,proto3,oneof" json:"max_clicks,omitempty"`
-	// Visitors must enter it. At most 72 bytes.
+	// A password that visitors must enter, at most 72 bytes.
 	Password string `protobuf:"bytes,10,opt,name=password,proto3" json:"password,omitempty"`
 	// A link that is not active returns status 410. The default is true.
 	Active *bool `protobuf:"varint,11,opt,name=active,proto3,oneof" json:"active,omitempty"`
 	// At most 250.
 	Rules []*Rule `protobuf:"bytes,12,rep,name=rules,proto3" json:"rules,omitempty"`
-	// Adds the query of the short URL to the target.
+	// If true, the query string of the short URL is added to the target.
 	ForwardQuery bool `protobuf:"varint,13,opt,name=forward_query,json=forwardQuery,proto3" json:"forward_query,omitempty"`
 	Utm          *UTM `protobuf:"bytes,14,opt,name=utm,proto3" json:"utm,omitempty"`
 	// Returns the owner's existing link if it is identical apart from title and tags. Links with a password or max_clicks
@@ -1191,7 +1190,7 @@ type QRCodeRequest struct {
 	Format string `protobuf:"bytes,3,opt,name=format,proto3" json:"format,omitempty"`
 	// Width and height in pixels, 50 to 2,048. The default is 300.
 	Size uint32 `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"`
-	// L, M, Q or H: the code can be read if about 7, 15, 25 or 30 % of it are damaged. The default is M.
+	// The error correction level: L, M, Q or H, which tolerate about 7%, 15%, 25% and 30% damage. The default is M.
 	ErrorCorrection string `protobuf:"bytes,5,opt,name=error_correction,json=errorCorrection,proto3" json:"error_correction,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -1497,7 +1496,7 @@ type TakeDownRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	ShortCode string                 `protobuf:"bytes,1,opt,name=short_code,json=shortCode,proto3" json:"short_code,omitempty"`
 	Domain    string                 `protobuf:"bytes,2,opt,name=domain,proto3" json:"domain,omitempty"`
-	// Visitors do not see it.
+	// The reason for the takedown. It is not shown to visitors.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	// Lifts the takedown.
 	Lift          bool `protobuf:"varint,4,opt,name=lift,proto3" json:"lift,omitempty"`
@@ -1661,9 +1660,9 @@ type SearchRequest struct {
 	// A case-insensitive substring of the short code, a target, the title or a tag; or a short URL, or its domain. At most
 	// 128 bytes, unless it is a URL.
 	Text string `protobuf:"bytes,4,opt,name=text,proto3" json:"text,omitempty"`
-	// Inclusive.
+	// Only links created at or after this time.
 	CreatedAfter *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=created_after,json=createdAfter,proto3" json:"created_after,omitempty"`
-	// Exclusive.
+	// Only links created before this time.
 	CreatedBefore *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=created_before,json=createdBefore,proto3" json:"created_before,omitempty"`
 	// 1 to 1,000. The default is 100.
 	PageSize uint32 `protobuf:"varint,7,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`

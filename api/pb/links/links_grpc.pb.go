@@ -53,16 +53,16 @@ type LinksClient interface {
 	QRCode(ctx context.Context, in *QRCodeRequest, opts ...grpc.CallOption) (*Image, error)
 	// Update atomically changes the fields that are set.
 	Update(ctx context.Context, in *UpdateRequest, opts ...grpc.CallOption) (*Link, error)
-	// TakeDown disables a link in a way that Update cannot undo. Its short code stays taken.
+	// TakeDown disables a link in a way that Update cannot undo. Its short code stays reserved.
 	TakeDown(ctx context.Context, in *TakeDownRequest, opts ...grpc.CallOption) (*Link, error)
 	// Delete deletes a link and its statistics. Its short code can be used again.
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*DeleteResponse, error)
 	// Search lists the links that meet all conditions, newest first.
 	Search(ctx context.Context, in *SearchRequest, opts ...grpc.CallOption) (*SearchResponse, error)
-	// ListUser is Search for the links of one user.
+	// ListUser lists the links of one user. It accepts the same conditions as Search.
 	ListUser(ctx context.Context, in *SearchRequest, opts ...grpc.CallOption) (*SearchResponse, error)
-	// Summarize returns the most visited links among those that Search finds, and click totals by tag and domain. page_size
-	// is the number of most visited links to return: 1 to 100, by default 10.
+	// Summarize returns the most visited links that match the search, and click totals by tag and domain. page_size is the number of
+	// most visited links to return: 1 to 100, by default 10.
 	Summarize(ctx context.Context, in *SearchRequest, opts ...grpc.CallOption) (*Summary, error)
 	// Export is like Search, but returns requests that recreate the links when passed to CreateBatch. The requests contain
 	// password hashes.
@@ -228,16 +228,16 @@ type LinksServer interface {
 	QRCode(context.Context, *QRCodeRequest) (*Image, error)
 	// Update atomically changes the fields that are set.
 	Update(context.Context, *UpdateRequest) (*Link, error)
-	// TakeDown disables a link in a way that Update cannot undo. Its short code stays taken.
+	// TakeDown disables a link in a way that Update cannot undo. Its short code stays reserved.
 	TakeDown(context.Context, *TakeDownRequest) (*Link, error)
 	// Delete deletes a link and its statistics. Its short code can be used again.
 	Delete(context.Context, *DeleteRequest) (*DeleteResponse, error)
 	// Search lists the links that meet all conditions, newest first.
 	Search(context.Context, *SearchRequest) (*SearchResponse, error)
-	// ListUser is Search for the links of one user.
+	// ListUser lists the links of one user. It accepts the same conditions as Search.
 	ListUser(context.Context, *SearchRequest) (*SearchResponse, error)
-	// Summarize returns the most visited links among those that Search finds, and click totals by tag and domain. page_size
-	// is the number of most visited links to return: 1 to 100, by default 10.
+	// Summarize returns the most visited links that match the search, and click totals by tag and domain. page_size is the number of
+	// most visited links to return: 1 to 100, by default 10.
 	Summarize(context.Context, *SearchRequest) (*Summary, error)
 	// Export is like Search, but returns requests that recreate the links when passed to CreateBatch. The requests contain
 	// password hashes.

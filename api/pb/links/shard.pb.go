@@ -29,7 +29,7 @@ type Address struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Domain string                 `protobuf:"bytes,1,opt,name=domain,proto3" json:"domain,omitempty"`
 	Code   string                 `protobuf:"bytes,2,opt,name=code,proto3" json:"code,omitempty"`
-	// If this is set, the request goes to the shard of that link, and fails unless the link has the code.
+	// If set, the request is routed to this link's shard, and fails unless code is the link's current code.
 	Ref *Ref `protobuf:"bytes,3,opt,name=ref,proto3" json:"ref,omitempty"`
 	// Patterns for the permitted owners. Links of other owners are reported as not found; see package fsm/security/pattern.
 	Owners []string `protobuf:"bytes,4,rep,name=owners,proto3" json:"owners,omitempty"`
@@ -177,16 +177,17 @@ func (x *Outcome) GetCounted() bool {
 	return false
 }
 
-// Insert creates a link. The outcome is empty if all drawn codes are taken.
+// Insert creates a link. The Outcome is empty if all the random candidate codes in drawn are taken.
 type Insert struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its short_code is the alias. If that is empty, the link gets the first free one of drawn.
+	// The link to create. Its short_code is the requested alias. If that is empty, the link gets the first unused code in drawn.
 	Link  *Link    `protobuf:"bytes,1,opt,name=link,proto3" json:"link,omitempty"`
 	Drawn []string `protobuf:"bytes,2,rep,name=drawn,proto3" json:"drawn,omitempty"`
 	Reuse bool     `protobuf:"varint,3,opt,name=reuse,proto3" json:"reuse,omitempty"`
-	// A link, from any shard, that the request reuses. The command only returns it, so that a retry gets the same link.
+	// An existing link, from any shard, that the request reuses. The command stores nothing and returns this link, so that a retry
+	// gets the same result.
 	Found *Link `protobuf:"bytes,4,opt,name=found,proto3" json:"found,omitempty"`
-	// The slots of the shard for which the codes were drawn. After a split, no shard accepts the command.
+	// The slot range of the shard for which the codes were generated. If that shard has since split, the command is rejected.
 	Slots         *SlotRange `protobuf:"bytes,5,opt,name=slots,proto3" json:"slots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -389,7 +390,7 @@ func (x *Edit) GetEpoch() uint32 {
 	return 0
 }
 
-// Claim is a pointer with the code under which it is stored.
+// Claim reserves the new code of a renamed link by storing a pointer under it.
 type Claim struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Code          string                 `protobuf:"bytes,1,opt,name=code,proto3" json:"code,omitempty"`
@@ -495,7 +496,7 @@ func (x *Admit) GetPasswordHash() string {
 	return ""
 }
 
-// Erase deletes some links of a user.
+// Erase deletes a batch of a user's links.
 type Erase struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	UserId string                 `protobuf:"bytes,1,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
@@ -616,7 +617,7 @@ type Head struct {
 	LastId uint64                 `protobuf:"varint,1,opt,name=last_id,json=lastId,proto3" json:"last_id,omitempty"`
 	// The number of changes and deletions of links.
 	Revision uint64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
-	// Inherited links with keys after indexed_to may be missing in the index.
+	// If backfill is set, inherited links (docs/operations/upgrade.md) with keys after indexed_to may be missing from the index.
 	Backfill  bool   `protobuf:"varint,3,opt,name=backfill,proto3" json:"backfill,omitempty"`
 	IndexedTo []byte `protobuf:"bytes,4,opt,name=indexed_to,json=indexedTo,proto3" json:"indexed_to,omitempty"`
 	// How long daily totals of clicks are kept. It is 0 until the first click.
@@ -741,7 +742,8 @@ type Count struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// After a split, this is an upper bound until the term has been counted again.
 	Links uint32 `protobuf:"varint,1,opt,name=links,proto3" json:"links,omitempty"`
-	// The number of slots that the shard did not own when it began to count. Each split raises that number.
+	// The number of slots that the shard did not own when counting began. Each split increases that number, which reveals a stale
+	// count.
 	ForeignSlots uint32 `protobuf:"varint,2,opt,name=foreign_slots,json=foreignSlots,proto3" json:"foreign_slots,omitempty"`
 	// The progress of a recount: the last position reached, and the number of links up to it.
 	CountedTo     []byte `protobuf:"bytes,3,opt,name=counted_to,json=countedTo,proto3" json:"counted_to,omitempty"`
@@ -858,7 +860,7 @@ type Changes struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Revision uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
 	Changed  []*Address             `protobuf:"bytes,2,rep,name=changed,proto3" json:"changed,omitempty"`
-	// The changes are no longer kept. Any link may have changed.
+	// True if the changes since the requested revision are no longer retained, so any link may have changed.
 	Lost          bool `protobuf:"varint,3,opt,name=lost,proto3" json:"lost,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -915,7 +917,7 @@ func (x *Changes) GetLost() bool {
 	return false
 }
 
-// Terms lists reuse terms of the index, in ascending order.
+// Terms lists, in ascending order, the index terms that are used to find a reusable link (see CreateRequest.reuse).
 type Terms struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Terms [][]byte               `protobuf:"bytes,1,rep,name=terms,proto3" json:"terms,omitempty"`
@@ -977,7 +979,7 @@ type Scan struct {
 	Domain *string                `protobuf:"bytes,3,opt,name=domain,proto3,oneof" json:"domain,omitempty"`
 	// For each character of the text to find, its spellings in upper and lower case.
 	Text []string `protobuf:"bytes,4,rep,name=text,proto3" json:"text,omitempty"`
-	// Links were created in [from_ms, to_ms).
+	// Only links created in [from_ms, to_ms).
 	FromMs int64  `protobuf:"varint,5,opt,name=from_ms,json=fromMs,proto3" json:"from_ms,omitempty"`
 	ToMs   *int64 `protobuf:"varint,6,opt,name=to_ms,json=toMs,proto3,oneof" json:"to_ms,omitempty"`
 	// The position after which the scan begins.
@@ -1105,11 +1107,11 @@ type Scanned struct {
 	Links []*Link                `protobuf:"bytes,1,rep,name=links,proto3" json:"links,omitempty"`
 	// The position of the last link that was examined. Empty if the scan has reached the end.
 	StoppedAt []byte `protobuf:"bytes,2,opt,name=stopped_at,json=stoppedAt,proto3" json:"stopped_at,omitempty"`
-	// The number of links of the term that was scanned. With several conditions, it is an upper bound.
+	// The number of links under the index term that was scanned. With several conditions, this is an upper bound on the matches.
 	Total uint32 `protobuf:"varint,3,opt,name=total,proto3" json:"total,omitempty"`
 	// The index is not complete: send Backfill first.
 	Backfill bool `protobuf:"varint,4,opt,name=backfill,proto3" json:"backfill,omitempty"`
-	// The term for that Backfill.
+	// The value to send as Backfill.term.
 	Term          []byte `protobuf:"bytes,5,opt,name=term,proto3" json:"term,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -125,7 +125,7 @@ type StatsResponse struct {
 	Clicks uint32 `protobuf:"varint,1,opt,name=clicks,proto3" json:"clicks,omitempty"`
 	// The estimated number of distinct pairs of IP address and user agent.
 	UniqueVisitors uint32 `protobuf:"varint,2,opt,name=unique_visitors,json=uniqueVisitors,proto3" json:"unique_visitors,omitempty"`
-	// The part of clicks that came from bots.
+	// How many of the clicks came from bots.
 	BotClicks uint32 `protobuf:"varint,3,opt,name=bot_clicks,json=botClicks,proto3" json:"bot_clicks,omitempty"`
 	// The link's own click counter, regardless of the request's filters. It includes imported clicks.
 	LinkClicks uint32 `protobuf:"varint,4,opt,name=link_clicks,json=linkClicks,proto3" json:"link_clicks,omitempty"`

@@ -27,8 +27,8 @@ const (
 type MetricDatabase struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Database string                 `protobuf:"bytes,1,opt,name=database,proto3" json:"database,omitempty"`
-	// The most bytes that the database may store; 0 means no limit. A new database gets 20 GiB, or 1 TiB if the nodes have a bucket.
-	// If it is absent in PutDatabase, the quota stays as it is.
+	// The storage quota in bytes; 0 means no limit. A new database gets 20 GiB, or 1 TiB if the nodes have a bucket. If omitted in
+	// PutDatabase, the quota is unchanged.
 	QuotaBytes    *int64 `protobuf:"varint,2,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -80,7 +80,7 @@ func (x *MetricDatabase) GetQuotaBytes() int64 {
 
 type MetricUsage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The size of its series, samples and rollups.
+	// The size of the database's series, samples and rollups.
 	UsedBytes int64 `protobuf:"varint,1,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
 	// 0 means no limit.
 	QuotaBytes    int64 `protobuf:"varint,2,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
@@ -430,9 +430,9 @@ type MetricQuery struct {
 	Start *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
 	// The default is now.
 	End *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=end,proto3" json:"end,omitempty"`
-	// Requires start. The default gives about 250 steps.
+	// The step of a range query. Requires start. The default gives about 250 steps.
 	StepSeconds float64 `protobuf:"fixed64,5,opt,name=step_seconds,json=stepSeconds,proto3" json:"step_seconds,omitempty"`
-	// Reads the coarsest rollups up to this resolution.
+	// The coarsest resolution of downsampled data that the query may read. It uses the coarsest rollups within this limit.
 	MaxSourceResolutionSeconds float64 `protobuf:"fixed64,6,opt,name=max_source_resolution_seconds,json=maxSourceResolutionSeconds,proto3" json:"max_source_resolution_seconds,omitempty"`
 	// Reads only raw samples. If some have expired, the result has a note.
 	OnlyRaw bool `protobuf:"varint,7,opt,name=only_raw,json=onlyRaw,proto3" json:"only_raw,omitempty"`
@@ -541,7 +541,7 @@ func (x *MetricQuery) GetPageToken() string {
 type MetricAnswer struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Series []*MetricSeries        `protobuf:"bytes,1,rep,name=series,proto3" json:"series,omitempty"`
-	// Warnings and infos of the query.
+	// PromQL warnings and info annotations.
 	Notes []string `protobuf:"bytes,2,rep,name=notes,proto3" json:"notes,omitempty"`
 	// The number of series on all pages.
 	SeriesCount uint32 `protobuf:"varint,3,opt,name=series_count,json=seriesCount,proto3" json:"series_count,omitempty"`
@@ -919,7 +919,7 @@ type MetricSummary struct {
 	ActiveSeries uint32 `protobuf:"varint,5,opt,name=active_series,json=activeSeries,proto3" json:"active_series,omitempty"`
 	// Empty if no class matches.
 	Class string `protobuf:"bytes,6,opt,name=class,proto3" json:"class,omitempty"`
-	// The hours in which its first and its last sample lie.
+	// The hours that contain the metric's first and last samples.
 	FirstHour     *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=first_hour,json=firstHour,proto3" json:"first_hour,omitempty"`
 	LastHour      *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=last_hour,json=lastHour,proto3" json:"last_hour,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1148,7 +1148,8 @@ type MetricClass struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Database string                 `protobuf:"bytes,1,opt,name=database,proto3" json:"database,omitempty"`
 	Name     string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	// Names, or prefixes that end with *. Of all classes, the longest entry that matches wins.
+	// Metric names, or prefixes that end with *. If several classes match a metric, the class with the longest matching entry
+	// applies.
 	Match []string `protobuf:"bytes,3,rep,name=match,proto3" json:"match,omitempty"`
 	// normal (the default) or low. Under load, low-priority series keep only one sample per minute.
 	Priority string `protobuf:"bytes,4,opt,name=priority,proto3" json:"priority,omitempty"`
@@ -1231,7 +1232,8 @@ func (x *MetricClass) GetKeepDays() *MetricRetention {
 	return nil
 }
 
-// MetricRetention holds the days for which each resolution is kept, up to 36,500. With 0, queries do not use the resolution.
+// MetricRetention holds the retention period of each resolution in days, up to 36,500. Queries do not use a resolution whose
+// retention is 0.
 type MetricRetention struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The default is 15.
@@ -1703,7 +1705,7 @@ func (x *MetricAlert) GetValue() string {
 	return ""
 }
 
-// MetricReceiver gets the alerts of a database.
+// MetricReceiver is an Alertmanager or a webhook that receives the alerts of a database.
 type MetricReceiver struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Name     string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -1716,7 +1718,7 @@ type MetricReceiver struct {
 	Labels map[string]string `protobuf:"bytes,5,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Output only: the principal that last stored the receiver.
 	Author string `protobuf:"bytes,6,opt,name=author,proto3" json:"author,omitempty"`
-	// Output only: key revoke --pause has paused the receiver. It gets no alerts until it is stored again.
+	// Output only: true if `key revoke --pause` has paused the receiver. It gets no alerts until PutReceiver is called again.
 	Paused        bool `protobuf:"varint,7,opt,name=paused,proto3" json:"paused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

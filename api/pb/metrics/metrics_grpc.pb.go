@@ -55,7 +55,7 @@ const (
 type MetricsClient interface {
 	// Push stores samples given in the Prometheus text format. If some are rejected, it stores the rest and fails with INVALID.
 	Push(ctx context.Context, in *PushMetricsRequest, opts ...grpc.CallOption) (*PushedMetrics, error)
-	// Query evaluates an expression in PromQL. It sees every sample that was acknowledged before.
+	// Query evaluates a PromQL expression. The result reflects every sample that was acknowledged before the call.
 	Query(ctx context.Context, in *MetricQuery, opts ...grpc.CallOption) (*MetricAnswer, error)
 	// ListAlerts lists the rules of a database with their alerts.
 	ListAlerts(ctx context.Context, in *MetricDatabaseRequest, opts ...grpc.CallOption) (*MetricRuleStates, error)
@@ -77,7 +77,7 @@ type MetricsClient interface {
 	Fold(ctx context.Context, in *MetricRequest, opts ...grpc.CallOption) (*FoldedMetric, error)
 	// PutMetadata overrides the metadata that senders report for a metric. If all fields are empty, it removes the override.
 	PutMetadata(ctx context.Context, in *MetricMetadata, opts ...grpc.CallOption) (*MetricMetadata, error)
-	// PutClass creates or replaces a class.
+	// PutClass creates or replaces a class, which sets the retention and limits for a group of metrics.
 	PutClass(ctx context.Context, in *MetricClass, opts ...grpc.CallOption) (*MetricClass, error)
 	// GetClass returns a class.
 	GetClass(ctx context.Context, in *MetricSettingRequest, opts ...grpc.CallOption) (*MetricClass, error)
@@ -361,7 +361,7 @@ func (c *metricsClient) ListReceivers(ctx context.Context, in *ListMetricReceive
 type MetricsServer interface {
 	// Push stores samples given in the Prometheus text format. If some are rejected, it stores the rest and fails with INVALID.
 	Push(context.Context, *PushMetricsRequest) (*PushedMetrics, error)
-	// Query evaluates an expression in PromQL. It sees every sample that was acknowledged before.
+	// Query evaluates a PromQL expression. The result reflects every sample that was acknowledged before the call.
 	Query(context.Context, *MetricQuery) (*MetricAnswer, error)
 	// ListAlerts lists the rules of a database with their alerts.
 	ListAlerts(context.Context, *MetricDatabaseRequest) (*MetricRuleStates, error)
@@ -383,7 +383,7 @@ type MetricsServer interface {
 	Fold(context.Context, *MetricRequest) (*FoldedMetric, error)
 	// PutMetadata overrides the metadata that senders report for a metric. If all fields are empty, it removes the override.
 	PutMetadata(context.Context, *MetricMetadata) (*MetricMetadata, error)
-	// PutClass creates or replaces a class.
+	// PutClass creates or replaces a class, which sets the retention and limits for a group of metrics.
 	PutClass(context.Context, *MetricClass) (*MetricClass, error)
 	// GetClass returns a class.
 	GetClass(context.Context, *MetricSettingRequest) (*MetricClass, error)

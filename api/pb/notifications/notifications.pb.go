@@ -1150,7 +1150,7 @@ type ReceiptRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	JobId  string                 `protobuf:"bytes,1,opt,name=job_id,json=jobId,proto3" json:"job_id,omitempty"`
 	UserId string                 `protobuf:"bytes,2,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
-	// Optional for acknowledged.
+	// The channel of the delivery. Optional if type is "acknowledged".
 	Channel string `protobuf:"bytes,3,opt,name=channel,proto3" json:"channel,omitempty"`
 	// "delivered", "read", "clicked", "acknowledged", "bounced" or "complained". The last two suppress the address.
 	Type          string `protobuf:"bytes,4,opt,name=type,proto3" json:"type,omitempty"`

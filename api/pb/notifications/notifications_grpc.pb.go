@@ -64,7 +64,7 @@ type NotificationsClient interface {
 	Preview(ctx context.Context, in *NotificationPreviewRequest, opts ...grpc.CallOption) (*NotificationPreview, error)
 	// Status returns the progress of a job.
 	Status(ctx context.Context, in *NotificationJobRequest, opts ...grpc.CallOption) (*JobStatus, error)
-	// CancelNotifications cancels a job. Once it has returned, none of the job's deliveries starts.
+	// CancelNotifications cancels a job. After the call returns, no further delivery of the job starts.
 	CancelNotifications(ctx context.Context, in *NotificationJobRequest, opts ...grpc.CallOption) (*JobStatus, error)
 	// ListOpenJobs lists recurring jobs, and multi-user jobs that have not yet created all their notifications.
 	ListOpenJobs(ctx context.Context, in *ListOpenJobsRequest, opts ...grpc.CallOption) (*ListOpenJobsResponse, error)
@@ -85,15 +85,15 @@ type NotificationsClient interface {
 	// PutDevice registers a device for push messages. If its token is registered to another user, it is removed from that user.
 	PutDevice(ctx context.Context, in *PushDevice, opts ...grpc.CallOption) (*Accepted, error)
 	DeleteDevice(ctx context.Context, in *PushDeviceRequest, opts ...grpc.CallOption) (*Accepted, error)
-	// PutPreferences replaces the preferences with the given categories and channels, and keeps all others. A preference with
-	// neither enabled nor settings is removed. Once the call has returned, no delivery that the new preferences forbid starts.
+	// PutPreferences replaces the preferences with the given categories and channels, and keeps all others. A preference with neither
+	// enabled nor settings is removed. After the call returns, every delivery that starts respects the new preferences.
 	PutPreferences(ctx context.Context, in *PutPreferencesRequest, opts ...grpc.CallOption) (*Preferences, error)
 	GetPreferences(ctx context.Context, in *RecipientRequest, opts ...grpc.CallOption) (*Preferences, error)
 	// Log lists a user's notifications from the last 30 days, newest first, with the state of each delivery and its reason.
 	Log(ctx context.Context, in *RecipientPageRequest, opts ...grpc.CallOption) (*NotificationLog, error)
 	// Erase deletes a user's profile, devices, preferences, notifications and inbox (GDPR's right to erasure).
 	Erase(ctx context.Context, in *RecipientRequest, opts ...grpc.CallOption) (*Accepted, error)
-	// GetInbox lists the items of the channel in_app, newest first.
+	// GetInbox lists a user's in-app notifications (channel in_app), newest first.
 	GetInbox(ctx context.Context, in *RecipientPageRequest, opts ...grpc.CallOption) (*Inbox, error)
 	MarkRead(ctx context.Context, in *MarkReadRequest, opts ...grpc.CallOption) (*MarkReadResponse, error)
 	// IssueTicket returns a short-lived signed token for the user's browser. For an hour, it grants access to that user's inbox
@@ -390,7 +390,7 @@ type NotificationsServer interface {
 	Preview(context.Context, *NotificationPreviewRequest) (*NotificationPreview, error)
 	// Status returns the progress of a job.
 	Status(context.Context, *NotificationJobRequest) (*JobStatus, error)
-	// CancelNotifications cancels a job. Once it has returned, none of the job's deliveries starts.
+	// CancelNotifications cancels a job. After the call returns, no further delivery of the job starts.
 	CancelNotifications(context.Context, *NotificationJobRequest) (*JobStatus, error)
 	// ListOpenJobs lists recurring jobs, and multi-user jobs that have not yet created all their notifications.
 	ListOpenJobs(context.Context, *ListOpenJobsRequest) (*ListOpenJobsResponse, error)
@@ -411,15 +411,15 @@ type NotificationsServer interface {
 	// PutDevice registers a device for push messages. If its token is registered to another user, it is removed from that user.
 	PutDevice(context.Context, *PushDevice) (*Accepted, error)
 	DeleteDevice(context.Context, *PushDeviceRequest) (*Accepted, error)
-	// PutPreferences replaces the preferences with the given categories and channels, and keeps all others. A preference with
-	// neither enabled nor settings is removed. Once the call has returned, no delivery that the new preferences forbid starts.
+	// PutPreferences replaces the preferences with the given categories and channels, and keeps all others. A preference with neither
+	// enabled nor settings is removed. After the call returns, every delivery that starts respects the new preferences.
 	PutPreferences(context.Context, *PutPreferencesRequest) (*Preferences, error)
 	GetPreferences(context.Context, *RecipientRequest) (*Preferences, error)
 	// Log lists a user's notifications from the last 30 days, newest first, with the state of each delivery and its reason.
 	Log(context.Context, *RecipientPageRequest) (*NotificationLog, error)
 	// Erase deletes a user's profile, devices, preferences, notifications and inbox (GDPR's right to erasure).
 	Erase(context.Context, *RecipientRequest) (*Accepted, error)
-	// GetInbox lists the items of the channel in_app, newest first.
+	// GetInbox lists a user's in-app notifications (channel in_app), newest first.
 	GetInbox(context.Context, *RecipientPageRequest) (*Inbox, error)
 	MarkRead(context.Context, *MarkReadRequest) (*MarkReadResponse, error)
 	// IssueTicket returns a short-lived signed token for the user's browser. For an hour, it grants access to that user's inbox

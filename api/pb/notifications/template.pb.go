@@ -29,7 +29,7 @@ type Template struct {
 	TemplateId string `protobuf:"bytes,1,opt,name=template_id,json=templateId,proto3" json:"template_id,omitempty"`
 	// The category that user preferences apply to, such as "offers". The default is "general".
 	Category string `protobuf:"bytes,2,opt,name=category,proto3" json:"category,omitempty"`
-	// Some of push, email, sms, voice, in_app and webhook, in the order in which they are tried.
+	// The channels to use, in the order in which they are tried. Valid values are push, email, sms, voice, in_app and webhook.
 	Channels []string `protobuf:"bytes,3,rep,name=channels,proto3" json:"channels,omitempty"`
 	// From 1, the lowest, to 5. The default is 3. Priority 5 ignores quiet hours and escalates.
 	Priority uint32 `protobuf:"varint,4,opt,name=priority,proto3" json:"priority,omitempty"`

@@ -29,17 +29,17 @@ type AuditMark int32
 const (
 	// The value is redacted. This is the default, so that a new field cannot leak.
 	AuditMark_HIDDEN AuditMark = 0
-	// The value. For names, settings and reasons that administrators choose.
+	// The value is shown as is. For names, settings and reasons that administrators choose.
 	AuditMark_SHOWN AuditMark = 1
 	// Like SHOWN. The field is also a part of the record's target, in the order in which the fields are declared.
 	AuditMark_TARGET AuditMark = 2
-	// A hash, by which records can be searched. For values that may identify a person.
+	// The value is replaced by a hash, by which records can still be searched. For values that may identify a person.
 	AuditMark_PSEUDONYM AuditMark = 3
 	// Like TARGET, with a hash for the value.
 	AuditMark_PSEUDONYM_TARGET AuditMark = 4
-	// The scheme and the host of a URL.
+	// Only the scheme and host of the URL are shown.
 	AuditMark_HOST AuditMark = 5
-	// Like TARGET, for a part that comes first because it says where the target is, such as the queue of a task.
+	// Like TARGET, but the value comes first in the target because it names the container, such as the queue of a task.
 	AuditMark_SCOPE AuditMark = 6
 	// Omitted, even from diffs. For values that change without a request, such as usage counts.
 	AuditMark_STATISTIC AuditMark = 7

@@ -265,8 +265,8 @@ type ConfigureRequest struct {
 	Retention *float64 `protobuf:"fixed64,8,opt,name=retention,proto3,oneof" json:"retention,omitempty"`
 	// How long dead and failed tasks are kept. The default, 0, keeps them until they are deleted.
 	DeadRetention *float64 `protobuf:"fixed64,9,opt,name=dead_retention,json=deadRetention,proto3,oneof" json:"dead_retention,omitempty"`
-	// The quota: unfinished tasks, and bytes of all stored tasks, finished ones included. 0 means no limit. Setting them
-	// needs the grant admin:queues for all queues.
+	// The quota. max_tasks limits the number of unfinished tasks, and max_bytes the size of all stored tasks, including finished
+	// ones. 0 means no limit. Setting either requires the grant admin:queues for all queues.
 	MaxTasks *uint32  `protobuf:"varint,10,opt,name=max_tasks,json=maxTasks,proto3,oneof" json:"max_tasks,omitempty"`
 	MaxBytes *float64 `protobuf:"fixed64,11,opt,name=max_bytes,json=maxBytes,proto3,oneof" json:"max_bytes,omitempty"`
 	// Return to the default quota of the cluster.
@@ -431,9 +431,9 @@ type SQSSettings struct {
 	// ContentBasedDeduplication, and DeduplicationScope messageGroup. Only for queues whose name ends with .fifo.
 	DeduplicateByContent *bool `protobuf:"varint,6,opt,name=deduplicate_by_content,json=deduplicateByContent,proto3,oneof" json:"deduplicate_by_content,omitempty"`
 	DeduplicateInGroup   *bool `protobuf:"varint,7,opt,name=deduplicate_in_group,json=deduplicateInGroup,proto3,oneof" json:"deduplicate_in_group,omitempty"`
-	// RedrivePolicy: after this many receives, up to 1,000, a message is dead. 0 means never.
+	// RedrivePolicy: a message is dead-lettered after this many receives, up to 1,000. 0 means never.
 	MaxReceives *uint32 `protobuf:"varint,8,opt,name=max_receives,json=maxReceives,proto3,oneof" json:"max_receives,omitempty"`
-	// An existing queue that gets a copy of such a message. Empty means none. Set it together with max_receives.
+	// An existing queue that gets a copy of each dead-lettered message. Empty means none. Set it together with max_receives.
 	DeadLetterQueue *string `protobuf:"bytes,9,opt,name=dead_letter_queue,json=deadLetterQueue,proto3,oneof" json:"dead_letter_queue,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -546,7 +546,7 @@ type Queue struct {
 	// How long the oldest ready task has been ready.
 	OldestReadySeconds float64      `protobuf:"fixed64,7,opt,name=oldest_ready_seconds,json=oldestReadySeconds,proto3" json:"oldest_ready_seconds,omitempty"`
 	Types              []*TypeStats `protobuf:"bytes,8,rep,name=types,proto3" json:"types,omitempty"`
-	// Events since the queue was created, and per second in the last minute.
+	// totals counts the events since the queue was created. rates gives events per second over the last minute.
 	Totals *Events `protobuf:"bytes,9,opt,name=totals,proto3" json:"totals,omitempty"`
 	Rates  *Events `protobuf:"bytes,10,opt,name=rates,proto3" json:"rates,omitempty"`
 	// Time from ready to leased, and from leased to completed, in the last minutes.
@@ -899,7 +899,7 @@ type Events struct {
 	Failed        float64 `protobuf:"fixed64,4,opt,name=failed,proto3" json:"failed,omitempty"`
 	LeasesExpired float64 `protobuf:"fixed64,5,opt,name=leases_expired,json=leasesExpired,proto3" json:"leases_expired,omitempty"`
 	Dead          float64 `protobuf:"fixed64,6,opt,name=dead,proto3" json:"dead,omitempty"`
-	// Follow-ups and runs of schedules whose unique key was taken. Only in totals.
+	// The number of follow-ups and scheduled runs that were dropped because their unique key was taken. Only set in Queue.totals.
 	Dropped       float64 `protobuf:"fixed64,7,opt,name=dropped,proto3" json:"dropped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1607,7 +1607,7 @@ type Job struct {
 	Action  string                 `protobuf:"bytes,3,opt,name=action,proto3" json:"action,omitempty"`
 	Done    bool                   `protobuf:"varint,4,opt,name=done,proto3" json:"done,omitempty"`
 	Stopped bool                   `protobuf:"varint,5,opt,name=stopped,proto3" json:"stopped,omitempty"`
-	// Tasks to examine, as counted at the start, and examined so far.
+	// The number of tasks to examine, counted when the job started, and the numbers examined and changed so far.
 	Total    uint32 `protobuf:"varint,6,opt,name=total,proto3" json:"total,omitempty"`
 	Examined uint32 `protobuf:"varint,7,opt,name=examined,proto3" json:"examined,omitempty"`
 	Changed  uint32 `protobuf:"varint,8,opt,name=changed,proto3" json:"changed,omitempty"`

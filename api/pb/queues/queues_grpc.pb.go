@@ -50,7 +50,8 @@ type QueuesClient interface {
 	Configure(ctx context.Context, in *ConfigureRequest, opts ...grpc.CallOption) (*Queue, error)
 	// DeleteQueue deletes the settings and statistics of a queue. Without force, it must have no tasks.
 	DeleteQueue(ctx context.Context, in *DeleteQueueRequest, opts ...grpc.CallOption) (*Deleted, error)
-	// Pause stops leases from a queue, or of one type. Tasks can still be enqueued and completed. The queue must exist.
+	// Pause stops leasing tasks from a queue, or only tasks of one type. Tasks can still be enqueued and completed. The queue must
+	// exist.
 	Pause(ctx context.Context, in *PauseRequest, opts ...grpc.CallOption) (*Queue, error)
 	// Resume undoes Pause.
 	Resume(ctx context.Context, in *PauseRequest, opts ...grpc.CallOption) (*Queue, error)
@@ -69,10 +70,10 @@ type QueuesClient interface {
 	GetJob(ctx context.Context, in *GetJobRequest, opts ...grpc.CallOption) (*Job, error)
 	// StopJob ends a job early.
 	StopJob(ctx context.Context, in *GetJobRequest, opts ...grpc.CallOption) (*Job, error)
-	// SetDefaultQuota changes the quota of the queues that have none of their own. A new cluster has no limits. After an
-	// error, some queues may have the new quota: repeat the request.
+	// SetDefaultQuota sets the quota for queues that have no quota of their own. A new cluster has no limits. If the call fails, the
+	// quota may have been applied to only some queues, so retry it.
 	SetDefaultQuota(ctx context.Context, in *Quota, opts ...grpc.CallOption) (*Quota, error)
-	// GetDefaultQuota returns what SetDefaultQuota has set.
+	// GetDefaultQuota returns the quota that was set with SetDefaultQuota.
 	GetDefaultQuota(ctx context.Context, in *GetDefaultQuotaRequest, opts ...grpc.CallOption) (*Quota, error)
 }
 
@@ -248,7 +249,8 @@ type QueuesServer interface {
 	Configure(context.Context, *ConfigureRequest) (*Queue, error)
 	// DeleteQueue deletes the settings and statistics of a queue. Without force, it must have no tasks.
 	DeleteQueue(context.Context, *DeleteQueueRequest) (*Deleted, error)
-	// Pause stops leases from a queue, or of one type. Tasks can still be enqueued and completed. The queue must exist.
+	// Pause stops leasing tasks from a queue, or only tasks of one type. Tasks can still be enqueued and completed. The queue must
+	// exist.
 	Pause(context.Context, *PauseRequest) (*Queue, error)
 	// Resume undoes Pause.
 	Resume(context.Context, *PauseRequest) (*Queue, error)
@@ -267,10 +269,10 @@ type QueuesServer interface {
 	GetJob(context.Context, *GetJobRequest) (*Job, error)
 	// StopJob ends a job early.
 	StopJob(context.Context, *GetJobRequest) (*Job, error)
-	// SetDefaultQuota changes the quota of the queues that have none of their own. A new cluster has no limits. After an
-	// error, some queues may have the new quota: repeat the request.
+	// SetDefaultQuota sets the quota for queues that have no quota of their own. A new cluster has no limits. If the call fails, the
+	// quota may have been applied to only some queues, so retry it.
 	SetDefaultQuota(context.Context, *Quota) (*Quota, error)
-	// GetDefaultQuota returns what SetDefaultQuota has set.
+	// GetDefaultQuota returns the quota that was set with SetDefaultQuota.
 	GetDefaultQuota(context.Context, *GetDefaultQuotaRequest) (*Quota, error)
 	mustEmbedUnimplementedQueuesServer()
 }

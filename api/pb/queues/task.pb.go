@@ -38,7 +38,8 @@ type NewTask struct {
 	// The task is not leased before this time. Set either run_at or delay.
 	RunAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=run_at,json=runAt,proto3" json:"run_at,omitempty"`
 	Delay float64                `protobuf:"fixed64,6,opt,name=delay,proto3" json:"delay,omitempty"`
-	// Failures and expired leases after which the task is dead, at least 1. The default is the queue's setting, or 25.
+	// The number of failed attempts, including expired leases, after which the task is dead-lettered; at least 1. The default is the
+	// queue's setting, or 25.
 	MaxAttempts *uint32 `protobuf:"varint,7,opt,name=max_attempts,json=maxAttempts,proto3,oneof" json:"max_attempts,omitempty"`
 	// The default is the queue's setting.
 	Backoff *Backoff `protobuf:"bytes,8,opt,name=backoff,proto3" json:"backoff,omitempty"`
@@ -55,11 +56,13 @@ type NewTask struct {
 	Group string `protobuf:"bytes,13,opt,name=group,proto3" json:"group,omitempty"`
 	// Deduplication key. The queue rejects other tasks with this key while this task is unfinished.
 	UniqueKey string `protobuf:"bytes,14,opt,name=unique_key,json=uniqueKey,proto3" json:"unique_key,omitempty"`
-	// The key also stays taken after completion, until this long after the task was enqueued.
+	// The deduplication window, measured from when the task was enqueued. Until it ends, unique_key stays taken even if the task has
+	// completed.
 	UniqueWindow float64 `protobuf:"fixed64,15,opt,name=unique_window,json=uniqueWindow,proto3" json:"unique_window,omitempty"`
 	// Labels that a worker must have.
 	Requires map[string]string `protobuf:"bytes,16,rep,name=requires,proto3" json:"requires,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// No attempt starts from this time on. Set either expires_at or expires_in. It must be later than the earliest start.
+	// The task's deadline: no attempt starts at or after this time. Set either expires_at or expires_in. The deadline must be later
+	// than the task's earliest start.
 	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,17,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	ExpiresIn *float64               `protobuf:"fixed64,18,opt,name=expires_in,json=expiresIn,proto3,oneof" json:"expires_in,omitempty"`
 	// Passed to the worker, for example traceparent and tracestate. At most 4,096 bytes in total.
@@ -69,9 +72,9 @@ type NewTask struct {
 	// Usually identifies a customer. Within a priority, leases go round-robin over the keys of a queue. All tasks without a key
 	// count as one key.
 	FairnessKey string `protobuf:"bytes,21,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
-	// If a task that is not running holds the unique key, it gets this task's contents, settings and start time, and keeps its id.
-	// If the holder is running, this task is added and takes over the key, and the holder is not retried. Combine it with a delay to
-	// debounce a task.
+	// If true, a taken unique_key replaces the task that holds it instead of causing an error. If that task is not running, it keeps
+	// its id and gets this task's contents, settings and start time. If it is running, this task is added and takes over the key, and
+	// the running task is not retried. Combine replace with a delay to debounce a task.
 	Replace bool `protobuf:"varint,22,opt,name=replace,proto3" json:"replace,omitempty"`
 	// Passed to the worker; they are the message attributes of SQS. At most 16, and they count towards the size of the payload.
 	Attributes    map[string]*Attribute `protobuf:"bytes,23,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -471,8 +474,8 @@ type Task struct {
 	Type     string `protobuf:"bytes,3,opt,name=type,proto3" json:"type,omitempty"`
 	Payload  []byte `protobuf:"bytes,4,opt,name=payload,proto3" json:"payload,omitempty"`
 	Priority uint32 `protobuf:"varint,5,opt,name=priority,proto3" json:"priority,omitempty"`
-	// Unfinished: waiting (for dependencies or for its group), scheduled, ready, running or retrying.
-	// Finished: completed, dead, cancelled, expired, or because of a dependency failed or skipped.
+	// An unfinished task is waiting (for dependencies or for its group), scheduled, ready, running or retrying. A finished task is
+	// completed, dead, cancelled, expired, failed or skipped. The last two are caused by a dependency.
 	State string `protobuf:"bytes,6,opt,name=state,proto3" json:"state,omitempty"`
 	// Number of the running or completed attempt, from 1. In other states, the number of attempts that are used up.
 	Attempt uint32 `protobuf:"varint,7,opt,name=attempt,proto3" json:"attempt,omitempty"`
@@ -510,7 +513,7 @@ type Task struct {
 	Occurrence *timestamppb.Timestamp `protobuf:"bytes,31,opt,name=occurrence,proto3" json:"occurrence,omitempty"`
 	// The first transition and the latest ones. Lease leaves it out.
 	Timeline []*Transition `protobuf:"bytes,32,rep,name=timeline,proto3" json:"timeline,omitempty"`
-	// Ids of up to 100 tasks that depend on this one, until it is completed. Only GetTask returns them.
+	// The ids of up to 100 tasks that depend on this task. Only GetTask returns them, and only until this task is completed.
 	Dependents  []string              `protobuf:"bytes,33,rep,name=dependents,proto3" json:"dependents,omitempty"`
 	FairnessKey string                `protobuf:"bytes,34,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
 	Attributes  map[string]*Attribute `protobuf:"bytes,35,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -816,7 +819,7 @@ type Dependency struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	TaskId string                 `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
 	Name   string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	// Empty while it is unfinished, then its state, or unknown.
+	// Empty while the dependency is unfinished. Otherwise its final state, or "unknown" if it does not exist.
 	State  string `protobuf:"bytes,3,opt,name=state,proto3" json:"state,omitempty"`
 	Result []byte `protobuf:"bytes,4,opt,name=result,proto3" json:"result,omitempty"`
 	Error  string `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`

@@ -28,7 +28,7 @@ type EnqueueResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	TaskId string                 `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
 	State  string                 `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
-	// No task was added: the one with this id was replaced.
+	// True if an existing task was replaced instead of a new one being added. task_id is then the id of the existing task.
 	Replaced      bool `protobuf:"varint,3,opt,name=replaced,proto3" json:"replaced,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -287,9 +287,9 @@ type LeaseRequest struct {
 	// Only tasks of these types. Empty means all.
 	Types    []string `protobuf:"bytes,3,rep,name=types,proto3" json:"types,omitempty"`
 	WorkerId string   `protobuf:"bytes,4,opt,name=worker_id,json=workerId,proto3" json:"worker_id,omitempty"`
-	// Number of tasks, from 1 to 1,000. The default is 1. Large payloads can make a response shorter.
+	// The maximum number of tasks to lease, from 1 to 1,000. The default is 1. Fewer may be returned if payloads are large.
 	Max *uint32 `protobuf:"varint,5,opt,name=max,proto3,oneof" json:"max,omitempty"`
-	// From 1 second to 24 hours. The default is 30. The timeout of a task shortens it.
+	// The lease duration (visibility timeout), from 1 second to 24 hours. The default is 30. It is capped by the task's timeout.
 	LeaseSeconds *float64 `protobuf:"fixed64,6,opt,name=lease_seconds,json=leaseSeconds,proto3,oneof" json:"lease_seconds,omitempty"`
 	// How long to wait if no task is ready, at most 60.
 	WaitSeconds float64           `protobuf:"fixed64,7,opt,name=wait_seconds,json=waitSeconds,proto3" json:"wait_seconds,omitempty"`
@@ -485,7 +485,7 @@ func (x *WaitResponse) GetQueues() []string {
 type TaskRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	TaskId string                 `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
-	// Optional. A task of another queue is not found.
+	// If set, a task that belongs to a different queue is reported as not found.
 	Queue string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
 	// Makes GetTask leave out the payload, results and the trace context.
 	OmitPayload bool `protobuf:"varint,3,opt,name=omit_payload,json=omitPayload,proto3" json:"omit_payload,omitempty"`
@@ -557,7 +557,7 @@ func (x *TaskRequest) GetForce() bool {
 type AwaitTaskRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	TaskId string                 `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
-	// Optional. A task of another queue is not found.
+	// If set, a task that belongs to a different queue is reported as not found.
 	Queue string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
 	// At most 60. The default is 20.
 	WaitSeconds   *float64 `protobuf:"fixed64,3,opt,name=wait_seconds,json=waitSeconds,proto3,oneof" json:"wait_seconds,omitempty"`
@@ -620,7 +620,7 @@ func (x *AwaitTaskRequest) GetWaitSeconds() float64 {
 type UpdateTaskRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	TaskId string                 `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
-	// Optional. A task of another queue is not found.
+	// If set, a task that belongs to a different queue is reported as not found.
 	Queue    string                 `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
 	Priority *uint32                `protobuf:"varint,3,opt,name=priority,proto3,oneof" json:"priority,omitempty"`
 	RunAt    *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=run_at,json=runAt,proto3" json:"run_at,omitempty"`
@@ -698,10 +698,10 @@ func (x *UpdateTaskRequest) GetDelay() float64 {
 type ProgressRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	TaskId string                 `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
-	// Optional. A task of another queue is not found.
+	// If set, a task that belongs to a different queue is reported as not found.
 	Queue      string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
 	LeaseToken string `protobuf:"bytes,3,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
-	// From 0 to 100. Without it, the last percentage stays.
+	// From 0 to 100. If omitted, the previous percentage is kept.
 	Percent *float64 `protobuf:"fixed64,4,opt,name=percent,proto3,oneof" json:"percent,omitempty"`
 	// At most 512 bytes.
 	Note          string `protobuf:"bytes,5,opt,name=note,proto3" json:"note,omitempty"`
@@ -777,7 +777,7 @@ func (x *ProgressRequest) GetNote() string {
 type CompleteRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	TaskId string                 `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
-	// Optional. A task of another queue is not found.
+	// If set, a task that belongs to a different queue is reported as not found.
 	Queue      string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
 	LeaseToken string `protobuf:"bytes,3,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
 	// Result and follow-ups may have 200,000 bytes together.
@@ -856,14 +856,14 @@ func (x *CompleteRequest) GetFollowUps() []*NewTask {
 type FailRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	TaskId string                 `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
-	// Optional. A task of another queue is not found.
+	// If set, a task that belongs to a different queue is reported as not found.
 	Queue      string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
 	LeaseToken string `protobuf:"bytes,3,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
 	// The first 4,096 bytes are kept.
 	Error string `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
-	// The task is dead at once.
+	// If true, the task is dead-lettered immediately instead of being retried.
 	Permanent bool `protobuf:"varint,5,opt,name=permanent,proto3" json:"permanent,omitempty"`
-	// Replaces the backoff.
+	// The delay before the retry. If set, it overrides the backoff.
 	RetryAfter    *float64 `protobuf:"fixed64,6,opt,name=retry_after,json=retryAfter,proto3,oneof" json:"retry_after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -944,7 +944,7 @@ func (x *FailRequest) GetRetryAfter() float64 {
 type ExtendRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	TaskId string                 `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
-	// Optional. A task of another queue is not found.
+	// If set, a task that belongs to a different queue is reported as not found.
 	Queue      string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
 	LeaseToken string `protobuf:"bytes,3,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
 	// Counted from now. The default is the length of the lease when it was granted.
@@ -1076,7 +1076,7 @@ func (x *ExtendResponse) GetCancelled() bool {
 type ReleaseRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	TaskId string                 `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
-	// Optional. A task of another queue is not found.
+	// If set, a task that belongs to a different queue is reported as not found.
 	Queue      string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
 	LeaseToken string `protobuf:"bytes,3,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
 	// Postpones the task.
@@ -1151,7 +1151,7 @@ type Outcome struct {
 	State string `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
 	// When the task is due again.
 	RunAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=run_at,json=runAt,proto3" json:"run_at,omitempty"`
-	// An earlier Complete with this lease token was accepted. This one had no effect.
+	// True if an earlier Complete with the same lease token had already succeeded, so this call had no effect.
 	Repeated      bool `protobuf:"varint,4,opt,name=repeated,proto3" json:"repeated,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -43,18 +43,19 @@ const (
 // Tasks is the service for producers and workers. Durations are in seconds. Calls with a lease token that is no longer
 // valid fail with the reason LEASE_LOST.
 type TasksClient interface {
-	// Enqueue adds a task. If its unique key is taken, it fails with the reason DUPLICATE and names the holder.
+	// Enqueue adds a task. If its unique key is taken, the call fails with the reason DUPLICATE and the id of the task that holds the
+	// key.
 	Enqueue(ctx context.Context, in *NewTask, opts ...grpc.CallOption) (*EnqueueResponse, error)
 	// EnqueueBatch adds up to 10,000 tasks to a queue, in order. Each task succeeds or fails independently.
 	EnqueueBatch(ctx context.Context, in *EnqueueBatchRequest, opts ...grpc.CallOption) (*EnqueueBatchResponse, error)
 	// Lease leases ready tasks to a worker. Within a queue, the highest priority comes first. Within a priority, fairness keys are
 	// served round-robin, oldest task first.
 	Lease(ctx context.Context, in *LeaseRequest, opts ...grpc.CallOption) (*LeaseResponse, error)
-	// Wait returns when Lease would find a task, or after wait_seconds. It leases nothing.
+	// Wait is a long poll that returns when Lease would find a task, or after wait_seconds. It leases nothing.
 	Wait(ctx context.Context, in *LeaseRequest, opts ...grpc.CallOption) (*WaitResponse, error)
 	// Complete atomically finishes a task, stores its result and enqueues its follow-ups.
 	Complete(ctx context.Context, in *CompleteRequest, opts ...grpc.CallOption) (*Outcome, error)
-	// Fail uses up an attempt. The task is retried after its backoff, or is dead if no attempt is left. After the lease has
+	// Fail reports a failed attempt. The task is retried after its backoff, or dead-lettered if no attempts remain. If the lease has
 	// expired, the call fails with LEASE_LOST, but still stores the error.
 	Fail(ctx context.Context, in *FailRequest, opts ...grpc.CallOption) (*Outcome, error)
 	// Extend renews a lease. It is the heartbeat of a worker.
@@ -243,18 +244,19 @@ func (c *tasksClient) AwaitTask(ctx context.Context, in *AwaitTaskRequest, opts 
 // Tasks is the service for producers and workers. Durations are in seconds. Calls with a lease token that is no longer
 // valid fail with the reason LEASE_LOST.
 type TasksServer interface {
-	// Enqueue adds a task. If its unique key is taken, it fails with the reason DUPLICATE and names the holder.
+	// Enqueue adds a task. If its unique key is taken, the call fails with the reason DUPLICATE and the id of the task that holds the
+	// key.
 	Enqueue(context.Context, *NewTask) (*EnqueueResponse, error)
 	// EnqueueBatch adds up to 10,000 tasks to a queue, in order. Each task succeeds or fails independently.
 	EnqueueBatch(context.Context, *EnqueueBatchRequest) (*EnqueueBatchResponse, error)
 	// Lease leases ready tasks to a worker. Within a queue, the highest priority comes first. Within a priority, fairness keys are
 	// served round-robin, oldest task first.
 	Lease(context.Context, *LeaseRequest) (*LeaseResponse, error)
-	// Wait returns when Lease would find a task, or after wait_seconds. It leases nothing.
+	// Wait is a long poll that returns when Lease would find a task, or after wait_seconds. It leases nothing.
 	Wait(context.Context, *LeaseRequest) (*WaitResponse, error)
 	// Complete atomically finishes a task, stores its result and enqueues its follow-ups.
 	Complete(context.Context, *CompleteRequest) (*Outcome, error)
-	// Fail uses up an attempt. The task is retried after its backoff, or is dead if no attempt is left. After the lease has
+	// Fail reports a failed attempt. The task is retried after its backoff, or dead-lettered if no attempts remain. If the lease has
 	// expired, the call fails with LEASE_LOST, but still stores the error.
 	Fail(context.Context, *FailRequest) (*Outcome, error)
 	// Extend renews a lease. It is the heartbeat of a worker.

@@ -245,7 +245,7 @@ func (x *ListWorkflowsResponse) GetNextPageToken() string {
 	return ""
 }
 
-// WorkflowSummary is a Workflow in a list. It can be a moment behind the tasks, and a cancelled task counts as running
+// WorkflowSummary is the list view of a Workflow. It can lag slightly behind the tasks, and a cancelled task counts as running
 // until its worker has stopped.
 type WorkflowSummary struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -327,7 +327,7 @@ func (x *WorkflowSummary) GetCompleted() uint32 {
 type DependencyRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	TaskId string                 `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
-	// Optional. A task of another queue is not found.
+	// If set, a task that belongs to a different queue is reported as not found.
 	Queue         string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
 	DependencyId  string `protobuf:"bytes,3,opt,name=dependency_id,json=dependencyId,proto3" json:"dependency_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -388,11 +388,11 @@ func (x *DependencyRequest) GetDependencyId() string {
 type Workflow struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	WorkflowId string                 `protobuf:"bytes,1,opt,name=workflow_id,json=workflowId,proto3" json:"workflow_id,omitempty"`
-	// running while a task is unfinished, then completed if all tasks are, and otherwise cancelled or failed.
+	// "running" while any task is unfinished. Afterwards, "completed" if all tasks completed, and otherwise "cancelled" or "failed".
 	State     string                 `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
 	Tasks     []*WorkflowTask        `protobuf:"bytes,3,rep,name=tasks,proto3" json:"tasks,omitempty"`
 	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	// Submit found the workflow and enqueued nothing.
+	// True if the workflow already existed, so Submit enqueued nothing.
 	Existed       bool `protobuf:"varint,5,opt,name=existed,proto3" json:"existed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

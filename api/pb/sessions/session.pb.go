@@ -888,7 +888,7 @@ type Session struct {
 	// or erased. Empty for an active session.
 	Ended   string                 `protobuf:"bytes,20,opt,name=ended,proto3" json:"ended,omitempty"`
 	EndedAt *timestamppb.Timestamp `protobuf:"bytes,21,opt,name=ended_at,json=endedAt,proto3" json:"ended_at,omitempty"`
-	// The user's address of the other family: IPv6 if ip is an IPv4 address, and vice versa.
+	// The user's address in the other IP family: IPv6 if ip is an IPv4 address, and vice versa.
 	OtherIp string `protobuf:"bytes,22,opt,name=other_ip,json=otherIp,proto3" json:"other_ip,omitempty"`
 	// Address and device at login. Set only if the session's address or device has since changed.
 	LoginIp       string           `protobuf:"bytes,23,opt,name=login_ip,json=loginIp,proto3" json:"login_ip,omitempty"`
@@ -1430,7 +1430,7 @@ type SearchSessionsRequest struct {
 	// Only sessions with an impersonator.
 	Impersonated bool   `protobuf:"varint,8,opt,name=impersonated,proto3" json:"impersonated,omitempty"`
 	Service      string `protobuf:"bytes,9,opt,name=service,proto3" json:"service,omitempty"`
-	// Maximum number of sessions: 1 to 1000, 100 by default. A page has no more than 500.
+	// The maximum number of sessions to return: 1 to 1000, 100 by default. Values above 500 are treated as 500.
 	PageSize uint32 `protobuf:"varint,10,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// next_page_token of the previous page.
 	PageToken     string `protobuf:"bytes,11,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`

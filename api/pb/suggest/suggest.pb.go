@@ -640,7 +640,7 @@ func (x *SuggestIndexes) GetNextPageToken() string {
 type SuggestPhrases struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Index string                 `protobuf:"bytes,1,opt,name=index,proto3" json:"index,omitempty"`
-	// At most 10,000. Of several with the same normal form, the one with the largest weight is kept.
+	// At most 10,000 phrases. If several are equal after normalization, the one with the largest weight is kept.
 	Phrases       []*SuggestPhrase `protobuf:"bytes,2,rep,name=phrases,proto3" json:"phrases,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1127,7 +1127,7 @@ type SuggestStats struct {
 	MemoryBytes float64 `protobuf:"fixed64,11,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
 	// The number of candidate phrases that too few users have searched for so far. At a million, no new candidates are added.
 	Learning float64 `protobuf:"fixed64,12,opt,name=learning,proto3" json:"learning,omitempty"`
-	// What counts against quota_bytes: phrases, including those that are being learned, and the searches and categories of users.
+	// The size that counts against quota_bytes: phrases, including candidates, and the searches and categories of users.
 	UsedBytes     float64 `protobuf:"fixed64,13,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1448,16 +1448,16 @@ type SuggestRule struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Index string                 `protobuf:"bytes,1,opt,name=index,proto3" json:"index,omitempty"`
 	Name  string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	// ban needs words, pin needs text and usually prefix, and boost needs text and factor.
+	// ban, pin or boost. ban requires words, pin requires text and usually prefix, and boost requires text and factor.
 	Action string `protobuf:"bytes,3,opt,name=action,proto3" json:"action,omitempty"`
-	// Hides the phrases that contain one of these as whole words.
+	// For ban: phrases that contain any of these entries as whole words are hidden.
 	Words []string `protobuf:"bytes,4,rep,name=words,proto3" json:"words,omitempty"`
-	// The text comes first for this query, and for longer ones that still match it.
+	// For pin: text is ranked first for this query, and for longer queries that still match text.
 	Prefix string `protobuf:"bytes,5,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	Text   string `protobuf:"bytes,6,opt,name=text,proto3" json:"text,omitempty"`
-	// From 1e-9 to 1e9. Below 1 it demotes.
+	// For boost: the multiplier, from 1e-9 to 1e9. A value below 1 demotes the phrase.
 	Factor float64 `protobuf:"fixed64,7,opt,name=factor,proto3" json:"factor,omitempty"`
-	// Both are optional.
+	// The period in which the rule applies. Either bound may be omitted.
 	From          *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=from,proto3" json:"from,omitempty"`
 	Until         *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=until,proto3" json:"until,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1842,7 +1842,7 @@ type StoredSuggestIndex struct {
 	Index *SuggestIndex          `protobuf:"bytes,1,opt,name=index,proto3" json:"index,omitempty"`
 	// A later index with the same name gets a different id.
 	Id []byte `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
-	// The key for its hashes.
+	// The secret key for the index's hashes.
 	Secret []byte `protobuf:"bytes,3,opt,name=secret,proto3" json:"secret,omitempty"`
 	// Incremented whenever the profiles change.
 	Experiment uint32 `protobuf:"varint,4,opt,name=experiment,proto3" json:"experiment,omitempty"`

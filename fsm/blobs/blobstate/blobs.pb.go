@@ -26,7 +26,7 @@ const (
 type Record_Phase int32
 
 const (
-	// The blob is being written, or is waiting for its owner's command to keep it.
+	// The blob is being written, or is waiting for its owner to commit it (move it to KEPT).
 	Record_STAGED  Record_Phase = 0
 	Record_KEPT    Record_Phase = 1
 	Record_DROPPED Record_Phase = 2
@@ -89,7 +89,7 @@ type Record struct {
 	Blocks uint32 `protobuf:"varint,7,opt,name=blocks,proto3" json:"blocks,omitempty"`
 	// The folder of the object below the bucket's prefix. It is empty unless a restored cluster wrote the object.
 	Folder string `protobuf:"bytes,8,opt,name=folder,proto3" json:"folder,omitempty"`
-	// The key that encrypts the object, itself encrypted by package fieldcrypt. It is empty for a plain object.
+	// The object's encryption key, wrapped by package fieldcrypt. Empty if the object is not encrypted.
 	SealedKey []byte `protobuf:"bytes,9,opt,name=sealed_key,json=sealedKey,proto3" json:"sealed_key,omitempty"`
 	// The account whose pending deletions include this blob; see DropFor. Only set in phase DROPPED, from feature level 14 on.
 	Account       string `protobuf:"bytes,10,opt,name=account,proto3" json:"account,omitempty"`
@@ -266,7 +266,7 @@ func (x *Write) GetData() []byte {
 	return nil
 }
 
-// Read asks for the record, and for a number of blocks if they are in the shard.
+// Read requests a blob's record and, if the blob is stored in the shard, count blocks starting at first.
 type Read struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Blob          []byte                 `protobuf:"bytes,1,opt,name=blob,proto3" json:"blob,omitempty"`
@@ -379,7 +379,7 @@ func (x *Blocks) GetData() []byte {
 	return nil
 }
 
-// Object is an object in the bucket whose blob is gone.
+// Object is a bucket object whose blob has been deleted.
 type Object struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Blob  []byte                 `protobuf:"bytes,1,opt,name=blob,proto3" json:"blob,omitempty"`
@@ -446,7 +446,7 @@ func (x *Object) GetFolder() string {
 type Discarded struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Folder string                 `protobuf:"bytes,1,opt,name=folder,proto3" json:"folder,omitempty"`
-	// Record.account, and the bytes that count for it until the object is deleted.
+	// The value of Record.account, and the bytes that are charged to that account until the object is deleted.
 	Account       string `protobuf:"bytes,2,opt,name=account,proto3" json:"account,omitempty"`
 	Bytes         int64  `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -507,7 +507,7 @@ func (x *Discarded) GetBytes() int64 {
 // PendingBytes is the number of deleted bytes of an account that are still stored.
 type PendingBytes struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A split leaves the row of an account with the parent, so the sum of one shard can be negative.
+	// After a split, the account's row stays with the parent shard, so the value in a single shard can be negative.
 	Bytes         int64 `protobuf:"zigzag64,1,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -550,7 +550,7 @@ func (x *PendingBytes) GetBytes() int64 {
 	return 0
 }
 
-// ReadTrash asks for the objects that have been in the trash for some milliseconds.
+// ReadTrash requests the objects that have been in the trash for at least age milliseconds.
 type ReadTrash struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Age   int64                  `protobuf:"varint,1,opt,name=age,proto3" json:"age,omitempty"`

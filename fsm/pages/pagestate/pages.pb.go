@@ -87,7 +87,7 @@ func (x *Head) GetEra() uint64 {
 	return 0
 }
 
-// Read asks for pages from a number on.
+// Read requests the pages of a partition, starting at page number from.
 type Read struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Partition []byte                 `protobuf:"bytes,1,opt,name=partition,proto3" json:"partition,omitempty"`

@@ -120,7 +120,7 @@ func TestDeletionCoversEventsFromNodeWhoseClockIsAhead(t *testing.T) {
 
 	marker := fx.list(OpTombstones).Markers[0]
 	if old, next := ErasureEffectOf(marker, ahead, ahead, ahead), ErasureEffectOf(marker, ahead+1, ahead+1, ahead+1); old != Erased || next != Kept {
-		t.Errorf("FateOf = %d and %d, want the stored event erased and a later one kept", old, next)
+		t.Errorf("ErasureEffectOf = %d and %d, want the stored event erased and a later one kept", old, next)
 	}
 }
 

@@ -204,7 +204,7 @@ func expireItem(tx *fsm.Tx, key string) error {
 	return nil
 }
 
-// addHistoryBytes adds bytes, which may be negative, to the total history size and, from SharesLevel on, to that of the set.
+// addHistoryBytes adds bytes, which may be negative, to the total history size and, from FairShareLevel on, to that of the set.
 func addHistoryBytes(tx *fsm.Tx, all *pb.CatalogRow, set *pb.SetRow, bytes int64) {
 	all.Used.HistoryBytes += bytes
 	if tx.Level() >= fsm.FairShareLevel {

@@ -10,7 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-var errCorruptQueue = fmt.Errorf("%w: the lanes do not agree with the jobs and deliveries", fsm.ErrCorrupt)
+var errCorruptQueue = fmt.Errorf("%w: the due-time queues do not match the jobs and deliveries", fsm.ErrCorrupt)
 
 // check implements fsm.Type.Check.
 func check(r kv.Reader, _ fsm.Time) error {

@@ -55,7 +55,7 @@ func TestAttributesOfExpiredSessionCannotBeChanged(t *testing.T) {
 
 	i := must[Info](s, s.query(OpValidate, &ValidateRequest{Session: l.Key, Token: l.access, Attributes: true}))
 	if i.Verdict != IdleExpired || len(i.Attributes) != 0 {
-		t.Errorf("got %+v, want IdleTooLong without attributes", i)
+		t.Errorf("got %+v, want IdleExpired without attributes", i)
 	}
 }
 

@@ -133,7 +133,7 @@ func TestRotateReplacesAllAccessTokens(t *testing.T) {
 	}
 
 	if v := s.rotate(l, old.access, false); v != Superseded {
-		t.Errorf("rotate with the old token = %d, want RotatedAway", v)
+		t.Errorf("rotate with the old token = %d, want Superseded", v)
 	}
 	if r := s.refresh(l, l.refresh); r.Verdict != Valid {
 		t.Errorf("refresh after the rotation = %+v, want Valid", r)
@@ -160,14 +160,14 @@ func TestRotateRequiresCurrentToken(t *testing.T) {
 
 	s.wantVerdict(l, old.access, Valid)
 	if v := s.rotate(l, old.access, true); v != Superseded {
-		t.Errorf("rotate in the grace period = %d, want RotatedAway", v)
+		t.Errorf("rotate in the grace period = %d, want Superseded", v)
 	}
 
 	s.wantEvents()
 	s.wantVerdict(l, old.access, Valid)
 	s.now += fsm.Time(DefaultGrace)
 	if v := s.rotate(l, old.access, true); v != Superseded {
-		t.Errorf("rotate after the grace period = %d, want RotatedAway", v)
+		t.Errorf("rotate after the grace period = %d, want Superseded", v)
 	}
 
 	s.now += fsm.Time(minute)

@@ -18,7 +18,7 @@
 // # Files
 //
 // sessions.go has the table of operations, and key.go the key layout. The stored records are in row.go (a session), ring.go (its
-// tokens), inherited.go (the legacy session format), user.go (a user's record), ended.go (the history) and counts.go (statistics).
+// tokens), legacy.go (the legacy session format), user.go (a user's record), ended.go (the history) and counts.go (statistics).
 //
 // The commands are in create.go, refresh.go, revoke.go, logout.go and change.go, and the queries in query.go. saved.go stores the
 // sessions of frameworks that generate their own tokens. outbox.go queues back-channel logout notices. load.go and split.go move

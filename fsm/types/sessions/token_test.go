@@ -345,7 +345,7 @@ func TestTokenDroppedFromFullRingIsNotTreatedAsReuse(t *testing.T) {
 	}
 
 	if r := s.refresh(l, first); r.Verdict != Superseded {
-		t.Errorf("refresh with a dropped token in its grace period = %+v, want RotatedAway", r)
+		t.Errorf("refresh with a dropped token in its grace period = %+v, want Superseded", r)
 	}
 
 	s.now += fsm.Time(DefaultGrace)

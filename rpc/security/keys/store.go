@@ -330,7 +330,7 @@ func (s *store) change(ctx context.Context, plan func(*keySnapshot) (edit, error
 		}
 
 		if p := access.From(ctx); p != nil && p.Valid != nil && !p.Valid() {
-			return rejectCredential("it has just ended")
+			return rejectCredential("it expired or was revoked during the request")
 		}
 
 		e, err := plan(v)

@@ -45,6 +45,6 @@
 //
 // # Other files
 //
-// policies.go, apply.go and domains.go implement the Policies service. names.go and policynames.go enforce tenant namespaces.
+// policies.go, apply.go and envoy_domains.go implement the Policies service. tenant_counters.go and tenant_policies.go enforce tenant namespaces.
 // announce.go and displace.go describe changes for approvals and the audit log.
 package limits

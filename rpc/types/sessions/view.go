@@ -69,7 +69,7 @@ func (s *service) planValidate(req *pb.PresentedToken, w serve.RequestIdentity) 
 				return nil, err
 			}
 
-			if allowed, err := s.owns(w.Principal, access.Read, &info); !allowed && info.Verdict != sessions.Superseded { // RotatedAway carries no profile to authorize
+			if allowed, err := s.owns(w.Principal, access.Read, &info); !allowed && info.Verdict != sessions.Superseded { // Superseded carries no profile to authorize
 				return &pb.HeldValidation{Reason: verdictReasons[sessions.UnknownToken]}, err
 			}
 			return s.validationResponse(&info, p, r.ExecutedAt)

@@ -162,7 +162,8 @@ func (x *Protections) GetProtections() []*Protection {
 type Approval struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	// pending, applying, applied, rejected, expired, failed, or unknown if the outcome of applying was lost.
+	// pending, applying, applied, rejected, expired, failed or unknown. unknown means that the result of applying the change was
+	// lost.
 	State string `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
 	// The full name of the gRPC method.
 	Method string `protobuf:"bytes,3,opt,name=method,proto3" json:"method,omitempty"`
@@ -181,7 +182,7 @@ type Approval struct {
 	// The whole request as JSON.
 	Request     string                `protobuf:"bytes,13,opt,name=request,proto3" json:"request,omitempty"`
 	Differences []*ApprovalDifference `protobuf:"bytes,14,rep,name=differences,proto3" json:"differences,omitempty"`
-	// There are more differences than are listed: read the request.
+	// True if the list of differences is truncated. See request for the full change.
 	Incomplete bool `protobuf:"varint,15,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
 	// A hash of the change and of the state on which it is based.
 	Digest        []byte `protobuf:"bytes,16,opt,name=digest,proto3" json:"digest,omitempty"`
@@ -642,7 +643,7 @@ type HeldChange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The request message, compressed with DEFLATE.
 	Request []byte `protobuf:"bytes,1,opt,name=request,proto3" json:"request,omitempty"`
-	// The grants of its author.
+	// The grants of the client that requested the change.
 	Grants        []string              `protobuf:"bytes,2,rep,name=grants,proto3" json:"grants,omitempty"`
 	Differences   []*ApprovalDifference `protobuf:"bytes,3,rep,name=differences,proto3" json:"differences,omitempty"`
 	unknownFields protoimpl.UnknownFields

@@ -45,7 +45,7 @@ type ApprovalsClient interface {
 	ListApprovals(ctx context.Context, in *ListApprovalsRequest, opts ...grpc.CallOption) (*ApprovalList, error)
 	// GetApproval returns a request with its differences.
 	GetApproval(ctx context.Context, in *ApprovalRef, opts ...grpc.CallOption) (*Approval, error)
-	// Approve applies another person's request, if its target has not changed since.
+	// Approve approves and applies another person's request, provided that its target has not changed since it was made.
 	Approve(ctx context.Context, in *Decision, opts ...grpc.CallOption) (*Approval, error)
 	// Reject closes a request. Its author can use it to withdraw the request.
 	Reject(ctx context.Context, in *Decision, opts ...grpc.CallOption) (*Approval, error)
@@ -146,7 +146,7 @@ type ApprovalsServer interface {
 	ListApprovals(context.Context, *ListApprovalsRequest) (*ApprovalList, error)
 	// GetApproval returns a request with its differences.
 	GetApproval(context.Context, *ApprovalRef) (*Approval, error)
-	// Approve applies another person's request, if its target has not changed since.
+	// Approve approves and applies another person's request, provided that its target has not changed since it was made.
 	Approve(context.Context, *Decision) (*Approval, error)
 	// Reject closes a request. Its author can use it to withdraw the request.
 	Reject(context.Context, *Decision) (*Approval, error)

@@ -40,10 +40,10 @@ type AuditRecord struct {
 	Target    string `protobuf:"bytes,9,opt,name=target,proto3" json:"target,omitempty"`
 	// The request as JSON, without secrets and personal values.
 	Request string `protobuf:"bytes,10,opt,name=request,proto3" json:"request,omitempty"`
-	// OK, or the reason of the error. STARTED means that the change is under way, or that its outcome was lost.
+	// OK, or the error reason. STARTED means that the change is in progress, or that its outcome was lost.
 	Outcome     string             `protobuf:"bytes,11,opt,name=outcome,proto3" json:"outcome,omitempty"`
 	Differences []*AuditDifference `protobuf:"bytes,12,rep,name=differences,proto3" json:"differences,omitempty"`
-	// Some of the request or of the differences is missing.
+	// True if request or differences is truncated.
 	Incomplete bool `protobuf:"varint,13,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
 	// If not 0, this is a summary record that counts this many calls.
 	Count uint32 `protobuf:"varint,14,opt,name=count,proto3" json:"count,omitempty"`
@@ -273,9 +273,9 @@ type ListRecordsRequest struct {
 	Who       string `protobuf:"bytes,2,opt,name=who,proto3" json:"who,omitempty"`
 	Area      string `protobuf:"bytes,3,opt,name=area,proto3" json:"area,omitempty"`
 	Operation string `protobuf:"bytes,4,opt,name=operation,proto3" json:"operation,omitempty"`
-	// A part of the target.
+	// Only records whose target contains this text.
 	Target string `protobuf:"bytes,5,opt,name=target,proto3" json:"target,omitempty"`
-	// The id of a user, client or session. Records have only its pseudonym.
+	// Only records about this user, client or session id. Records store a pseudonym (a hash) instead of the id.
 	Subject        string                 `protobuf:"bytes,6,opt,name=subject,proto3" json:"subject,omitempty"`
 	Outcome        string                 `protobuf:"bytes,7,opt,name=outcome,proto3" json:"outcome,omitempty"`
 	RecordedAfter  *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=recorded_after,json=recordedAfter,proto3" json:"recorded_after,omitempty"`
@@ -492,7 +492,7 @@ func (*GetRetentionRequest) Descriptor() ([]byte, []int) {
 
 type SetRetentionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 7 to 3650.
+	// The retention period in days, 7 to 3650.
 	Days          uint32 `protobuf:"varint,1,opt,name=days,proto3" json:"days,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -590,7 +590,7 @@ func (x *Retention) GetPartitions() []*Partition {
 // Partition is a part of the audit log with its own size limit.
 type Partition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The kind of its records, or "refused" for changes that had no effect.
+	// The kind of the records in the partition, or "refused" for changes that had no effect.
 	Kind     string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	Area     string `protobuf:"bytes,2,opt,name=area,proto3" json:"area,omitempty"`
 	Records  uint32 `protobuf:"varint,3,opt,name=records,proto3" json:"records,omitempty"`
@@ -598,7 +598,7 @@ type Partition struct {
 	MaxBytes uint32 `protobuf:"varint,5,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
 	// The number of records that were evicted before their retention ended because the partition was full.
 	Evicted uint64 `protobuf:"varint,6,opt,name=evicted,proto3" json:"evicted,omitempty"`
-	// No record of the partition has a lower id.
+	// A lower bound on the ids of the partition's records.
 	FirstId       uint64 `protobuf:"varint,7,opt,name=first_id,json=firstId,proto3" json:"first_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -747,9 +747,9 @@ func (x *LogHead) GetSweepScheduled() bool {
 type LogShare struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Bytes uint32                 `protobuf:"varint,1,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// No record of the share has a lower id.
+	// A lower bound on the ids of the principal's records in the partition.
 	FirstId uint64 `protobuf:"varint,2,opt,name=first_id,json=firstId,proto3" json:"first_id,omitempty"`
-	// The shard time before which no further eviction is recorded.
+	// Rate-limits eviction records: no further eviction is logged before this shard time.
 	NextNotice    int64 `protobuf:"varint,3,opt,name=next_notice,json=nextNotice,proto3" json:"next_notice,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -808,7 +808,7 @@ func (x *LogShare) GetNextNotice() int64 {
 
 type LogWrite struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A record with an id replaces the one that was STARTED.
+	// The records to write. A record that already has an id replaces the STARTED record with that id.
 	Records       []*AuditRecord `protobuf:"bytes,1,rep,name=records,proto3" json:"records,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -24,7 +24,7 @@ const (
 
 type BackupRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Limits the rate of rows, before compression. 0 means 64 MiB; the minimum is 64 KiB.
+	// The rate limit for row data, before compression. 0 means 64 MiB/s; the minimum is 64 KiB/s.
 	BytesPerSecond int64 `protobuf:"varint,1,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
 	// Confirms that the client encrypts the rows, or that its user explicitly chose not to. Required if the cluster is
 	// encrypted at rest.

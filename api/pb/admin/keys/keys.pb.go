@@ -24,7 +24,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Key is an API key, or the name of client certificates.
+// Key is an API key, or the common name that identifies a set of client certificates.
 type Key struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Name        string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -40,7 +40,7 @@ type Key struct {
 	// When the secrets from before the last rotation expire.
 	OverlapEndsAt *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=overlap_ends_at,json=overlapEndsAt,proto3" json:"overlap_ends_at,omitempty"`
 	RevokedAt     *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=revoked_at,json=revokedAt,proto3" json:"revoked_at,omitempty"`
-	// A node that restarts can forget the uses of the last day.
+	// When the key was last used. Up to a day of usage can be lost when a node restarts.
 	LastUsedAt *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=last_used_at,json=lastUsedAt,proto3" json:"last_used_at,omitempty"`
 	// Only CreateKey and RotateKey return the secret. It is not stored.
 	Secret string `protobuf:"bytes,12,opt,name=secret,proto3" json:"secret,omitempty"`
@@ -220,11 +220,13 @@ type CreateKeyRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// 1 to 32 grants of the form ROLE, ROLE:AREA or ROLE:AREA:PATTERN.
 	Grants []string `protobuf:"bytes,2,rep,name=grants,proto3" json:"grants,omitempty"`
-	// Defaults to the client's person. Any other owner requires the admin grant.
+	// The person responsible for the key. The default is the person associated with the client. Any other owner requires the admin
+	// grant.
 	Owner string `protobuf:"bytes,3,opt,name=owner,proto3" json:"owner,omitempty"`
 	// The default and maximum is the expiry of the client's own key, if it has one.
 	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	// Create no secret, and give the grants to client certificates, in place of those that they had. Needs the admin grant.
+	// If true, no secret is created. Instead, the grants replace those of the client certificates with this name. Requires the admin
+	// grant.
 	Certificate   bool `protobuf:"varint,5,opt,name=certificate,proto3" json:"certificate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -507,12 +509,12 @@ func (x *CreateAccessKeyRequest) GetName() string {
 	return ""
 }
 
-// Both limits apply on each node, and 0 means no limit. Each operation of a frame is a request.
+// SetKeyQuotaRequest sets two limits. Each applies per node, and 0 means no limit. Each operation in a frame counts as a request.
 type SetKeyQuotaRequest struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
 	Name              string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	RequestsPerSecond uint32                 `protobuf:"varint,2,opt,name=requests_per_second,json=requestsPerSecond,proto3" json:"requests_per_second,omitempty"`
-	// Includes long polls, but not streams.
+	// The maximum number of concurrent requests. Long polls count, but streams do not.
 	RequestsInProgress uint32 `protobuf:"varint,3,opt,name=requests_in_progress,json=requestsInProgress,proto3" json:"requests_in_progress,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
@@ -572,7 +574,7 @@ func (x *SetKeyQuotaRequest) GetRequestsInProgress() uint32 {
 type RevokeKeyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The name is that of client certificates. Needs the admin grant.
+	// If true, name is the common name of client certificates. Requires the admin grant.
 	Certificate bool `protobuf:"varint,2,opt,name=certificate,proto3" json:"certificate,omitempty"`
 	// Allow revoking the last admin key.
 	Force bool `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"`
@@ -777,7 +779,7 @@ type Effects struct {
 	List         []*Effect `protobuf:"bytes,1,rep,name=list,proto3" json:"list,omitempty"`
 	Total        uint32    `protobuf:"varint,2,opt,name=total,proto3" json:"total,omitempty"`
 	FreedRecords uint32    `protobuf:"varint,3,opt,name=freed_records,json=freedRecords,proto3" json:"freed_records,omitempty"`
-	// Not everything was found or stopped, for the reason in error: try again.
+	// True if some resources could not be listed or stopped; error gives the reason. Retry the call.
 	Incomplete    bool   `protobuf:"varint,4,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
 	Error         string `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -854,7 +856,7 @@ type Effect struct {
 	// For example schedule, webhook, notification job or key.
 	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	// The principal that set it up.
+	// The principal that created the resource.
 	Author string `protobuf:"bytes,3,opt,name=author,proto3" json:"author,omitempty"`
 	Paused bool   `protobuf:"varint,4,opt,name=paused,proto3" json:"paused,omitempty"`
 	// A notification job cannot be paused, and is cancelled instead.
@@ -932,7 +934,7 @@ type RotateSigningKeysRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Data types, such as files. The default is all that have a signing key.
 	Types []string `protobuf:"bytes,1,rep,name=types,proto3" json:"types,omitempty"`
-	// Rejects everything that earlier keys have signed, including share links and the unsubscribe links in sent mail.
+	// If true, all signatures made with earlier keys become invalid, including share links and the unsubscribe links in sent mail.
 	RevokePrevious bool `protobuf:"varint,2,opt,name=revoke_previous,json=revokePrevious,proto3" json:"revoke_previous,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1422,13 +1424,13 @@ func (x *EndLoginRequest) GetId() string {
 type StoredLogin struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	TokenSha256 []byte                 `protobuf:"bytes,1,opt,name=token_sha256,json=tokenSha256,proto3" json:"token_sha256,omitempty"`
-	// A login is not valid in another cluster that restores it.
+	// The cluster that issued the login. It is not valid in another cluster that restores a backup.
 	Cluster   string `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
 	Principal string `protobuf:"bytes,3,opt,name=principal,proto3" json:"principal,omitempty"`
 	Person    string `protobuf:"bytes,4,opt,name=person,proto3" json:"person,omitempty"`
 	// For an API key: the first half of StoredSecret.sha256.
 	KeySelector []byte `protobuf:"bytes,5,opt,name=key_selector,json=keySelector,proto3" json:"key_selector,omitempty"`
-	// For OIDC: the provider, and the values of the token's claim that had a grant.
+	// For OIDC: the provider, and the values of the token's claim that map to a grant.
 	Issuer          string                 `protobuf:"bytes,6,opt,name=issuer,proto3" json:"issuer,omitempty"`
 	ClaimValues     []string               `protobuf:"bytes,7,rep,name=claim_values,json=claimValues,proto3" json:"claim_values,omitempty"`
 	AuthenticatedAt *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=authenticated_at,json=authenticatedAt,proto3" json:"authenticated_at,omitempty"`
@@ -1606,7 +1608,8 @@ type StoredSecret struct {
 	Sha256 []byte                 `protobuf:"bytes,1,opt,name=sha256,proto3" json:"sha256,omitempty"`
 	// Not set for the newest secret.
 	EndsAt *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=ends_at,json=endsAt,proto3" json:"ends_at,omitempty"`
-	// Signatures can only be checked with the secret itself, so it is stored, encrypted if the nodes have keys for that.
+	// The SQS access key. Verifying a signature requires the secret itself rather than a hash, so the secret is stored, encrypted if
+	// the nodes have encryption keys.
 	AccessKeyId        string `protobuf:"bytes,3,opt,name=access_key_id,json=accessKeyId,proto3" json:"access_key_id,omitempty"`
 	SealedAccessSecret []byte `protobuf:"bytes,4,opt,name=sealed_access_secret,json=sealedAccessSecret,proto3" json:"sealed_access_secret,omitempty"`
 	unknownFields      protoimpl.UnknownFields

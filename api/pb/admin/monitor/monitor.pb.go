@@ -68,7 +68,7 @@ func (x *QueryMetricsRequest) GetQueries() []*MetricQuery {
 	return nil
 }
 
-// MetricQuery selects series and adds them up. Counters yield a rate per second, and gauges their value.
+// MetricQuery selects series and sums them. Counters yield a per-second rate, and gauges their value.
 type MetricQuery struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name as in /metrics; for a histogram, without _bucket.
@@ -78,7 +78,7 @@ type MetricQuery struct {
 	Where []string `protobuf:"bytes,2,rep,name=where,proto3" json:"where,omitempty"`
 	// The label to group by. If it is empty, the result has one series.
 	By string `protobuf:"bytes,3,opt,name=by,proto3" json:"by,omitempty"`
-	// For histograms, such as 0.99. With 0, they yield observations per second.
+	// For histograms: the quantile, such as 0.99. With 0, the result is the number of observations per second.
 	Quantile float64 `protobuf:"fixed64,4,opt,name=quantile,proto3" json:"quantile,omitempty"`
 	// Take the largest value instead of the sum. Not for histograms.
 	Max bool `protobuf:"varint,5,opt,name=max,proto3" json:"max,omitempty"`
@@ -86,7 +86,7 @@ type MetricQuery struct {
 	Seconds uint32 `protobuf:"varint,6,opt,name=seconds,proto3" json:"seconds,omitempty"`
 	// Maximum number of values in a series, up to 180, which is the default. Each is the mean of its step.
 	Points uint32 `protobuf:"varint,7,opt,name=points,proto3" json:"points,omitempty"`
-	// Return only this many series, the largest ones: up to 1000. 0 means 10.
+	// Return only the top N series by value, up to 1000. 0 means 10.
 	Limit         uint32 `protobuf:"varint,8,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -315,7 +315,7 @@ func (x *MetricResult) GetHidden() bool {
 
 type MetricSeries struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The value of the label in by.
+	// The series' value of the label named in MetricQuery.by.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The oldest first, with 7 significant digits. NaN means that nothing was measured.
 	Values []float64 `protobuf:"fixed64,2,rep,packed,name=values,proto3" json:"values,omitempty"`
@@ -655,7 +655,7 @@ type SlowCall struct {
 	Seconds float64 `protobuf:"fixed64,2,opt,name=seconds,proto3" json:"seconds,omitempty"`
 	Count   uint32  `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
 	Area    string  `protobuf:"bytes,4,opt,name=area,proto3" json:"area,omitempty"`
-	// For a frame of an SDK, its first operation.
+	// The operation. For an SDK frame, this is the frame's first operation.
 	Operation string `protobuf:"bytes,5,opt,name=operation,proto3" json:"operation,omitempty"`
 	// Only for frames.
 	Shard         uint32 `protobuf:"varint,6,opt,name=shard,proto3" json:"shard,omitempty"`
@@ -739,8 +739,8 @@ type ProfileRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name or id.
 	Node string `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
-	// heap, allocs or goroutine; cpu or trace, which record the next seconds; or flight, a trace of the last seconds, which
-	// needs --flight-recorder.
+	// The kind of profile: heap, allocs, goroutine, cpu, trace or flight. cpu and trace record for the given number of seconds.
+	// flight returns a trace of the last few seconds, and requires --flight-recorder.
 	Kind string `protobuf:"bytes,2,opt,name=kind,proto3" json:"kind,omitempty"`
 	// For cpu and trace: up to 5, which is the default.
 	Seconds       uint32 `protobuf:"varint,3,opt,name=seconds,proto3" json:"seconds,omitempty"`

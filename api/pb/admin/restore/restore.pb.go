@@ -86,14 +86,14 @@ func (x *CheckObjectsRequest) GetObjects() []*StoredObject {
 	return nil
 }
 
-// ObjectSource says where the objects of one folder are.
+// ObjectSource gives the location of one folder of objects.
 type ObjectSource struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The folder below the prefix. It is empty for the objects of a cluster that was not restored.
 	Folder string `protobuf:"bytes,1,opt,name=folder,proto3" json:"folder,omitempty"`
-	// A value like that of --bucket. Empty means the cluster's own --bucket.
+	// The bucket, in the format of --bucket. Empty means the cluster's own --bucket.
 	Bucket string `protobuf:"bytes,2,opt,name=bucket,proto3" json:"bucket,omitempty"`
-	// The id of the cluster of the backup, if that had itself inherited the folder.
+	// The id of the backed-up cluster, if that cluster had itself inherited the folder through a restore.
 	Via           string `protobuf:"bytes,3,opt,name=via,proto3" json:"via,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -269,7 +269,7 @@ func (x *CheckObjectsResponse) GetMissing() []string {
 type BeginRestoreRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	BackupId string                 `protobuf:"bytes,1,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"`
-	// Without types, the attempt undoes an interrupted restore.
+	// The data types to restore. If empty, the attempt rolls back an interrupted restore.
 	Types []string `protobuf:"bytes,2,rep,name=types,proto3" json:"types,omitempty"`
 	// The feature level of the backup.
 	Level uint32 `protobuf:"varint,3,opt,name=level,proto3" json:"level,omitempty"`
@@ -376,7 +376,7 @@ func (x *BeginRestoreRequest) GetKeys() []*RequiredKey {
 type RequiredKey struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint32                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	// What is encrypted with it, such as "notification provider".
+	// The kind of data that the key encrypts, such as "notification provider".
 	UsedBy        string `protobuf:"bytes,2,opt,name=used_by,json=usedBy,proto3" json:"used_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -485,7 +485,7 @@ type RestoreAttempt struct {
 	Shards []*RestoreShard `protobuf:"bytes,2,rep,name=shards,proto3" json:"shards,omitempty"`
 	// An interrupted restore of this backup had loaded everything, and is now finished.
 	Finished bool `protobuf:"varint,3,opt,name=finished,proto3" json:"finished,omitempty"`
-	// The feature level of the cluster, if it records restored types one by one; otherwise 0.
+	// The feature level of the cluster, if the cluster tracks each restored type separately; otherwise 0.
 	Level         uint32 `protobuf:"varint,4,opt,name=level,proto3" json:"level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -833,7 +833,7 @@ func (*LoadRowsResponse) Descriptor() ([]byte, []int) {
 type FinishRestoreRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Attempt uint64                 `protobuf:"varint,1,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// Below feature level 14: no data type calls other services until ResumeDeliveries.
+	// Used below feature level 14: pauses the outbound deliveries of all data types until ResumeDeliveries.
 	HoldDeliveries bool `protobuf:"varint,2,opt,name=hold_deliveries,json=holdDeliveries,proto3" json:"hold_deliveries,omitempty"`
 	// From feature level 14 on: the restored types.
 	Types         []*RestoredType `protobuf:"bytes,3,rep,name=types,proto3" json:"types,omitempty"`
@@ -1162,7 +1162,7 @@ type TakeOverObjectsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Only list the folders, without changing anything.
 	DryRun bool `protobuf:"varint,1,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	// Also take the folders that the cluster of the backup did not own either.
+	// Also take over folders that the backed-up cluster had only inherited and did not own.
 	All           bool `protobuf:"varint,2,opt,name=all,proto3" json:"all,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1216,7 +1216,7 @@ type TakeOverObjectsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The URLs of the folders that belonged to another cluster.
 	Folders []string `protobuf:"bytes,1,rep,name=folders,proto3" json:"folders,omitempty"`
-	// The URLs of the folders that were left to their owner, because the cluster of the backup was only a copy of it.
+	// The URLs of the folders that were left to their owner, because the backed-up cluster had only inherited them.
 	Skipped       []string `protobuf:"bytes,2,rep,name=skipped,proto3" json:"skipped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -35,9 +35,9 @@ const (
 //
 // Restore implements the steps of "holdfast backup restore". All methods require the admin grant and are safe to retry.
 type RestoreClient interface {
-	// CheckObjects reads the end of some objects in a bucket, and compares it with their records. It changes nothing.
+	// CheckObjects verifies objects in a bucket by comparing the last block of each with the backup's metadata. It changes nothing.
 	CheckObjects(ctx context.Context, in *CheckObjectsRequest, opts ...grpc.CallOption) (*CheckObjectsResponse, error)
-	// BeginRestore fences data types that have no data, or takes over from an interrupted restore.
+	// BeginRestore fences the data types to restore, which must be empty, or takes over from an interrupted restore.
 	BeginRestore(ctx context.Context, in *BeginRestoreRequest, opts ...grpc.CallOption) (*RestoreAttempt, error)
 	// ClearGroup deletes a batch of rows left by earlier attempts. Call it repeatedly for each group until it reports that
 	// it is done.
@@ -150,9 +150,9 @@ func (c *restoreClient) TakeOverObjects(ctx context.Context, in *TakeOverObjects
 //
 // Restore implements the steps of "holdfast backup restore". All methods require the admin grant and are safe to retry.
 type RestoreServer interface {
-	// CheckObjects reads the end of some objects in a bucket, and compares it with their records. It changes nothing.
+	// CheckObjects verifies objects in a bucket by comparing the last block of each with the backup's metadata. It changes nothing.
 	CheckObjects(context.Context, *CheckObjectsRequest) (*CheckObjectsResponse, error)
-	// BeginRestore fences data types that have no data, or takes over from an interrupted restore.
+	// BeginRestore fences the data types to restore, which must be empty, or takes over from an interrupted restore.
 	BeginRestore(context.Context, *BeginRestoreRequest) (*RestoreAttempt, error)
 	// ClearGroup deletes a batch of rows left by earlier attempts. Call it repeatedly for each group until it reports that
 	// it is done.

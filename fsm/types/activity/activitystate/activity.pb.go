@@ -29,7 +29,7 @@ type Partition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Incremented by each Replace.
 	Version uint64 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
-	// Pages with lower numbers have been flushed to files. The others are open.
+	// Pages numbered below this have been flushed to files. Later pages are called open.
 	Sealed uint64 `protobuf:"varint,2,opt,name=sealed,proto3" json:"sealed,omitempty"`
 	// The sum of Append.weight of the open pages.
 	OpenWeight int64 `protobuf:"varint,3,opt,name=open_weight,json=openWeight,proto3" json:"open_weight,omitempty"`
@@ -47,7 +47,7 @@ type Partition struct {
 	MergedAt int64 `protobuf:"varint,10,opt,name=merged_at,json=mergedAt,proto3" json:"merged_at,omitempty"`
 	// The number of rejected events so far.
 	Rejected uint64 `protobuf:"varint,11,opt,name=rejected,proto3" json:"rejected,omitempty"`
-	// Set once the project is deleted. The row is kept until this time in order to reject late commands.
+	// Set once the project is deleted. The row is kept as a tombstone until this time, to reject delayed commands.
 	DroppedUntil int64 `protobuf:"varint,12,opt,name=dropped_until,json=droppedUntil,proto3" json:"dropped_until,omitempty"`
 	// The size of the partition's files and links. Absent if the row was created before feature level 14.
 	StoredBytes   *int64 `protobuf:"varint,13,opt,name=stored_bytes,json=storedBytes,proto3,oneof" json:"stored_bytes,omitempty"`
@@ -863,7 +863,7 @@ type Replace struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Partition []byte                 `protobuf:"bytes,1,opt,name=partition,proto3" json:"partition,omitempty"`
 	Version   uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
-	// The sender has given up, so the blobs are discarded in any case.
+	// Set if the sender has given up on the change. The new blobs are then discarded even if the version matches.
 	Abandons bool     `protobuf:"varint,3,opt,name=abandons,proto3" json:"abandons,omitempty"`
 	Add      []*File  `protobuf:"bytes,4,rep,name=add,proto3" json:"add,omitempty"`
 	Drop     [][]byte `protobuf:"bytes,5,rep,name=drop,proto3" json:"drop,omitempty"`
@@ -1094,7 +1094,7 @@ func (x *List) GetOnly() [][]byte {
 	return nil
 }
 
-// Listed has the partition and the requested kind of rows.
+// Listed is the result of List: the partition's row and the requested kind of rows.
 type Listed struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Partition *Partition             `protobuf:"bytes,1,opt,name=partition,proto3" json:"partition,omitempty"`

@@ -272,12 +272,12 @@ func (x *Append) GetEnding() *Ending {
 // Ending describes what to do when an upload completes.
 type Ending struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Empty for a joined file.
+	// The SHA-256 of the content. Empty for a file concatenated from partial uploads.
 	Sha256 []byte  `protobuf:"bytes,1,opt,name=sha256,proto3" json:"sha256,omitempty"`
 	Steps  []*Step `protobuf:"bytes,2,rep,name=steps,proto3" json:"steps,omitempty"`
 	// The file's TTL in milliseconds, or 0 for none.
 	Lifetime int64 `protobuf:"varint,3,opt,name=lifetime,proto3" json:"lifetime,omitempty"`
-	// The space has a webhook.
+	// True if the space has a webhook to notify.
 	Announce      bool `protobuf:"varint,4,opt,name=announce,proto3" json:"announce,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -347,7 +347,7 @@ type Appended struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Absent if there is no such file.
 	File *File `protobuf:"bytes,1,opt,name=file,proto3" json:"file,omitempty"`
-	// False if the file is no longer being uploaded, or has another offset or length.
+	// False if the upload has ended, or if the request's offset or length does not match the stored one.
 	Accepted      bool `protobuf:"varint,2,opt,name=accepted,proto3" json:"accepted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -400,7 +400,7 @@ func (x *Appended) GetAccepted() bool {
 type Update struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Ref   *Ref                   `protobuf:"bytes,1,opt,name=ref,proto3" json:"ref,omitempty"`
-	// The names of the fields of changes that replace the stored ones.
+	// The names of the fields to copy from changes (a field mask).
 	Fields  []string `protobuf:"bytes,2,rep,name=fields,proto3" json:"fields,omitempty"`
 	Changes *File    `protobuf:"bytes,3,opt,name=changes,proto3" json:"changes,omitempty"`
 	// The spaces in which the client may shorten a retention period, in the format of Ref.spaces.
@@ -664,7 +664,7 @@ func (x *ShareRef) GetShare() []byte {
 	return nil
 }
 
-// Checked records what the leader has done for a revision of a file.
+// Checked records the background work that the leader has completed for one revision of a file.
 type Checked struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	File     []byte                 `protobuf:"bytes,1,opt,name=file,proto3" json:"file,omitempty"`
@@ -793,7 +793,7 @@ type Search struct {
 	Space string                 `protobuf:"bytes,1,opt,name=space,proto3" json:"space,omitempty"`
 	Owner string                 `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`
 	Tag   string                 `protobuf:"bytes,3,opt,name=tag,proto3" json:"tag,omitempty"`
-	// A media type, or its first part with the slash.
+	// A full media type such as image/png, or a prefix such as image/.
 	Type   string `protobuf:"bytes,4,opt,name=type,proto3" json:"type,omitempty"`
 	Sha256 []byte `protobuf:"bytes,5,opt,name=sha256,proto3" json:"sha256,omitempty"`
 	Word   string `protobuf:"bytes,6,opt,name=word,proto3" json:"word,omitempty"`
@@ -1057,7 +1057,7 @@ func (x *Totals) GetPendingBytes() int64 {
 	return 0
 }
 
-// Ids is a page of ids. As a request, it has the last id of the previous page.
+// Ids is a page of ids. In a request, it holds the last id of the previous page.
 type Ids struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ids           [][]byte               `protobuf:"bytes,1,rep,name=ids,proto3" json:"ids,omitempty"`

@@ -27,7 +27,7 @@ type Kind int32
 
 const (
 	Kind_WHOLE Kind = 0
-	// A part of a later concatenation.
+	// A partial upload, to be concatenated with others later.
 	Kind_PARTIAL Kind = 1
 	Kind_DERIVED Kind = 2
 )
@@ -79,7 +79,7 @@ const (
 	Phase_UPLOADING Phase = 0
 	// All bytes have arrived. Steps may be running, and may have found a virus.
 	Phase_FINISHED Phase = 1
-	// Its bytes are dropped.
+	// The file was rejected, and its content is deleted.
 	Phase_REFUSED Phase = 2
 	// Clients no longer see the file. The row remains until its blobs are dropped and its webhook event is sent.
 	Phase_DELETED Phase = 3
@@ -145,7 +145,7 @@ type File struct {
 	Readers  []string `protobuf:"bytes,11,rep,name=readers,proto3" json:"readers,omitempty"`
 	// The words that steps have found, sorted.
 	Words []string `protobuf:"bytes,12,rep,name=words,proto3" json:"words,omitempty"`
-	// 0 while the length is deferred.
+	// The size in bytes. 0 while the uploader has not declared the length.
 	Size     int64 `protobuf:"varint,13,opt,name=size,proto3" json:"size,omitempty"`
 	Deferred bool  `protobuf:"varint,14,opt,name=deferred,proto3" json:"deferred,omitempty"`
 	Offset   int64 `protobuf:"varint,15,opt,name=offset,proto3" json:"offset,omitempty"`
@@ -154,7 +154,7 @@ type File struct {
 	Segments []*Segment `protobuf:"bytes,17,rep,name=segments,proto3" json:"segments,omitempty"`
 	// The intermediate SHA-256 state at offset, during the upload.
 	HashState []byte `protobuf:"bytes,18,opt,name=hash_state,json=hashState,proto3" json:"hash_state,omitempty"`
-	// The first bytes, until the type is known.
+	// The first bytes of the content, kept until the content type has been detected.
 	Head           []byte `protobuf:"bytes,19,opt,name=head,proto3" json:"head,omitempty"`
 	ContentType    string `protobuf:"bytes,20,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
 	Sha256         []byte `protobuf:"bytes,21,opt,name=sha256,proto3" json:"sha256,omitempty"`
@@ -162,7 +162,7 @@ type File struct {
 	// The file was concatenated from partial uploads. For a partial upload: it has been used in a concatenation.
 	Joined bool    `protobuf:"varint,23,opt,name=joined,proto3" json:"joined,omitempty"`
 	Steps  []*Step `protobuf:"bytes,24,rep,name=steps,proto3" json:"steps,omitempty"`
-	// The verdict of the step scan.
+	// The result of the "scan" step.
 	Scan      string     `protobuf:"bytes,25,opt,name=scan,proto3" json:"scan,omitempty"`
 	Derived   []*Derived `protobuf:"bytes,26,rep,name=derived,proto3" json:"derived,omitempty"`
 	Shares    []*Share   `protobuf:"bytes,27,rep,name=shares,proto3" json:"shares,omitempty"`
@@ -193,7 +193,7 @@ type File struct {
 	Fingerprint []byte `protobuf:"bytes,43,opt,name=fingerprint,proto3" json:"fingerprint,omitempty"`
 	// No client can resume its upload.
 	SingleRequest bool `protobuf:"varint,44,opt,name=single_request,json=singleRequest,proto3" json:"single_request,omitempty"`
-	// Its remaining parts count as the pending deletions of its space. From feature level 14 on.
+	// True if the file's remaining parts count toward its space's pending deletions. Set from feature level 14 on.
 	CountsAsPending bool `protobuf:"varint,45,opt,name=counts_as_pending,json=countsAsPending,proto3" json:"counts_as_pending,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -596,7 +596,7 @@ func (x *Entry) GetValue() string {
 	return ""
 }
 
-// Segment is the bytes of one upload. Its parts are listed in pages.
+// Segment describes the content of one upload. Its parts are listed in Page rows.
 type Segment struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Upload []byte                 `protobuf:"bytes,1,opt,name=upload,proto3" json:"upload,omitempty"`
@@ -981,7 +981,7 @@ func (x *Share) GetDownloads() uint32 {
 type Usage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Types []*TypeUsage           `protobuf:"bytes,1,rep,name=types,proto3" json:"types,omitempty"`
-	// The declared lengths of unfinished uploads, and derived files.
+	// The declared lengths of unfinished uploads, plus the size of derived files.
 	OtherBytes int64 `protobuf:"zigzag64,2,opt,name=other_bytes,json=otherBytes,proto3" json:"other_bytes,omitempty"`
 	Uploading  int64 `protobuf:"zigzag64,3,opt,name=uploading,proto3" json:"uploading,omitempty"`
 	// The number of undelivered webhook events.

@@ -32,7 +32,7 @@ type Metric struct {
 	Epoch uint64 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	// Part of the keys of series and segments. Each deletion increments it.
 	Generation uint32 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
-	// The rows of this many earlier generations are deleted.
+	// The number of earlier generations whose rows have been garbage-collected.
 	Swept uint32 `protobuf:"varint,4,opt,name=swept,proto3" json:"swept,omitempty"`
 	// version increases whenever the segments change, and series_version whenever the series change.
 	Version       uint64 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
@@ -41,24 +41,24 @@ type Metric struct {
 	Folded uint64 `protobuf:"varint,7,opt,name=folded,proto3" json:"folded,omitempty"`
 	// The sum of the weights of the open pages.
 	OpenWeight int64 `protobuf:"varint,8,opt,name=open_weight,json=openWeight,proto3" json:"open_weight,omitempty"`
-	// Since when it has had open pages; 0 if it has none.
+	// The time since which the metric has had open pages, or 0 if it has none.
 	OpenedAt int64 `protobuf:"varint,9,opt,name=opened_at,json=openedAt,proto3" json:"opened_at,omitempty"`
-	// The hours of its first and its last sample. Both are 0 if it has had none.
+	// The hours of the metric's first and last samples. Both are 0 if it has never had a sample.
 	FirstHour int32 `protobuf:"varint,10,opt,name=first_hour,json=firstHour,proto3" json:"first_hour,omitempty"`
 	LastHour  int32 `protobuf:"varint,11,opt,name=last_hour,json=lastHour,proto3" json:"last_hour,omitempty"`
 	// The weights of the series that were last declared in active_hour, and in each of the two hours before.
 	Active     []uint32 `protobuf:"varint,12,rep,packed,name=active,proto3" json:"active,omitempty"`
 	ActiveHour int32    `protobuf:"varint,13,opt,name=active_hour,json=activeHour,proto3" json:"active_hour,omitempty"`
-	// Samples before this time are rejected, so that rollups never have to be made again.
+	// Samples before this time are rejected, so that rollups never have to be recomputed.
 	Closed int64 `protobuf:"varint,14,opt,name=closed,proto3" json:"closed,omitempty"`
-	// By level: up to which time rollups are stored, and the latest time in a segment that has expired.
+	// Indexed by level. rolled is the time up to which rollups are stored, and expired is the latest time in any expired segment.
 	Rolled  []int64 `protobuf:"varint,15,rep,packed,name=rolled,proto3" json:"rolled,omitempty"`
 	Expired []int64 `protobuf:"varint,16,rep,packed,name=expired,proto3" json:"expired,omitempty"`
-	// The largest distance between the first and the last time of a raw segment.
+	// The longest time span (max_time - min_time) of any raw segment.
 	Longest int64 `protobuf:"varint,17,opt,name=longest,proto3" json:"longest,omitempty"`
 	// When downsampling and retention last ran, or when the metric was created.
 	TidiedAt int64 `protobuf:"varint,18,opt,name=tidied_at,json=tidiedAt,proto3" json:"tidied_at,omitempty"`
-	// The size of the series and segments of its generation. Absent if that began before feature level 14.
+	// The size of the current generation's series and segments. Absent if the generation began before feature level 14.
 	StoredBytes   *int64 `protobuf:"varint,19,opt,name=stored_bytes,json=storedBytes,proto3,oneof" json:"stored_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -926,14 +926,14 @@ type Change struct {
 	Partition []byte                 `protobuf:"bytes,1,opt,name=partition,proto3" json:"partition,omitempty"`
 	Version   uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
 	Epoch     uint64                 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	// The sender has given up, so the blobs are discarded in any case.
+	// Set if the sender has given up on the change. The new blobs are then discarded even if the version matches.
 	Abandons bool       `protobuf:"varint,4,opt,name=abandons,proto3" json:"abandons,omitempty"`
 	Add      []*Segment `protobuf:"bytes,5,rep,name=add,proto3" json:"add,omitempty"`
 	Drop     []*Segment `protobuf:"bytes,6,rep,name=drop,proto3" json:"drop,omitempty"`
 	// The dropped segments are not replaced by others.
 	Expires bool   `protobuf:"varint,7,opt,name=expires,proto3" json:"expires,omitempty"`
 	Folded  uint64 `protobuf:"varint,8,opt,name=folded,proto3" json:"folded,omitempty"`
-	// The weight of the pages that it compacts.
+	// The total weight of the pages that this change compacts.
 	FoldedWeight  int64   `protobuf:"varint,9,opt,name=folded_weight,json=foldedWeight,proto3" json:"folded_weight,omitempty"`
 	Closed        int64   `protobuf:"varint,10,opt,name=closed,proto3" json:"closed,omitempty"`
 	Rolled        []int64 `protobuf:"varint,11,rep,packed,name=rolled,proto3" json:"rolled,omitempty"`
@@ -1165,7 +1165,7 @@ func (x *Prune) GetAfter() []byte {
 
 type Pruned struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Empty if it has seen all series.
+	// The cursor for the next batch. Empty once all series have been scanned.
 	Next          []byte `protobuf:"bytes,1,opt,name=next,proto3" json:"next,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1278,7 +1278,7 @@ type List struct {
 	To   int64 `protobuf:"varint,3,opt,name=to,proto3" json:"to,omitempty"`
 	// The level of the segments.
 	Level uint32 `protobuf:"varint,4,opt,name=level,proto3" json:"level,omitempty"`
-	// Also lists the finer segments from which rollups of the level have yet to be made.
+	// Also lists the finer-grained segments that have not been downsampled to this level yet.
 	WithSources bool `protobuf:"varint,5,opt,name=with_sources,json=withSources,proto3" json:"with_sources,omitempty"`
 	// The cursor from the previous response.
 	After         []byte `protobuf:"bytes,6,opt,name=after,proto3" json:"after,omitempty"`
@@ -1363,7 +1363,7 @@ type Listed struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Metric *Metric                `protobuf:"bytes,1,opt,name=metric,proto3" json:"metric,omitempty"`
 	Entry  *Entry                 `protobuf:"bytes,2,opt,name=entry,proto3" json:"entry,omitempty"`
-	// The next page number, and the era of the pages.
+	// The next page number, and the epoch of the page numbers (see Head.era in pagestate/v1/pages.proto).
 	End      uint64     `protobuf:"varint,3,opt,name=end,proto3" json:"end,omitempty"`
 	Era      uint64     `protobuf:"varint,4,opt,name=era,proto3" json:"era,omitempty"`
 	Segments []*Segment `protobuf:"bytes,5,rep,name=segments,proto3" json:"segments,omitempty"`

@@ -452,7 +452,7 @@ func (x *Staged) GetDropped() []*Device {
 	return nil
 }
 
-// DeviceRef identifies a device by its claim or, if that is 0, by its id.
+// DeviceRef identifies a device by its registration (Device.claim) or, if claim is 0, by its id.
 type DeviceRef struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	User          string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
@@ -841,7 +841,7 @@ func (x *JobState) GetTotals() *Totals {
 	return nil
 }
 
-// FanOut adds a notification for each user who does not have it yet.
+// FanOut creates the notification of a job's run for each listed user, skipping users who already have it.
 type FanOut struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Job           []byte                 `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
@@ -1232,7 +1232,7 @@ type Work struct {
 	Position []byte                 `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
 	Job      *Job                   `protobuf:"bytes,2,opt,name=job,proto3" json:"job,omitempty"`
 	Page     *Page                  `protobuf:"bytes,3,opt,name=page,proto3" json:"page,omitempty"`
-	// Several for a digest.
+	// The notification to deliver, or several if they are sent as a digest.
 	Notifications []*Notification `protobuf:"bytes,4,rep,name=notifications,proto3" json:"notifications,omitempty"`
 	Channel       string          `protobuf:"bytes,5,opt,name=channel,proto3" json:"channel,omitempty"`
 	User          *User           `protobuf:"bytes,6,opt,name=user,proto3" json:"user,omitempty"`
@@ -1377,7 +1377,7 @@ func (x *Lanes) GetLanes() []string {
 type ListJobs struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	After []byte                 `protobuf:"bytes,1,opt,name=after,proto3" json:"after,omitempty"`
-	// Patterns for their templates. None means all.
+	// Patterns that a job's template id must match. Empty matches all templates.
 	Owners        []string `protobuf:"bytes,2,rep,name=owners,proto3" json:"owners,omitempty"`
 	Limit         uint32   `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1594,7 +1594,7 @@ type WaitingJob struct {
 	Deliveries uint32                 `protobuf:"varint,2,opt,name=deliveries,proto3" json:"deliveries,omitempty"`
 	// The earliest due time of those deliveries.
 	Due int64 `protobuf:"varint,3,opt,name=due,proto3" json:"due,omitempty"`
-	// Without its large parts. Absent if another shard has the job.
+	// The job, without its large fields. Absent if the job is stored in another shard.
 	Job           *Job `protobuf:"bytes,4,opt,name=job,proto3" json:"job,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

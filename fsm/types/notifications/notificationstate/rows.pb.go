@@ -180,7 +180,7 @@ func (*Empty) Descriptor() ([]byte, []int) {
 type User struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// Changes with every change of the row.
+	// The row's version. It changes with every write.
 	Revision    uint64                      `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
 	Profile     *Contact                    `protobuf:"bytes,3,opt,name=profile,proto3" json:"profile,omitempty"`
 	Devices     []*Device                   `protobuf:"bytes,4,rep,name=devices,proto3" json:"devices,omitempty"`
@@ -564,7 +564,7 @@ func (x *Owner) GetClaim() uint64 {
 	return 0
 }
 
-// Plan is what the notifications of one run of a job have in common.
+// Plan holds the settings shared by all notifications of one run of a job.
 type Plan struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Template  string                 `protobuf:"bytes,1,opt,name=template,proto3" json:"template,omitempty"`
@@ -961,7 +961,8 @@ type Delivery struct {
 	Address  string `protobuf:"bytes,12,opt,name=address,proto3" json:"address,omitempty"`
 	// The providers, or for push the devices, that have failed since the last backoff.
 	Tried []string `protobuf:"bytes,13,rep,name=tried,proto3" json:"tried,omitempty"`
-	// The providers or devices that get no further attempt, and whether the message was sent to at least one device.
+	// done lists the providers or devices that will not be tried again. partly_sent is true if the message was sent to at least one
+	// device.
 	Done       []string `protobuf:"bytes,14,rep,name=done,proto3" json:"done,omitempty"`
 	PartlySent bool     `protobuf:"varint,15,opt,name=partly_sent,json=partlySent,proto3" json:"partly_sent,omitempty"`
 	// The number of attempts with an unknown outcome.
@@ -1374,7 +1375,7 @@ type InboxHead struct {
 	Unread uint32                 `protobuf:"varint,3,opt,name=unread,proto3" json:"unread,omitempty"`
 	// No item up to this id is unread.
 	ReadTo uint64 `protobuf:"varint,4,opt,name=read_to,json=readTo,proto3" json:"read_to,omitempty"`
-	// When the first item expires, or earlier.
+	// A lower bound on the expiry time of the oldest item.
 	SweepAt       int64 `protobuf:"varint,5,opt,name=sweep_at,json=sweepAt,proto3" json:"sweep_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1448,7 +1449,7 @@ func (x *InboxHead) GetSweepAt() int64 {
 type InboxEntry struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	// Several for a digest.
+	// The ids of the item's notifications. There are several if the item is a digest.
 	Notifications [][]byte `protobuf:"bytes,2,rep,name=notifications,proto3" json:"notifications,omitempty"`
 	Title         string   `protobuf:"bytes,3,opt,name=title,proto3" json:"title,omitempty"`
 	Body          string   `protobuf:"bytes,4,opt,name=body,proto3" json:"body,omitempty"`

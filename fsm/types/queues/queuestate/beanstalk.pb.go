@@ -157,7 +157,7 @@ type BeanstalkChange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Tube  string                 `protobuf:"bytes,1,opt,name=tube,proto3" json:"tube,omitempty"`
 	Id    uint64                 `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
-	// The lease that the connection holds, or 0. Clients cannot choose it, so it needs no secret.
+	// The fencing token of the lease that the connection holds, or 0. Clients cannot choose the value, so no lease secret is needed.
 	Fence uint32 `protobuf:"varint,3,opt,name=fence,proto3" json:"fence,omitempty"`
 	// For release and bury.
 	Priority uint32 `protobuf:"varint,4,opt,name=priority,proto3" json:"priority,omitempty"`

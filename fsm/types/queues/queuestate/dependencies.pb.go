@@ -71,15 +71,15 @@ func (Dependencies_Policy) EnumDescriptor() ([]byte, []int) {
 	return file_holdfast_queuestate_v1_dependencies_proto_rawDescGZIP(), []int{0, 0}
 }
 
-// Dependencies is the row with what a task knows about its parents, the tasks that it depends on.
+// Dependencies is the row that tracks the state of a task's parents, the tasks that it depends on.
 type Dependencies struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Parents   []*Parent              `protobuf:"bytes,1,rep,name=parents,proto3" json:"parents,omitempty"`
 	OnFailure Dependencies_Policy    `protobuf:"varint,2,opt,name=on_failure,json=onFailure,proto3,enum=holdfast.queuestate.v1.Dependencies_Policy" json:"on_failure,omitempty"`
 	OnUnknown Dependencies_Policy    `protobuf:"varint,3,opt,name=on_unknown,json=onUnknown,proto3,enum=holdfast.queuestate.v1.Dependencies_Policy" json:"on_unknown,omitempty"`
-	// The task's workflow has not started yet.
+	// True while the task is held back because its workflow has not started yet.
 	Held bool `protobuf:"varint,4,opt,name=held,proto3" json:"held,omitempty"`
-	// A parent would have ended the task if it had not been held.
+	// True if a parent's outcome would have ended the task while it was held back.
 	FailedWhileHeld bool `protobuf:"varint,5,opt,name=failed_while_held,json=failedWhileHeld,proto3" json:"failed_while_held,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -152,7 +152,7 @@ func (x *Dependencies) GetFailedWhileHeld() bool {
 
 type Parent struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 0 for a task of the same workflow until that starts.
+	// The parent's task id. For a parent in the same workflow, it is 0 until the workflow starts.
 	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Only set for a task of the same workflow.
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
@@ -164,7 +164,7 @@ type Parent struct {
 	Output      *Output `protobuf:"bytes,6,opt,name=output,proto3" json:"output,omitempty"`
 	// Task.revivals of the parent when the child was enqueued.
 	Revivals uint32 `protobuf:"varint,7,opt,name=revivals,proto3" json:"revivals,omitempty"`
-	// The parent was deleted, so it cannot be retried. A notice with this and without a state changes nothing else.
+	// True if the parent was deleted, so it cannot be retried. A Notice that sets gone but no state only reports the deletion.
 	Gone          bool `protobuf:"varint,8,opt,name=gone,proto3" json:"gone,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -256,7 +256,7 @@ func (x *Parent) GetGone() bool {
 	return false
 }
 
-// Output is a copy of what a finished task left behind.
+// Output is a copy of a finished task's result and error.
 type Output struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Result        []byte                 `protobuf:"bytes,1,opt,name=result,proto3" json:"result,omitempty"`
@@ -309,7 +309,7 @@ func (x *Output) GetError() string {
 	return ""
 }
 
-// Subscriber is a task or a workflow that gets notices about a task.
+// Subscriber is a task or a workflow that is notified when another task's state changes; see Notice.
 type Subscriber struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Task     uint64                 `protobuf:"varint,1,opt,name=task,proto3" json:"task,omitempty"`
@@ -432,7 +432,7 @@ func (x *Subscribe) GetRevivals() uint32 {
 	return 0
 }
 
-// Notice reports that a task is finished, unfinished again, or unknown.
+// Notice tells a subscriber that a task has finished, has become unfinished again, or does not exist.
 type Notice struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	To            *Subscriber            `protobuf:"bytes,1,opt,name=to,proto3" json:"to,omitempty"`
@@ -485,15 +485,15 @@ func (x *Notice) GetParent() *Parent {
 	return nil
 }
 
-// FanOut is the work that is left for the subscribers [from, to) of a task.
+// FanOut is the remaining work of notifying or deleting a task's subscribers with indexes in [from, to).
 type FanOut struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Task  uint64                 `protobuf:"varint,1,opt,name=task,proto3" json:"task,omitempty"`
 	From  uint32                 `protobuf:"varint,2,opt,name=from,proto3" json:"from,omitempty"`
 	To    uint32                 `protobuf:"varint,3,opt,name=to,proto3" json:"to,omitempty"`
-	// If set, they get a notice.
+	// If set, each of these subscribers gets a Notice with this value.
 	Parent *Parent `protobuf:"bytes,4,opt,name=parent,proto3" json:"parent,omitempty"`
-	// The task cannot change again, so they are deleted.
+	// True if the task cannot change again, so the subscriber rows are deleted.
 	Last          bool `protobuf:"varint,5,opt,name=last,proto3" json:"last,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -567,10 +567,10 @@ func (x *FanOut) GetLast() bool {
 type ParentRef struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Task  uint64                 `protobuf:"varint,1,opt,name=task,proto3" json:"task,omitempty"`
-	// Optional. A task of another queue is not found.
+	// If set, a task that belongs to a different queue is reported as not found.
 	Queue  string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
 	Parent uint64 `protobuf:"varint,3,opt,name=parent,proto3" json:"parent,omitempty"`
-	// The queues of the caller; see package fsm/security/pattern.
+	// Patterns for the queues that the client may access; see package fsm/security/pattern.
 	Within        []string `protobuf:"bytes,4,rep,name=within,proto3" json:"within,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -679,7 +679,7 @@ func (x *TaskStates) GetEntries() []*TaskStates_Entry {
 	return nil
 }
 
-// Holders counts the messages and tasks of a slot that share an output.
+// Holders is the reference count of an Output that is shared by the messages and tasks of a slot.
 type Holders struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Count         uint64                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
@@ -727,7 +727,7 @@ func (x *Holders) GetCount() uint64 {
 type TaskStates_Entry struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	State State                  `protobuf:"varint,1,opt,name=state,proto3,enum=holdfast.queuestate.v1.State" json:"state,omitempty"`
-	// The id has been given to a task, which may be deleted by now.
+	// True if the id has been assigned to a task, even if that task was deleted since.
 	Issued bool `protobuf:"varint,2,opt,name=issued,proto3" json:"issued,omitempty"`
 	// See Dependencies.
 	Held bool `protobuf:"varint,3,opt,name=held,proto3" json:"held,omitempty"`

@@ -4,8 +4,8 @@
 // 	protoc        v3.21.12
 // source: holdfast/queuestate/v1/ops.proto
 
-// Commands, queries and their results. Package fsm/types/queues lists the messages of each operation. Fields named "by" are the
-// caller, for the timeline. Fields named "now" are the shard time.
+// Commands, queries and their results. Package fsm/types/queues lists the messages of each operation. Fields named "by" identify
+// the client, for the task's timeline. Fields named "now" hold the shard time.
 
 package queuestate
 
@@ -26,7 +26,7 @@ const (
 
 type NewTask struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Enqueue ignores it.
+	// The target queue. The Enqueue command ignores this field and uses Enqueue.queue.
 	Queue   string `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	Type    string `protobuf:"bytes,2,opt,name=type,proto3" json:"type,omitempty"`
 	Payload []byte `protobuf:"bytes,3,opt,name=payload,proto3" json:"payload,omitempty"`
@@ -56,7 +56,7 @@ type NewTask struct {
 	Replace bool `protobuf:"varint,23,opt,name=replace,proto3" json:"replace,omitempty"`
 	// The deduplication id of SQS.
 	DedupId string `protobuf:"bytes,24,opt,name=dedup_id,json=dedupId,proto3" json:"dedup_id,omitempty"`
-	// The task is a message of SQS. It does not create its queue, and its deadline is only the end of its retention.
+	// True for an SQS message. Such a task does not create its queue, and its deadline only marks the end of its retention period.
 	Sqs           bool `protobuf:"varint,25,opt,name=sqs,proto3" json:"sqs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -372,7 +372,7 @@ type Enqueued struct {
 	// The fsm.Code and the message of a rejection.
 	Code  uint32 `protobuf:"varint,3,opt,name=code,proto3" json:"code,omitempty"`
 	Error string `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
-	// The id is an earlier task's, which now has the new contents.
+	// True if an existing task was replaced. id is then the id of that task.
 	Replaced      bool `protobuf:"varint,5,opt,name=replaced,proto3" json:"replaced,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -510,13 +510,13 @@ type LeaseTasks struct {
 	Selector *Selector              `protobuf:"bytes,1,opt,name=selector,proto3" json:"selector,omitempty"`
 	Worker   string                 `protobuf:"bytes,2,opt,name=worker,proto3" json:"worker,omitempty"`
 	Max      uint32                 `protobuf:"varint,3,opt,name=max,proto3" json:"max,omitempty"`
-	// 0 means the time to run of a beanstalk job, and the default for other tasks.
+	// The lease duration. 0 selects the TTR (time to run) for a beanstalk job, and the default duration for other tasks.
 	LeaseMs int64 `protobuf:"varint,4,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
-	// Random, drawn by the proposing node.
+	// The lease secret, generated at random by the proposing node.
 	Secret []byte `protobuf:"bytes,5,opt,name=secret,proto3" json:"secret,omitempty"`
-	// The policy from which the node took tokens. If the queue has another one, nothing is leased.
+	// The rate limit policy from which the node took tokens. If the queue now has a different policy, nothing is leased.
 	RatePolicy string `protobuf:"bytes,6,opt,name=rate_policy,json=ratePolicy,proto3" json:"rate_policy,omitempty"`
-	// Lowers the size of tasks at which the lease ends.
+	// If set, lowers the size limit of the batch: no more tasks are leased once their total size reaches this value.
 	MaxBytes uint32 `protobuf:"varint,7,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
 	// See Lease.
 	Sqs           bool `protobuf:"varint,8,opt,name=sqs,proto3" json:"sqs,omitempty"`
@@ -615,7 +615,7 @@ type Leased struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Grants []*Grant               `protobuf:"bytes,1,rep,name=grants,proto3" json:"grants,omitempty"`
 	Secret []byte                 `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`
-	// What is left for the same selector. Its time is the start of the leases.
+	// The tasks that remain available for the same selector. Available.now is the start time of the leases.
 	Available     *Available `protobuf:"bytes,3,opt,name=available,proto3" json:"available,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -743,10 +743,10 @@ func (x *Grant) GetAttempt() uint32 {
 
 type Available struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Tasks that could be leased, considering pauses and limits on running tasks, but not the rate policy. With a limit for each
-	// fairness key it can be too high, unless it is 0.
+	// The number of tasks that could be leased, considering pauses and limits on running tasks, but not the rate policy. With
+	// max_running_per_key, a nonzero count may be an overestimate.
 	Count uint32 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
-	// The queue's earliest timer. If it is overdue, advance the queue and ask again.
+	// When the queue's earliest timer is due. If that time has passed, the caller must advance the queue and query again.
 	NextDueAt     int64  `protobuf:"varint,2,opt,name=next_due_at,json=nextDueAt,proto3" json:"next_due_at,omitempty"`
 	RatePolicy    string `protobuf:"bytes,3,opt,name=rate_policy,json=ratePolicy,proto3" json:"rate_policy,omitempty"`
 	Now           int64  `protobuf:"varint,4,opt,name=now,proto3" json:"now,omitempty"`
@@ -812,15 +812,15 @@ func (x *Available) GetNow() int64 {
 	return 0
 }
 
-// Token proves a lease.
+// Token is a decoded lease token, which proves that a worker holds a lease.
 type Token struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	// Optional. A task of another queue is not found.
+	// If set, a task that belongs to a different queue is reported as not found.
 	Queue  string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
 	Fence  uint32 `protobuf:"varint,3,opt,name=fence,proto3" json:"fence,omitempty"`
 	Secret []byte `protobuf:"bytes,4,opt,name=secret,proto3" json:"secret,omitempty"`
-	// The queues of the caller; see package fsm/security/pattern.
+	// Patterns for the queues that the client may access; see package fsm/security/pattern.
 	Within        []string `protobuf:"bytes,5,rep,name=within,proto3" json:"within,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -896,7 +896,7 @@ type Complete struct {
 	Token     *Token                 `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
 	Result    []byte                 `protobuf:"bytes,2,opt,name=result,proto3" json:"result,omitempty"`
 	FollowUps []*NewTask             `protobuf:"bytes,3,rep,name=follow_ups,json=followUps,proto3" json:"follow_ups,omitempty"`
-	// One or two follow-up queues that the node knows to be far above their quota.
+	// The names of up to two follow-up queues that the proposing node knows to be far over their quota.
 	FullQueue     string `protobuf:"bytes,4,opt,name=full_queue,json=fullQueue,proto3" json:"full_queue,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -966,7 +966,7 @@ type Fail struct {
 	Error        string                 `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
 	Permanent    bool                   `protobuf:"varint,3,opt,name=permanent,proto3" json:"permanent,omitempty"`
 	RetryAfterMs *int64                 `protobuf:"varint,4,opt,name=retry_after_ms,json=retryAfterMs,proto3,oneof" json:"retry_after_ms,omitempty"`
-	// For the jitter, drawn by the proposing node.
+	// The random input for the backoff jitter, generated by the proposing node.
 	Random        uint32 `protobuf:"fixed32,5,opt,name=random,proto3" json:"random,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1342,10 +1342,10 @@ func (x *UpdateTask) GetDelayMs() int64 {
 type TaskRef struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	// Optional. A task of another queue is not found.
+	// If set, a task that belongs to a different queue is reported as not found.
 	Queue string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
 	By    string `protobuf:"bytes,3,opt,name=by,proto3" json:"by,omitempty"`
-	// The queues of the caller; see package fsm/security/pattern.
+	// Patterns for the queues that the client may access; see package fsm/security/pattern.
 	Within []string `protobuf:"bytes,4,rep,name=within,proto3" json:"within,omitempty"`
 	// Revokes a valid lease instead of rejecting the command.
 	Force         bool `protobuf:"varint,5,opt,name=force,proto3" json:"force,omitempty"`
@@ -1792,7 +1792,7 @@ type TaskInfo struct {
 	Task   *Task                  `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
 	Body   *Body                  `protobuf:"bytes,2,opt,name=body,proto3" json:"body,omitempty"`
 	Result []byte                 `protobuf:"bytes,3,opt,name=result,proto3" json:"result,omitempty"`
-	// Only the query for a single task sets these two. The time is that of the task's own timer; see Available.
+	// Only the single-task query sets these two fields. next_due_at is when the task's own timer is due; see Available.
 	NextDueAt int64     `protobuf:"varint,4,opt,name=next_due_at,json=nextDueAt,proto3" json:"next_due_at,omitempty"`
 	Now       int64     `protobuf:"varint,5,opt,name=now,proto3" json:"now,omitempty"`
 	Parents   []*Parent `protobuf:"bytes,10,rep,name=parents,proto3" json:"parents,omitempty"`
@@ -2013,7 +2013,8 @@ type TaskList struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Tasks []*TaskInfo            `protobuf:"bytes,1,rep,name=tasks,proto3" json:"tasks,omitempty"`
 	Now   int64                  `protobuf:"varint,2,opt,name=now,proto3" json:"now,omitempty"`
-	// Only ListTasks sets the other fields. This is its "after" for the next page, or 0 after the last page.
+	// The remaining fields are only set by ListTasks. next is the value of ListTasks.after for the next page, or 0 after the last
+	// page.
 	Next          uint64  `protobuf:"varint,3,opt,name=next,proto3" json:"next,omitempty"`
 	Total         *uint32 `protobuf:"varint,4,opt,name=total,proto3,oneof" json:"total,omitempty"`
 	NextDueAt     int64   `protobuf:"varint,5,opt,name=next_due_at,json=nextDueAt,proto3" json:"next_due_at,omitempty"`
@@ -2101,7 +2102,7 @@ type QueueInfo struct {
 	Now       int64        `protobuf:"varint,9,opt,name=now,proto3" json:"now,omitempty"`
 	// Messages in the outbox of its slot.
 	Outbox uint64 `protobuf:"varint,10,opt,name=outbox,proto3" json:"outbox,omitempty"`
-	// Tasks that workers have or could take, considering pauses and limits on running tasks.
+	// The number of tasks that are leased or could be leased, considering pauses and limits on running tasks.
 	Backlog       *uint32 `protobuf:"varint,11,opt,name=backlog,proto3,oneof" json:"backlog,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2279,7 +2280,7 @@ type ListQueues struct {
 	Prefix string                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	After  string                 `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
 	Limit  uint32                 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
-	// The queues of the caller; see package fsm/security/pattern.
+	// Patterns for the queues that the client may access; see package fsm/security/pattern.
 	Within        []string `protobuf:"bytes,4,rep,name=within,proto3" json:"within,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

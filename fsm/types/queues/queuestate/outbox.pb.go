@@ -21,7 +21,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Message goes from one slot to another, or to a later command of the same slot.
+// Message is an entry in a slot's transactional outbox. It is delivered to another slot, or to the same slot in a later command.
 type Message struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Kind:
@@ -196,7 +196,7 @@ type Message_Cancel struct {
 }
 
 type Message_Skipped struct {
-	// A run of a schedule whose unique key was taken.
+	// A scheduled run that was skipped because its unique key was taken.
 	Skipped *Origin `protobuf:"bytes,9,opt,name=skipped,proto3,oneof"`
 }
 
@@ -218,12 +218,13 @@ func (*Message_Cancel) isMessage_Kind() {}
 
 func (*Message_Skipped) isMessage_Kind() {}
 
-// Channel has the positions of the messages from one slot to another. They are numbered from 1.
+// Channel tracks the sequence numbers of the messages from one slot to another. Messages are numbered from 1.
 type Channel struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	Sent         uint64                 `protobuf:"varint,1,opt,name=sent,proto3" json:"sent,omitempty"`
 	Acknowledged uint64                 `protobuf:"varint,2,opt,name=acknowledged,proto3" json:"acknowledged,omitempty"`
-	// The messages that wait, without those sent before feature level 6, and since when none was delivered.
+	// The number and size of undelivered messages, excluding those sent before feature level 6. since is the time since which no
+	// message has been delivered.
 	Waiting       uint64 `protobuf:"varint,3,opt,name=waiting,proto3" json:"waiting,omitempty"`
 	WaitingBytes  uint64 `protobuf:"varint,4,opt,name=waiting_bytes,json=waitingBytes,proto3" json:"waiting_bytes,omitempty"`
 	Since         int64  `protobuf:"varint,5,opt,name=since,proto3" json:"since,omitempty"`

@@ -126,7 +126,7 @@ const (
 	Transition_DEPENDENCY_RETRIED Transition_Event = 15
 	// An operator has ended the lease.
 	Transition_LEASE_REVOKED Transition_Event = 16
-	// A caller has changed the time or the priority.
+	// A client has changed the start time or the priority.
 	Transition_UPDATED Transition_Event = 17
 	// A new task with the same unique key has taken its place.
 	Transition_REPLACED Transition_Event = 18
@@ -453,17 +453,17 @@ type Task struct {
 	Type     string                 `protobuf:"bytes,3,opt,name=type,proto3" json:"type,omitempty"`
 	Priority uint32                 `protobuf:"varint,4,opt,name=priority,proto3" json:"priority,omitempty"`
 	State    State                  `protobuf:"varint,5,opt,name=state,proto3,enum=holdfast.queuestate.v1.State" json:"state,omitempty"`
-	// Attempts that are used up, without a running or completed one.
+	// The number of attempts consumed, excluding a running or completed attempt.
 	Attempts uint32 `protobuf:"varint,6,opt,name=attempts,proto3" json:"attempts,omitempty"`
 	// 0 means no limit, for both.
 	MaxAttempts uint32 `protobuf:"varint,7,opt,name=max_attempts,json=maxAttempts,proto3" json:"max_attempts,omitempty"`
 	TimeoutMs   int64  `protobuf:"varint,8,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
-	// Number of leases so far.
+	// The fencing token: the number of leases so far.
 	Fence uint32 `protobuf:"varint,9,opt,name=fence,proto3" json:"fence,omitempty"`
 	// The latest lease. It is kept after its end, to recognize a repeated completion.
 	Lease     *Lease `protobuf:"bytes,10,opt,name=lease,proto3" json:"lease,omitempty"`
 	CreatedAt int64  `protobuf:"varint,11,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	// When the task is due. For a ready task, since when it has been ready.
+	// When the task is due. For a ready task, when it became ready.
 	RunAt      int64 `protobuf:"varint,12,opt,name=run_at,json=runAt,proto3" json:"run_at,omitempty"`
 	FinishedAt int64 `protobuf:"varint,13,opt,name=finished_at,json=finishedAt,proto3" json:"finished_at,omitempty"`
 	// The first transition and the latest ones.
@@ -491,40 +491,40 @@ type Task struct {
 	TtrMs int64 `protobuf:"varint,30,opt,name=ttr_ms,json=ttrMs,proto3" json:"ttr_ms,omitempty"`
 	// The delay of the enqueue or of the latest release.
 	DelayMs int64 `protobuf:"varint,31,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
-	// Numbers of expired leases, releases, deaths and manual retries.
+	// The number of times that the task's lease expired, and that the task was released, dead-lettered and manually retried.
 	Timeouts uint32 `protobuf:"varint,32,opt,name=timeouts,proto3" json:"timeouts,omitempty"`
 	Releases uint32 `protobuf:"varint,33,opt,name=releases,proto3" json:"releases,omitempty"`
 	Buries   uint32 `protobuf:"varint,34,opt,name=buries,proto3" json:"buries,omitempty"`
 	Kicks    uint32 `protobuf:"varint,35,opt,name=kicks,proto3" json:"kicks,omitempty"`
-	// What the parents add to a TaskInfo, at most. It is 0 only if the task has no Dependencies row.
+	// An upper bound on the bytes that the task's parents add to a TaskInfo. It is 0 only if the task has no Dependencies row.
 	DependencyBytes uint32 `protobuf:"varint,40,opt,name=dependency_bytes,json=dependencyBytes,proto3" json:"dependency_bytes,omitempty"`
 	// Number of Subscriber rows.
 	Subscribers uint32 `protobuf:"varint,41,opt,name=subscribers,proto3" json:"subscribers,omitempty"`
-	// How often the task became unfinished again, and from which state the last time.
+	// The number of revivals (transitions from a finished to an unfinished state), and the state before the last revival.
 	Revivals    uint32 `protobuf:"varint,42,opt,name=revivals,proto3" json:"revivals,omitempty"`
 	RevivedFrom State  `protobuf:"varint,43,opt,name=revived_from,json=revivedFrom,proto3,enum=holdfast.queuestate.v1.State" json:"revived_from,omitempty"`
 	// What the task adds to Queue.bytes; 0 if it has not changed since feature level 5.
 	CountedBytes uint32 `protobuf:"varint,44,opt,name=counted_bytes,json=countedBytes,proto3" json:"counted_bytes,omitempty"`
-	// The remaining fields are set from feature level 7 on.
-	// Bits for the settings that the task took from its queue; see inherited.go.
+	// The remaining fields are set from feature level 7 on. inherited is a bitmask of the settings that the task took from its queue;
+	// see inherited.go.
 	Inherited uint32 `protobuf:"varint,45,opt,name=inherited,proto3" json:"inherited,omitempty"`
-	// Its workflow was cancelled, so nothing revives it.
+	// True if the task's workflow was cancelled, so the task cannot be revived.
 	Withdrawn bool `protobuf:"varint,46,opt,name=withdrawn,proto3" json:"withdrawn,omitempty"`
-	// It is skipped, and would be revived if its dependencies were retried.
+	// True if the task was skipped, and would be revived if its dependencies were retried.
 	Repairable bool `protobuf:"varint,47,opt,name=repairable,proto3" json:"repairable,omitempty"`
-	// How often the connection of its worker was closed, since it was enqueued or retried.
+	// The number of times that a worker disconnected while holding the task, since the task was enqueued or retried.
 	Disconnects uint32 `protobuf:"varint,48,opt,name=disconnects,proto3" json:"disconnects,omitempty"`
 	// The remaining fields are set from feature level 12 on.
 	FairnessKey string `protobuf:"bytes,49,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
-	// Of the latest lease.
+	// The progress reported under the latest lease.
 	Progress *Progress `protobuf:"bytes,50,opt,name=progress,proto3" json:"progress,omitempty"`
 	// When a client of SQS first received the task.
 	FirstReceivedAt int64 `protobuf:"varint,51,opt,name=first_received_at,json=firstReceivedAt,proto3" json:"first_received_at,omitempty"`
 	// The task that took over the unique key while this one was running.
 	ReplacedBy uint64 `protobuf:"varint,52,opt,name=replaced_by,json=replacedBy,proto3" json:"replaced_by,omitempty"`
-	// The task was replaced after this job had begun, so jobs up to this one leave it alone.
+	// Bulk jobs with ids up to this value skip the task, because it was replaced after they had started.
 	NewerThanJob uint64 `protobuf:"varint,53,opt,name=newer_than_job,json=newerThanJob,proto3" json:"newer_than_job,omitempty"`
-	// The last time to run that a caller chose after the task was enqueued.
+	// The last run_at that a client set explicitly after the task was enqueued.
 	ChosenRunAt int64 `protobuf:"varint,54,opt,name=chosen_run_at,json=chosenRunAt,proto3" json:"chosen_run_at,omitempty"`
 	// See NewTask.sqs.
 	FromSqs       bool `protobuf:"varint,55,opt,name=from_sqs,json=fromSqs,proto3" json:"from_sqs,omitempty"`
@@ -984,10 +984,11 @@ type Lease struct {
 	Secret    []byte                 `protobuf:"bytes,1,opt,name=secret,proto3" json:"secret,omitempty"`
 	Worker    string                 `protobuf:"bytes,2,opt,name=worker,proto3" json:"worker,omitempty"`
 	StartedAt int64                  `protobuf:"varint,3,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
-	// 0 after the lease has ended. Only running tasks, and tasks that were cancelled while running, have another value.
+	// When the lease expires, or 0 once it has ended. It is nonzero only for running tasks and for tasks that were cancelled while
+	// running.
 	ExpiresAt int64 `protobuf:"varint,4,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	LengthMs  int64 `protobuf:"varint,5,opt,name=length_ms,json=lengthMs,proto3" json:"length_ms,omitempty"`
-	// A client of SQS has it, so it ends by the rules in sqs.go.
+	// True if an SQS client holds the lease, so its expiry follows the rules in sqs.go.
 	Sqs           bool `protobuf:"varint,6,opt,name=sqs,proto3" json:"sqs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1314,7 +1315,7 @@ func (x *Result) GetResult() []byte {
 	return nil
 }
 
-// Counters has the last numbers that a slot has issued. It is never deleted, so ids are never reused.
+// Counters holds the last task and job numbers that a slot has issued. The row is never deleted, so ids are never reused.
 type Counters struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Task          uint64                 `protobuf:"varint,1,opt,name=task,proto3" json:"task,omitempty"`
@@ -1371,7 +1372,7 @@ func (x *Counters) GetJob() uint64 {
 type Unique struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Holder uint64                 `protobuf:"varint,1,opt,name=holder,proto3" json:"holder,omitempty"`
-	// Set when the holder is completed within its window.
+	// The end of the deduplication window. Set if the holder completes before that time.
 	HeldUntil     int64 `protobuf:"varint,2,opt,name=held_until,json=heldUntil,proto3" json:"held_until,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1488,7 +1489,7 @@ type Queue struct {
 	Name     string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Settings *Settings              `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"`
 	Paused   bool                   `protobuf:"varint,3,opt,name=paused,proto3" json:"paused,omitempty"`
-	// End and length of a pause that ends by itself.
+	// The end time and duration of a timed pause.
 	PausedUntil int64 `protobuf:"varint,4,opt,name=paused_until,json=pausedUntil,proto3" json:"paused_until,omitempty"`
 	PauseMs     int64 `protobuf:"varint,5,opt,name=pause_ms,json=pauseMs,proto3" json:"pause_ms,omitempty"`
 	// Numbers of tasks, indexed by State.
@@ -1516,11 +1517,12 @@ type Queue struct {
 	Bytes uint64 `protobuf:"varint,18,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// The last turn (round-robin position) that was issued. It is 0 until a task with a fairness key is ready.
 	LastTurn uint64 `protobuf:"varint,19,opt,name=last_turn,json=lastTurn,proto3" json:"last_turn,omitempty"`
-	// Set while a changed max_running_per_key has yet to be applied to the leases from this one on.
+	// The cursor for applying a changed max_running_per_key to existing leases. Set while leases from this position on remain to be
+	// checked.
 	RecheckFrom *LeasePosition `protobuf:"bytes,20,opt,name=recheck_from,json=recheckFrom,proto3" json:"recheck_from,omitempty"`
-	// The queue is deleted when its jobs are done, unless it has got new tasks.
+	// If true, the queue is deleted when its jobs finish, unless it has received new tasks.
 	Deleting bool `protobuf:"varint,21,opt,name=deleting,proto3" json:"deleting,omitempty"`
-	// It was created at feature level 14 or later, and so has a byte quota even if none was set.
+	// True if the queue was created at feature level 14 or later, so it has a byte quota even if none was set.
 	HasBuiltinQuota bool `protobuf:"varint,22,opt,name=has_builtin_quota,json=hasBuiltinQuota,proto3" json:"has_builtin_quota,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -1762,14 +1764,14 @@ func (x *LeasePosition) GetId() uint64 {
 	return 0
 }
 
-// Share is the row of a fairness key that has ready tasks or leases.
+// Share is the round-robin scheduling state of a fairness key that has ready tasks or leases.
 type Share struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Key    string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	Leases uint32                 `protobuf:"varint,2,opt,name=leases,proto3" json:"leases,omitempty"`
 	// The key has reached max_running_per_key, so it is left out of the rotation.
 	Held bool `protobuf:"varint,3,opt,name=held,proto3" json:"held,omitempty"`
-	// The lanes in which it has ready tasks, sorted by type and number.
+	// The partitions (see Lane) in which the key has ready tasks, sorted by type and number.
 	Lanes         []*ShareLane `protobuf:"bytes,4,rep,name=lanes,proto3" json:"lanes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2172,7 +2174,7 @@ func (x *SQSSettings) GetChangedAt() int64 {
 	return 0
 }
 
-// TaskType is the part of a queue with one type. Queue describes the fields that both have.
+// TaskType holds a queue's settings and counts for one task type. Fields that Queue also has are described there.
 type TaskType struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	Name       string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -2265,10 +2267,10 @@ type Lane struct {
 	Requires []*Pair                `protobuf:"bytes,2,rep,name=requires,proto3" json:"requires,omitempty"`
 	Tasks    uint32                 `protobuf:"varint,3,opt,name=tasks,proto3" json:"tasks,omitempty"`
 	Ready    uint32                 `protobuf:"varint,4,opt,name=ready,proto3" json:"ready,omitempty"`
-	// The ready tasks that have a fairness key, and of these the ones whose key is held.
+	// keyed counts the ready tasks that have a fairness key. held counts those among them whose key has reached max_running_per_key.
 	Keyed uint32 `protobuf:"varint,5,opt,name=keyed,proto3" json:"keyed,omitempty"`
 	Held  uint32 `protobuf:"varint,6,opt,name=held,proto3" json:"held,omitempty"`
-	// The turns of the tasks without a key; see ShareLane. Empty means 0 for all priorities.
+	// The round-robin positions of the tasks without a fairness key; see ShareLane.turns. Empty means 0 for all priorities.
 	Turns         []uint64 `protobuf:"varint,7,rep,packed,name=turns,proto3" json:"turns,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2363,7 +2365,7 @@ type Events struct {
 	Dead          uint64                 `protobuf:"varint,6,opt,name=dead,proto3" json:"dead,omitempty"`
 	Deleted       uint64                 `protobuf:"varint,7,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	Paused        uint64                 `protobuf:"varint,8,opt,name=paused,proto3" json:"paused,omitempty"`
-	// Follow-ups and runs of schedules whose unique key was taken. It is only counted in the totals.
+	// The number of follow-ups and scheduled runs that were dropped because their unique key was taken. Only counted in Queue.totals.
 	Dropped       uint64 `protobuf:"varint,9,opt,name=dropped,proto3" json:"dropped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2625,7 +2627,7 @@ func (x *Filter) GetDueBefore() int64 {
 	return 0
 }
 
-// Job is the row of an action on many tasks.
+// Job is the row of a bulk operation on tasks.
 type Job struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Id      uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`

@@ -29,11 +29,11 @@ type Schedule struct {
 	Cron  string                 `protobuf:"bytes,3,opt,name=cron,proto3" json:"cron,omitempty"`
 	Zone  string                 `protobuf:"bytes,4,opt,name=zone,proto3" json:"zone,omitempty"`
 	Task  *NewTask               `protobuf:"bytes,5,opt,name=task,proto3" json:"task,omitempty"`
-	// The holdfast.queues.v1.NewTask as the caller wrote it, without its payload.
+	// The encoded holdfast.queues.v1.NewTask as the client sent it, without its payload.
 	Written []byte `protobuf:"bytes,6,opt,name=written,proto3" json:"written,omitempty"`
 	CatchUp uint32 `protobuf:"varint,7,opt,name=catch_up,json=catchUp,proto3" json:"catch_up,omitempty"`
 	Paused  bool   `protobuf:"varint,8,opt,name=paused,proto3" json:"paused,omitempty"`
-	// 0 if the schedule is paused.
+	// The next run time, or 0 if the schedule is paused.
 	Next      int64  `protobuf:"varint,9,opt,name=next,proto3" json:"next,omitempty"`
 	Last      int64  `protobuf:"varint,10,opt,name=last,proto3" json:"last,omitempty"`
 	Updated   int64  `protobuf:"varint,11,opt,name=updated,proto3" json:"updated,omitempty"`
@@ -42,18 +42,18 @@ type Schedule struct {
 	Restored bool `protobuf:"varint,13,opt,name=restored,proto3" json:"restored,omitempty"`
 	// The principal that last put it.
 	Author string `protobuf:"bytes,14,opt,name=author,proto3" json:"author,omitempty"`
-	// A span in which no time got a task, from gap_from up to but not including gap_until. If shard time is set back into it,
-	// these times can get a task although they are before last.
+	// A range [gap_from, gap_until) in which no occurrence enqueued a task. If shard time is set back into this range, its
+	// occurrences can still run, although they are before last.
 	GapFrom  int64 `protobuf:"varint,15,opt,name=gap_from,json=gapFrom,proto3" json:"gap_from,omitempty"`
 	GapUntil int64 `protobuf:"varint,16,opt,name=gap_until,json=gapUntil,proto3" json:"gap_until,omitempty"`
-	// Shard time was set back, so next is not a time of the schedule, and must be computed again.
+	// True if shard time was set back, so next is not a real occurrence and must be recomputed.
 	Rewound bool `protobuf:"varint,17,opt,name=rewound,proto3" json:"rewound,omitempty"`
-	// The times that got no task, and the latest of them.
+	// The number of skipped occurrences, and the time of the latest one.
 	Skipped     uint64 `protobuf:"varint,18,opt,name=skipped,proto3" json:"skipped,omitempty"`
 	LastSkipped int64  `protobuf:"varint,19,opt,name=last_skipped,json=lastSkipped,proto3" json:"last_skipped,omitempty"`
 	// Only set in the put command: do not replace a schedule of another queue.
 	KeepQueue bool `protobuf:"varint,20,opt,name=keep_queue,json=keepQueue,proto3" json:"keep_queue,omitempty"`
-	// No earlier time has had a task. 0 if none has had one, or if that is unknown.
+	// A lower bound on the occurrences that have enqueued a task. 0 if none has, or if the bound is unknown.
 	First         int64 `protobuf:"varint,21,opt,name=first,proto3" json:"first,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -288,18 +288,18 @@ func (x *ScheduleRef) GetName() string {
 	return ""
 }
 
-// MoveSchedule is a compare-and-set of a schedule's next run time. It is rejected unless cron, zone and from, from which the new
-// times were computed, still match the schedule.
+// MoveSchedule is a compare-and-set of a schedule's next run time. The new times were computed from the fields cron, zone and from,
+// so the command is rejected unless those still match the schedule.
 type MoveSchedule struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Schedule *ScheduleRef           `protobuf:"bytes,1,opt,name=schedule,proto3" json:"schedule,omitempty"`
 	Cron     string                 `protobuf:"bytes,2,opt,name=cron,proto3" json:"cron,omitempty"`
 	Zone     string                 `protobuf:"bytes,3,opt,name=zone,proto3" json:"zone,omitempty"`
 	From     int64                  `protobuf:"varint,4,opt,name=from,proto3" json:"from,omitempty"`
-	// Each gets a task.
+	// The occurrences to run. One task is enqueued for each.
 	Times []int64 `protobuf:"varint,5,rep,packed,name=times,proto3" json:"times,omitempty"`
 	Next  int64   `protobuf:"varint,6,opt,name=next,proto3" json:"next,omitempty"`
-	// The times that are too old for a task, and the latest of them.
+	// The number of occurrences that are too old to run, and the time of the latest one.
 	Missed        uint32 `protobuf:"varint,7,opt,name=missed,proto3" json:"missed,omitempty"`
 	LastMissed    int64  `protobuf:"varint,8,opt,name=last_missed,json=lastMissed,proto3" json:"last_missed,omitempty"`
 	unknownFields protoimpl.UnknownFields

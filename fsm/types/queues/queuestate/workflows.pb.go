@@ -25,7 +25,7 @@ const (
 type Workflow struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Ref   *WorkflowRef           `protobuf:"bytes,1,opt,name=ref,proto3" json:"ref,omitempty"`
-	// Recognizes a repeated request.
+	// A hash of the request, used to recognize a retry.
 	Hash []byte `protobuf:"bytes,2,opt,name=hash,proto3" json:"hash,omitempty"`
 	// Parents come before their children.
 	Members   []*Member `protobuf:"bytes,3,rep,name=members,proto3" json:"members,omitempty"`
@@ -175,7 +175,7 @@ type Member struct {
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Queue string                 `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
 	Slot  uint32                 `protobuf:"varint,3,opt,name=slot,proto3" json:"slot,omitempty"`
-	// Position in the caller's request.
+	// The task's position in the client's request.
 	Position uint32 `protobuf:"varint,4,opt,name=position,proto3" json:"position,omitempty"`
 	// The task is created when all tasks of lower stages exist.
 	Stage   uint32          `protobuf:"varint,5,opt,name=stage,proto3" json:"stage,omitempty"`
@@ -345,7 +345,7 @@ type ListWorkflows struct {
 	Prefix string `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// Empty means any.
 	State string `protobuf:"bytes,4,opt,name=state,proto3" json:"state,omitempty"`
-	// The names of the caller; see package fsm/security/pattern.
+	// Patterns for the names that the client may access; see package fsm/security/pattern.
 	Within        []string `protobuf:"bytes,5,rep,name=within,proto3" json:"within,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -419,7 +419,8 @@ func (x *ListWorkflows) GetWithin() []string {
 type WorkflowList struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Workflows []*WorkflowSummary     `protobuf:"bytes,1,rep,name=workflows,proto3" json:"workflows,omitempty"`
-	// The "after" for the next page, or empty if the shard has no more. It names no workflow that the caller must not see.
+	// The value of ListWorkflows.after for the next page, or empty if the shard has no more. It never reveals a workflow that the
+	// client may not read.
 	Next          []byte `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -87,7 +87,8 @@ type Phrase struct {
 	Category string `protobuf:"bytes,3,opt,name=category,proto3" json:"category,omitempty"`
 	// In normal form.
 	Aliases []string `protobuf:"bytes,4,rep,name=aliases,proto3" json:"aliases,omitempty"`
-	// With half-lives of 30 days and of 6 hours. fast is absent while it is too small for a trend.
+	// Decaying search counts, with half-lives of 30 days (slow) and 6 hours (fast). fast is absent while it is too small to indicate
+	// a trend.
 	Slow          *Sum `protobuf:"bytes,5,opt,name=slow,proto3" json:"slow,omitempty"`
 	Fast          *Sum `protobuf:"bytes,6,opt,name=fast,proto3" json:"fast,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -291,8 +292,8 @@ func (x *Counts) GetPositions() []uint64 {
 // Entry is the row of a phrase.
 type Entry struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The phrase as it was last published in a page, so that a node that loads the index matches one that followed the pages. Absent
-	// for a phrase that is being learned.
+	// The phrase as it was last published in a page, so that a node that loads the index gets the same state as a node that followed
+	// the pages. Absent for a candidate: a phrase that is still being learned because too few users have searched for it.
 	Published *Phrase `protobuf:"bytes,1,opt,name=published,proto3" json:"published,omitempty"`
 	// The memory that a node needs for it, in bytes.
 	Cost uint32 `protobuf:"varint,2,opt,name=cost,proto3" json:"cost,omitempty"`
@@ -302,9 +303,9 @@ type Entry struct {
 	Slow     *Sum    `protobuf:"bytes,5,opt,name=slow,proto3" json:"slow,omitempty"`
 	Fast     *Sum    `protobuf:"bytes,6,opt,name=fast,proto3" json:"fast,omitempty"`
 	Counts   *Counts `protobuf:"bytes,7,opt,name=counts,proto3" json:"counts,omitempty"`
-	// While it is being learned: the users that have searched for it.
+	// For a candidate phrase: the users who have searched for it.
 	Voters []*Voter `protobuf:"bytes,8,rep,name=voters,proto3" json:"voters,omitempty"`
-	// When it expires. Imported phrases do not.
+	// When the phrase expires. Imported phrases never expire.
 	Until         int64 `protobuf:"varint,9,opt,name=until,proto3" json:"until,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -467,7 +468,7 @@ type Partition struct {
 	TrimAt    int64  `protobuf:"varint,5,opt,name=trim_at,json=trimAt,proto3" json:"trim_at,omitempty"`
 	// Incremented when phrases change without a page being written.
 	Epoch uint64 `protobuf:"varint,6,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	// Set once the index is deleted. The row is kept until this time in order to reject late commands.
+	// Set once the index is deleted. The row is kept as a tombstone until this time, to reject delayed commands.
 	DroppedUntil int64 `protobuf:"varint,7,opt,name=dropped_until,json=droppedUntil,proto3" json:"dropped_until,omitempty"`
 	// The sum of User.counted_bytes.
 	UserBytes     int64 `protobuf:"varint,8,opt,name=user_bytes,json=userBytes,proto3" json:"user_bytes,omitempty"`
@@ -1050,7 +1051,7 @@ type Ref struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Partition []byte                 `protobuf:"bytes,1,opt,name=partition,proto3" json:"partition,omitempty"`
 	Normal    string                 `protobuf:"bytes,2,opt,name=normal,proto3" json:"normal,omitempty"`
-	// Of the normal form, or of the user's id.
+	// A hash of the normalized phrase, or of the user's id.
 	Hash          []byte `protobuf:"bytes,3,opt,name=hash,proto3" json:"hash,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1170,7 +1171,7 @@ func (x *Put) GetMaxCost() int64 {
 
 type Import struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Without sums.
+	// The phrase, with slow and fast unset.
 	Phrase        *Phrase `protobuf:"bytes,1,opt,name=phrase,proto3" json:"phrase,omitempty"`
 	Hash          []byte  `protobuf:"bytes,2,opt,name=hash,proto3" json:"hash,omitempty"`
 	Weight        uint64  `protobuf:"varint,3,opt,name=weight,proto3" json:"weight,omitempty"`
@@ -1285,7 +1286,7 @@ func (x *Stored) GetRefusedCost() int64 {
 type Delete struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Partition []byte                 `protobuf:"bytes,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	// Without partitions.
+	// The phrases to delete, with Ref.partition unset.
 	Phrases       []*Ref `protobuf:"bytes,2,rep,name=phrases,proto3" json:"phrases,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

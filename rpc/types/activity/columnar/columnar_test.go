@@ -57,7 +57,7 @@ func TestAFileGivesBackItsEventsAndKnowsItsIDs(t *testing.T) {
 		}
 
 		if rows != len(part) || !has || falsePositives > 100 {
-			t.Errorf("got %d of %d rows; MayHave(stored ID) = %v, want true; %d false positives in 1,000, want at most 100", rows, len(part), has, falsePositives)
+			t.Errorf("got %d of %d rows; MayContain(stored ID) = %v, want true; %d false positives in 1,000, want at most 100", rows, len(part), has, falsePositives)
 		}
 	}
 }

@@ -122,7 +122,7 @@ func (j *job) compactAll(ctx context.Context) error {
 	return err
 }
 
-// compactOnce compacts the oldest open pages, about machine.CompactWeight bytes at most, into raw segments.
+// compactOnce compacts the oldest open pages, about machine.CompactionThreshold bytes at most, into raw segments.
 func (j *job) compactOnce(ctx context.Context) error {
 	return j.withMemory(ctx, j.metric.OpenWeight, func() error {
 		listed, err := j.checkVersion(j.store.Metric(ctx, j.partition))

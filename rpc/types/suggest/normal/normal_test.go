@@ -105,7 +105,7 @@ func FuzzAnyTextHasAFormThatIsFoundFromItsBeginning(f *testing.F) {
 		}
 
 		if sound := AppendPhoneticKey(nil, form); !utf8.Valid(sound) {
-			t.Errorf("AppendSound = %q, want valid UTF-8", sound)
+			t.Errorf("AppendPhoneticKey = %q, want valid UTF-8", sound)
 		}
 	})
 }

@@ -43,6 +43,6 @@ func TestWatchPrintsEvents(t *testing.T) {
 	}
 
 	if code := stop(); code != cli.ExitOK {
-		t.Errorf("exit code %d, want ExitDone", code)
+		t.Errorf("exit code %d, want ExitOK", code)
 	}
 }

@@ -190,7 +190,7 @@ func TestDivergentChecksumsAndCatalogsAreReported(t *testing.T) {
 	}
 }
 
-func TestOnlyIdleIsFalseIfRunHasOtherProblems(t *testing.T) {
+func TestOnlyLacksCoverageIsFalseIfRunHasOtherProblems(t *testing.T) {
 	idle := func() *Report {
 		return &Report{
 			Faults: map[string]int{"kill": 1}, Ops: map[history.Outcome]int{history.Definite: 1000},
@@ -198,7 +198,7 @@ func TestOnlyIdleIsFalseIfRunHasOtherProblems(t *testing.T) {
 		}
 	}
 	if !idle().OnlyLacksCoverage() {
-		t.Errorf("OnlyIdle() = false, want true; coverage: %v", idle().checkCoverage())
+		t.Errorf("OnlyLacksCoverage() = false, want true; coverage: %v", idle().checkCoverage())
 	}
 
 	for name, change := range map[string]func(r *Report){
@@ -211,7 +211,7 @@ func TestOnlyIdleIsFalseIfRunHasOtherProblems(t *testing.T) {
 		r := idle()
 		change(r)
 		if r.OnlyLacksCoverage() {
-			t.Errorf("%s: OnlyIdle() = true, want false", name)
+			t.Errorf("%s: OnlyLacksCoverage() = true, want false", name)
 		}
 	}
 }

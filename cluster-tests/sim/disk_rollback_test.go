@@ -54,7 +54,7 @@ func TestNodeWithRolledBackDiskStopsBeforeLosingWrites(t *testing.T) {
 				all[1].start()
 				for range 20 { // a supervisor starts it again
 					if err := o.replaceDisk(all[2], snapshot); !errors.Is(err, node.ErrStaleDataDir) {
-						t.Fatalf("the node stopped with %v, want ErrOlderCopy", err)
+						t.Fatalf("the node stopped with %v, want ErrStaleDataDir", err)
 					}
 					snapshot = all[2].currentDisk()
 				}

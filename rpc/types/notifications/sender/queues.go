@@ -28,7 +28,7 @@ const (
 	maxThrottleDelay              = 250 * time.Millisecond
 	// staleRetryDelay is the delay before rereading entries that changed while they were being processed.
 	staleRetryDelay = 5 * time.Millisecond
-	// runningRecheckInterval is the interval for rechecking attempts that run longer than machine.ReportWithin.
+	// runningRecheckInterval is the interval for rechecking attempts that run longer than machine.ReportTimeoutMillis.
 	runningRecheckInterval = 5 * time.Second
 	// maxSleep limits the harm of a clock that jumps while a timer runs.
 	maxSleep = time.Minute
