@@ -38,7 +38,7 @@ func TestFormatHelpers(t *testing.T) {
 func TestLocalRejectsURLsOutsideConsole(t *testing.T) {
 	for _, target := range []string{"//evil.example", "https://evil.example", `\\evil.example`, "javascript:x", "../api", "a/../..", "a?\n", ".//evil.example"} {
 		if got := page.LocalURL(target); got != "./" {
-			t.Errorf("Local(%q) = %q, want ./", target, got)
+			t.Errorf("LocalURL(%q) = %q, want ./", target, got)
 		}
 	}
 }

@@ -15,13 +15,13 @@ type CommandClass struct {
 	Slots    SlotRange
 }
 
-// CommandClassOf returns the target of a call. ok is false if the call has no routing key, as in the catalog.
+// CommandClassOf returns the class of a call. ok is false if the call has no routing key, as in the catalog.
 func (r *Registry) CommandClassOf(c Call) (_ CommandClass, ok bool) {
 	slots, ok := r.TouchedSlots(c)
 	return CommandClass{Type: c.Type, Op: c.Op, Slots: slots}, ok
 }
 
-// CommandClass returns the target of the command that failed. ok is false if the failure was not in a command, if the command
+// CommandClass returns the class of the command that failed. ok is false if the failure was not in a command, if the command
 // has no routing key, or if the Fault was reported by another node.
 func (f *Fault) CommandClass() (_ CommandClass, ok bool) { return f.target, f.hasTarget }
 

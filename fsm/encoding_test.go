@@ -187,7 +187,7 @@ func TestSafeErrors(t *testing.T) {
 		{fmt.Errorf("ask node 2: %w", ErrNotLeader), true}, {errors.New("anything"), false}, {nil, false},
 	} {
 		if got := IsSafeToRetry(test.err); got != test.safe {
-			t.Errorf("Safe(%v) = %v, want %v", test.err, got, test.safe)
+			t.Errorf("IsSafeToRetry(%v) = %v, want %v", test.err, got, test.safe)
 		}
 	}
 }

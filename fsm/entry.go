@@ -77,7 +77,7 @@ type Entry struct {
 	Frames []Frame
 	// MajorityHash, in a Checksum entry, is the hash that most replicas had at an earlier Checksum entry; zero if unknown.
 	MajorityHash StateHash
-	// DivergedReplicas, in a Checksum entry, is the number of replicas whose hash was different from Agreed.
+	// DivergedReplicas, in a Checksum entry, is the number of replicas whose hash was different from MajorityHash.
 	DivergedReplicas uint64
 	// Split describes a Split entry.
 	Split SplitSpec
@@ -90,7 +90,7 @@ var ErrCorrupt = wire.ErrCorrupt
 
 const (
 	entryVersion       = 1
-	entryVersionDiffer = 2 // a Checksum entry with Differ
+	entryVersionDiffer = 2 // a Checksum entry with DivergedReplicas
 	entryVersionLevel  = 3 // an entry with a Level
 	entryHeader        = 5 // size of the version and the checksum, in bytes
 )
@@ -201,7 +201,7 @@ func DecodeEntry(b []byte) (Entry, error) {
 const (
 	frameAnonymous byte = 0
 	frameOfClient  byte = 1
-	frameOfKey     byte = 2 // a client's frame that also has Retain and Fingerprint
+	frameOfKey     byte = 2 // a client's frame that also has Retention and Fingerprint
 	frameOwned     byte = 4 // flag added to the kind of a client's frame that has an Owner
 )
 

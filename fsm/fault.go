@@ -58,7 +58,7 @@ type SkipSpec struct {
 	Term uint64
 }
 
-// SkippedPosition returns the place that a log entry skips. ok is false unless e is a Skip entry that takes effect.
+// SkippedPosition returns the position that a log entry skips. ok is false unless e is a Skip entry that takes effect.
 func SkippedPosition(e LogEntry) (_ LogPosition, ok bool) {
 	if !isKind(e.Data, Skip) {
 		return LogPosition{}, false
@@ -82,7 +82,7 @@ type progress struct {
 	body       []byte // of the call
 }
 
-// enter records that the machine is about to apply the given frame and call (see Place), and reports whether that part
+// enter records that the machine is about to apply the given frame and call (see LogPosition), and reports whether that part
 // must be skipped. If so, it stores a row as evidence for confirmSkip.
 func (m *Machine) enter(frame, call int) (skipped bool) {
 	m.current.Frame = uint32(frame)
@@ -99,7 +99,7 @@ func (m *Machine) enter(frame, call int) (skipped bool) {
 	return true
 }
 
-// confirmSkip applies a Skip entry by verifying that this replica did skip the place. A replica that applied it instead,
+// confirmSkip applies a Skip entry by verifying that this replica did skip the position. A replica that applied it instead,
 // for example with a fixed binary, has diverged from the others and must halt.
 func (m *Machine) confirmSkip(s SkipSpec) error {
 	if s.Term != m.applied.Term {
@@ -116,7 +116,7 @@ func (m *Machine) confirmSkip(s SkipSpec) error {
 // maxReason limits the length of Fault.Reason, which is part of the node's status, in characters.
 const maxReason = 300
 
-// fault returns err as a Fault at the current place, or nil if err is nil.
+// fault returns err as a Fault at the current position, or nil if err is nil.
 func (m *Machine) fault(err error) error {
 	if err == nil {
 		return nil

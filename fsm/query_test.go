@@ -160,7 +160,7 @@ func TestPointIsTrueOnlyForPointQueries(t *testing.T) {
 		"two point queries":     {[]Call{eventCall(opPointRead, "a", 0), eventCall(opPointRead, "b", 0)}, true},
 	} {
 		if got := reg.AllPointQueries(test.calls); got != test.want {
-			t.Errorf("%s: Point returns %v, want %v", name, got, test.want)
+			t.Errorf("%s: AllPointQueries returns %v, want %v", name, got, test.want)
 		}
 	}
 }

@@ -51,7 +51,7 @@ type Restore struct {
 	Held bool `json:",omitempty"`
 
 	// PerType is true once Restored lists all data types that came from a backup. Restores below IsolationLevel did not
-	// record them. Only the catalog has these two fields; read them with Of.
+	// record them. Only the catalog has these two fields; read them with ForType.
 	PerType  bool           `json:",omitempty"`
 	Restored []RestoredType `json:",omitempty"`
 

@@ -69,7 +69,7 @@ func TestARetryFromBeforeARewindGetsItsFirstResult(t *testing.T) {
 	}
 }
 
-func TestOnlyAStartRewindEntryMovesTimeBack(t *testing.T) {
+func TestOnlyRewindEntryMovesTimeBack(t *testing.T) {
 	r := newHarness(t)
 	r.apply(Entry{Kind: NoopEntry})
 	r.now -= year

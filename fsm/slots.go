@@ -55,10 +55,10 @@ func (h SplitState) Slots() SlotRange {
 	return SlotRange{h.Whole.First, h.At - 1}
 }
 
-// Slots returns the slots for which the shard accepts calls; see Half.Slots.
+// Slots returns the slots for which the shard accepts calls; see SplitState.Slots.
 func (tx *Tx) Slots() SlotRange { return tx.m.applied.LastSplit.Slots() }
 
-// Slots returns the slots for which the shard accepts calls; see Half.Slots.
+// Slots returns the slots for which the shard accepts calls; see SplitState.Slots.
 func (v *View) Slots() SlotRange { return v.half.Slots() }
 
 // movedFormat is the message of a Moved result. It is stored in windows and parsed by MovedSlots, so it must not change.

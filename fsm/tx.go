@@ -199,14 +199,14 @@ func (it relativeIter) Key() []byte { return it.Iterator.Key()[1:] }
 // The machine's own keys, which start with the type number 0. Every other key starts with the number of its data type.
 // The comments give the rest of the key and then the value.
 const (
-	keyApplied         = "\x00a" // -> Applied, without Half and the configuration
+	keyApplied         = "\x00a" // -> Applied, without LastSplit and the configuration
 	prefixClientShare  = "\x00c" // owner -> share of the records of ordinary clients
 	keyConfiguration   = "\x00g" // -> log index, Raft configuration
-	keyHalf            = "\x00h" // -> Half
+	keyHalf            = "\x00h" // -> SplitState
 	prefixOneShotShare = "\x00o" // owner -> share of the records of one-shot clients
 	prefixPiece        = "\x00p" // number -> a piece of a Load
 	KeyRestore         = "\x00r" // -> Restore; included in backups
-	prefixSkipped      = "\x00s" // Place that was skipped -> nothing
+	prefixSkipped      = "\x00s" // LogPosition that was skipped -> nothing
 	keyRewound         = "\x00t" // -> the key at which a rewind continues
 	prefixWindow       = "\x00w" // client id, window slot -> windowSlot
 	prefixExpiry       = "\x00x" // time, type, key of a row that expires -> nothing

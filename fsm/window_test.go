@@ -250,7 +250,7 @@ func TestOneShotClientsHaveTheirOwnLimit(t *testing.T) {
 
 func TestOneShotIDsAreUniqueAndNotZero(t *testing.T) {
 	if OneShotClientID([16]byte{}) == ([16]byte{}) {
-		t.Error("OneShot returned the zero id, which means no client")
+		t.Error("OneShotClientID returned the zero id, which means no client")
 	}
 
 	a := OneShotClientID([16]byte{4: 1})

@@ -57,7 +57,7 @@ type Config struct {
 	// Bootstrap creates a new cluster, unless the data directory already belongs to one.
 	Bootstrap bool
 	// MayBootstrap lets this node create the cluster if all nodes in Join respond and none belongs to a cluster. Join must
-	// list all nodes, including this one, and only one of them may be the founder.
+	// list all nodes, including this one, and only one of them may set MayBootstrap.
 	MayBootstrap bool
 	// HoldUpgrade makes the node publish the cluster's feature level instead of its own, so that the level rises only when
 	// an operator finalizes the upgrade.

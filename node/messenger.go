@@ -20,7 +20,7 @@ const (
 	gatherTimeout = 2 * time.Second
 )
 
-// HandleGather sets the handler for a topic of Gather, Ask, CallAny and Broadcast.
+// HandleGather sets the handler for a topic of Gather, CallNode, CallAny and Broadcast.
 func (n *Node) HandleGather(topic string, handler func(request []byte) ([]byte, error)) {
 	n.net.Handle(callGather+topic, func(_ context.Context, _ string, request []byte) ([]byte, error) { return handler(request) })
 }

@@ -69,7 +69,7 @@ type RepairStatus struct {
 	ZoneFaultTolerant bool
 }
 
-// RepairStatus returns the outlook from this node's point of view.
+// RepairStatus returns the state of repairs from this node's point of view.
 func (n *Node) RepairStatus() RepairStatus {
 	t := n.topology.current()
 	if t == nil {

@@ -51,7 +51,7 @@ func unauthenticatedConnOf(ctx context.Context) *connection {
 	return nil
 }
 
-// connectionOf returns the connection of an HTTP request or gRPC call, or nil if it was not accepted by a Connections
+// connectionOf returns the connection of an HTTP request or gRPC call, or nil if it was not accepted by a LimitedListener
 // listener.
 func connectionOf(ctx context.Context) *connection {
 	addr, ok := ctx.Value(remoteKey{}).(net.Addr)
@@ -115,7 +115,7 @@ func (s *Server) trust(ctx context.Context, p *access.Principal) error {
 	return c.trust(p, access.AccountOf(ctx))
 }
 
-// trust moves the connection from the preauth limits to those of its Connections listener, where unauthenticated clients
+// trust moves the connection from the preauth limits to those of its LimitedListener, where unauthenticated clients
 // cannot evict it. c may be nil.
 //
 // If account is public and at its connection limit, an unauthenticated connection stays unauthenticated. Any other

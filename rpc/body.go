@@ -77,7 +77,7 @@ func (b *body) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// reserve grows the request's claim to cover the current size estimate.
+// reserve grows the request's reservation to cover the current size estimate.
 func (b *body) reserve() error {
 	if b.estimator.items > codec.MaxItems {
 		return serve.Invalidf("the body is too large: %v", codec.ErrTooManyItems)

@@ -66,7 +66,7 @@ func LimitListener(l net.Listener, maxBusy int) *LimitedListener {
 	return c
 }
 
-// LimitPublicListener is like Bound, for a listener that serves only public clients. They may use all its connections.
+// LimitPublicListener is like LimitListener, for a listener that serves only public clients. They may use all its connections.
 func LimitPublicListener(l net.Listener, maxBusy int) *LimitedListener {
 	c := &LimitedListener{Listener: l, maxBusy: maxBusy, maxPublic: maxBusy, closed: make(chan struct{}), byAccount: make(map[string]int)}
 	c.closeOnce = sync.OnceValue(c.shutdown)
@@ -178,7 +178,7 @@ func (l *LimitedListener) shutdown() error {
 	return err
 }
 
-// connection is a connection accepted by a Connections listener. It is unauthenticated, idle, busy or closed.
+// connection is a connection accepted by a LimitedListener. It is unauthenticated, idle, busy or closed.
 type connection struct {
 	net.Conn
 	listener    *LimitedListener
@@ -266,7 +266,7 @@ type remoteAddr struct {
 func beginRequest(addr net.Addr) (*connection, error) {
 	remote, ok := addr.(remoteAddr)
 	if !ok || remote.connection.unauthenticated.Load() {
-		return nil, nil // not tracked by a Connections listener
+		return nil, nil // not tracked by a LimitedListener
 	}
 
 	c := remote.connection
@@ -344,7 +344,7 @@ func busyUnary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle 
 }
 
 // BusyStreamInterceptor is an interceptor that keeps the connection busy for the duration of a stream. It is for gRPC servers whose
-// listener comes from Bound.
+// listener comes from LimitListener.
 func BusyStreamInterceptor(srv any, st grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
 	c, err := beginCall(st.Context(), info.FullMethod)
 	if err != nil {
@@ -356,7 +356,7 @@ func BusyStreamInterceptor(srv any, st grpc.ServerStream, info *grpc.StreamServe
 
 type remoteKey struct{}
 
-// WithConnection is the ConnContext for HTTP servers with a listener from Bound.
+// WithConnection is the ConnContext for HTTP servers with a listener from LimitListener.
 func WithConnection(ctx context.Context, c net.Conn) context.Context {
 	return context.WithValue(ctx, remoteKey{}, c.RemoteAddr())
 }

@@ -31,7 +31,7 @@ func (s *Server) openConsole(env serve.Env, open *services) (err error) {
 	return err
 }
 
-// identifyViewer is identifyRequest for the console. It also moves the request's memory claim to the viewer's account, whose
+// identifyViewer is identifyRequest for the console. It also moves the request's memory reservation to the viewer's account, whose
 // share unauthenticated clients cannot exhaust.
 func (s *Server) identifyViewer(r *http.Request) (*http.Request, error) {
 	r, err := s.identifyRequest(r)
@@ -69,7 +69,7 @@ func (s *Server) withConsole(next http.Handler) http.Handler {
 			open.console.ServeHTTP(w, r)
 		default:
 			// A page or an export can make many calls in sequence. Passing 0 keeps their responses from accumulating in the
-			// claim.
+			// reservation.
 			busyHTTP(timeoutHTTP(s.budgeted(0, open.console)).ServeHTTP).ServeHTTP(w, r)
 		}
 	})

@@ -111,7 +111,7 @@ func (s *Server) unary(ctx context.Context, method string, decode func(any) erro
 		return nil, err
 	}
 
-	// The response stays in memory until the client has read it, so the claim outlives this function.
+	// The response stays in memory until the client has read it, so the reservation outlives this function.
 	return endAfterSending(ctx, claim, resp), nil
 }
 

@@ -91,7 +91,7 @@ func (s *Server) registerHealth() {
 	for i := range d.Methods {
 		handle := d.Methods[i].Handler
 		d.Methods[i].Handler = func(srv any, ctx context.Context, decode func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
-			// The claim starts empty, so a small check succeeds even if the budget is exhausted. No client can make the node
+			// The reservation starts empty, so a small check succeeds even if the budget is exhausted. No client can make the node
 			// look unhealthy by using up memory.
 			claim := s.budget.NewReservation(access.Account{Name: healthAccount})
 			defer claim.Release()

@@ -40,7 +40,7 @@ func newBudget(memory int) *budget.Budget {
 }
 
 // admitRequest admits a request if both its principal's quota and its account's share of memory allow it. On success, the
-// caller must call leave and end the claim.
+// caller must call leave and end the reservation.
 func (s *Server) admitRequest(ctx context.Context) (_ *budget.Reservation, leave func(), _ error) {
 	p := cmp.Or(access.From(ctx), new(access.Principal))
 	claim := s.budget.NewReservation(access.AccountOf(ctx))
@@ -90,7 +90,7 @@ func isCompressed(ctx context.Context) bool {
 	return ok && st.RecvCompress() != "" && st.RecvCompress() != encoding.Identity
 }
 
-// budgeted gives each HTTP request a claim on the budget, and charges its body to that claim. copies is passed to
+// budgeted gives each HTTP request a reservation on the budget, and charges its body to that reservation. copies is passed to
 // serve.WithResponseCopies.
 func (s *Server) budgeted(copies int64, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

@@ -73,7 +73,7 @@ func recvTrackerOf(ctx context.Context) *recvTracker {
 	return nil
 }
 
-// track charges the connection's incomplete messages to the budget until end is called. The account is that of the claim
+// track charges the connection's incomplete messages to the budget until end is called. The account is that of the reservation
 // passed by the first of the overlapping calls. The receiver may be nil.
 func (t *recvTracker) track(owner *budget.Reservation) (end func()) {
 	if t == nil {
@@ -110,7 +110,7 @@ func (t *recvTracker) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// reserve adjusts the claim to the bytes that are pending, and reports whether the budget allowed that.
+// reserve adjusts the reservation to the bytes that are pending, and reports whether the budget allowed that.
 func (t *recvTracker) reserve() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()

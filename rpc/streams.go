@@ -76,11 +76,11 @@ type countedStream struct {
 
 	unsent    chan struct{} // semaphore with one slot for each tracked message that gRPC holds
 	untracked atomic.Bool   // the last message was sent untracked, so gRPC will not report its release
-	endClaim  atomic.Value  // a func() that ends the claim; set once the handler has returned
+	endClaim  atomic.Value  // a func() that ends the reservation; set once the handler has returned
 }
 
 // end is called when the handler returns. A client can keep the stream in memory by not reading its last messages, so the
-// claim ends only once they are sent or the call is gone.
+// reservation ends only once they are sent or the call is gone.
 func (s *countedStream) end() {
 	if s.Context().Err() != nil {
 		s.claim.Release()
@@ -91,7 +91,7 @@ func (s *countedStream) end() {
 	s.endIfSent()
 }
 
-// endIfSent ends the claim if the handler has returned and all messages are known to have been sent.
+// endIfSent ends the reservation if the handler has returned and all messages are known to have been sent.
 func (s *countedStream) endIfSent() {
 	if end, ok := s.endClaim.Load().(func()); ok && len(s.unsent) == 0 && !s.untracked.Load() {
 		end()
@@ -180,7 +180,7 @@ func (s *countedStream) count(size int64) (uncount func(), _ error) {
 	return endWhenGone(s.Context(), claim), nil
 }
 
-// reserveWithRetry is like Claim.Reserve, but keeps trying for messageWait. A single flag change can produce a large message
+// reserveWithRetry is like Reservation.Reserve, but keeps trying for messageWait. A single flag change can produce a large message
 // for thousands of streams, which cannot all be encoded at once. Waiting is cheap, because the streams share the message.
 func reserveWithRetry(ctx context.Context, claim *budget.Reservation, n int64) error {
 	start := time.Now()

@@ -37,7 +37,7 @@ func withSentinel(ctx context.Context) context.Context {
 	return context.WithValue(ctx, sentinelKey{}, new(callSentinel))
 }
 
-// unsentClaim is the claim of a call or message that gRPC may still be holding.
+// unsentClaim is the reservation of a call or message that gRPC may still be holding.
 type unsentClaim struct {
 	claim *budget.Reservation
 	conn  *connection // may be nil
@@ -52,7 +52,7 @@ type unsentClaim struct {
 	ended    bool
 }
 
-// endWhenGone ends a claim once gRPC has released the call that ctx belongs to, or earlier if end is called.
+// endWhenGone ends a reservation once gRPC has released the call that ctx belongs to, or earlier if end is called.
 func endWhenGone(ctx context.Context, claim *budget.Reservation) (end func()) {
 	u := &unsentClaim{claim: claim, conn: connectionOf(ctx), since: time.Now()}
 	u.sentinel, _ = ctx.Value(sentinelKey{}).(*callSentinel)
@@ -71,7 +71,7 @@ func (u *unsentClaim) end() {
 	u.claim.Release()
 }
 
-// check runs on the timer. It ends the claim if gRPC has released the call or sendTimeout has passed, and otherwise
+// check runs on the timer. It ends the reservation if gRPC has released the call or sendTimeout has passed, and otherwise
 // reschedules itself.
 func (u *unsentClaim) check() {
 	u.mu.Lock()
@@ -95,7 +95,7 @@ func (u *unsentClaim) check() {
 	u.claim.Release()
 }
 
-// endAfterSending arranges for a claim to end once resp has been sent, and returns the value to hand to gRPC.
+// endAfterSending arranges for a reservation to end once resp has been sent, and returns the value to hand to gRPC.
 func endAfterSending(ctx context.Context, claim *budget.Reservation, resp any) any {
 	m, ok := resp.(proto.Message)
 	if !ok {

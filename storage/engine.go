@@ -32,7 +32,7 @@ type Options struct {
 	// Keys encrypts all files, including those of snapshots; nil means no encryption.
 	Keys *crypt.Keys
 	// Divide is used to resume the splits that were in progress when the database was last closed. Open fails if there
-	// is such a split and Divide is nil.
+	// is such a split and DivideFunc is nil.
 	Divide kv.DivideFunc
 	// ReadOnly opens the database without changing anything on disk, to inspect the data of a stopped node.
 	ReadOnly bool

@@ -18,7 +18,7 @@ import (
 // begun. The rows of both halves initially stay under the parent's prefix, and readers apply kv.DivideFunc to them on the
 // fly (see splitread.go).
 //
-// A key is settled once Divide has been applied to it on disk: from then on each half reads and writes the key under its
+// A key is settled once DivideFunc has been applied to it on disk: from then on each half reads and writes the key under its
 // own prefix. Keys are settled in two ways:
 //
 //   - A background goroutine settles all keys in ascending order, and persists a cursor as it goes.
@@ -211,7 +211,7 @@ func (m *move) ensureSettled(p *pebble.Batch, key []byte) error {
 	return p.Set(m.markKey(key), nil, nil)
 }
 
-// settle adds to p the writes that apply Divide to one of the parent's rows.
+// settle adds to p the writes that apply DivideFunc to one of the parent's rows.
 func (m *move) settle(p *pebble.Batch, key, value []byte) (err error) {
 	stays, inherited, moves := m.divide(m.at, key, value)
 	if moves && !m.discard {

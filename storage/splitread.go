@@ -59,7 +59,7 @@ func (m *move) isSettled(r reader, cursor, key []byte) (bool, error) {
 	return err == nil, err
 }
 
-// divideFor applies Divide to an unsettled row. It returns the value that half sees, and whether half has the row at
+// divideFor applies DivideFunc to an unsettled row. It returns the value that half sees, and whether half has the row at
 // all.
 func (m *move) divideFor(half *Shard, key, value []byte) ([]byte, bool) {
 	stays, inherited, moves := m.divide(m.at, key, value)
@@ -180,7 +180,7 @@ func (s *scanIter) Err() error   { return errors.Join(s.Iterator.Err(), s.marks.
 func (s *scanIter) Close() error { return errors.Join(s.Iterator.Close(), s.marks.Close()) }
 
 // dividedIter filters the rows under the parent's prefix down to those of one half. A settled row there always belongs
-// to the parent; for an unsettled row, Divide decides.
+// to the parent; for an unsettled row, DivideFunc decides.
 type dividedIter struct {
 	*scanIter
 	half  *Shard

@@ -45,7 +45,7 @@ type Result struct {
 	// Gaps holds the pauses in writes by kind of fault, for shards whose leader was affected or transferred.
 	Gaps      map[string][]time.Duration `json:"gaps"`
 	Elections int                        `json:"elections"`
-	// Entries counts the log entries compared between replicas, and Sums the checksum comparisons among all replicas of a shard.
+	// Entries counts the log entries compared between replicas, and Checksums the checksum comparisons among all replicas of a shard.
 	// Replayed counts the results compared with the models. Sampled counts the operations that porcupine checked, and Unsampled
 	// those that it had to skip.
 	Entries      int `json:"entries"`
@@ -64,9 +64,9 @@ type Result struct {
 	// inconclusive is set if there are violations, but all of them only say that too little was checked.
 	inconclusive bool
 
-	// LeaseDecisions counts the checked decisions that were made from leases. Looked counts what the data types' own checks examined.
+	// LeaseDecisions counts the checked decisions that were made from leases. Examined counts what the data types' own checks examined.
 	LeaseDecisions int            `json:"lent"`
-	ByType         map[string]int `json:"by_type,omitempty"` // Replayed and Lent by data type
+	ByType         map[string]int `json:"by_type,omitempty"` // Replayed and LeaseDecisions by data type
 	Examined       map[string]int `json:"looked"`
 }
 

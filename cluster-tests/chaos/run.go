@@ -28,7 +28,7 @@ type Plan struct {
 	Seed          uint64
 	Heartbeat     time.Duration // 0 means the default
 	ThinkTime     time.Duration // mean think time between a client's steps; 0 means the default
-	BalanceTypes  bool          // varies Think, so that all Types get about the same number of operations
+	BalanceTypes  bool          // varies ThinkTime, so that all Types get about the same number of operations
 	FaultInterval time.Duration // minimum interval between two faults; 0 means the default
 	Dir           string        // for the artefacts; if empty, they are kept only if the test fails
 	Bench         bool          // holdfast bench runs beside the other clients

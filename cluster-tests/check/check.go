@@ -26,7 +26,7 @@ type Entry struct {
 	Type raft.LogType
 	Data []byte
 	// CommittedBy is a time by which the entry had certainly been committed, on the history's clock. It precedes every response to
-	// the entry. Leases cannot be checked without it; see Stamped.
+	// the entry. Leases cannot be checked without it; see SetCommitTimes.
 	CommittedBy time.Duration
 }
 
@@ -72,7 +72,7 @@ type Report struct {
 	Local, LeaseDecisions, Queries int
 	// Splits is how many shards split, and Moved how many operations a shard rejected as moved.
 	Splits, Moved int
-	// ByType counts the operations of Checked and Lent by data type.
+	// ByType counts the operations of Checked and LeaseDecisions by data type.
 	ByType map[string]int
 	// Unverifiable counts the queries that the model could not evaluate because it did not know which limits applied: the client
 	// had never been checked before, or its policies had changed. UnverifiableOps lists those queries.

@@ -42,7 +42,7 @@ type SamplingResult struct {
 	Violations []Violation
 	// Keys and Operations count what was checked. Skipped counts the keys that were too large or that their model does not
 	// support. UncheckedOps counts the unchecked operations: those of skipped keys, those beyond the per-key limit, and those
-	// excluded by Sequences.StopAt.
+	// excluded by LinearizabilitySpec.StopAt.
 	Keys, Operations, Skipped, UncheckedOps int
 }
 

@@ -116,7 +116,7 @@ func TestPorcupineCountsUncheckedOperations(t *testing.T) {
 	s.StopAt = func(op *history.Op) bool { return op == &ops[9] } // the fifth operation on b
 	r := Porcupine(ops, s)
 	if judged := len(ops) - r.UncheckedOps; r.Operations != judged || r.CheckCoverage() == nil || len(r.Violations) > 0 {
-		t.Errorf("Porcupine() with Until = %+v, coverage error %v; want the rest counted as unchecked, an error and no violations", r, r.CheckCoverage())
+		t.Errorf("Porcupine() with StopAt = %+v, coverage error %v; want the rest counted as unchecked, an error and no violations", r, r.CheckCoverage())
 	}
 
 	var keyOps []*history.Op

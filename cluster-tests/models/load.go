@@ -17,7 +17,7 @@ import (
 )
 
 // Load is the workload of one data type in one history. A Load may also implement Preparer, FailureAllower, Overloader,
-// Finisher, Judge, Excuser or Sequencer. The methods of those interfaces receive the operations of all data types.
+// Finisher, Judge, UnverifiableCounter or Sequencer. The methods of those interfaces receive the operations of all data types.
 type Load interface {
 	// Callers returns the workload's clients, which run concurrently until the history ends. The first client's steps must
 	// succeed whenever a quorum is available.
@@ -108,7 +108,7 @@ type Process struct {
 	// Prepare.
 	Serve func(http.Handler) (url string, _ error)
 
-	children []*Process // child processes that Together reuses across calls
+	children []*Process // child processes that Concurrently reuses across calls
 }
 
 // Do calls the cluster and records the operation in the history.

@@ -71,7 +71,7 @@ func (l Loads) Judge(ops []history.Op, at ShardTimes) (result CheckResult) {
 	return result
 }
 
-// CountUnexpectedUnverifiable implements Excuser. If a workload is not an Excuser, its model is expected to evaluate every query.
+// CountUnexpectedUnverifiable implements UnverifiableCounter. If a workload is not an UnverifiableCounter, its model is expected to evaluate every query.
 func (l Loads) CountUnexpectedUnverifiable(ops []history.Op, unclear []*history.Op) (n int) {
 	for _, entry := range l {
 		if e, ok := entry.Load.(UnverifiableCounter); ok {

@@ -38,7 +38,7 @@ const SeedsPerRound = 3
 
 // Pick returns the types for a seed's run. Running every workload would leave too few operations for each, so only some
 // types keep theirs: the first type, whose leases and policies every run checks, and a third of the others. Each of the
-// others runs once per Round, in a different random combination each time.
+// others runs once in SeedsPerRound seeds, in a different random combination each time.
 func Pick(types []Type, seed uint64) []Type {
 	others := namesWithLoad(types)[1:]
 	rng := rand.New(rand.NewPCG(seed/SeedsPerRound, 0))
@@ -92,7 +92,7 @@ type Model interface {
 
 // Sweeper is implemented by models whose rows expire.
 type Sweeper interface {
-	// Sweep is called for a key at or after a time that was passed to Moment.ScheduleSweep.
+	// Sweep is called for a key at or after a time that was passed to ExecContext.ScheduleSweep.
 	Sweep(m *ExecContext, key string)
 }
 

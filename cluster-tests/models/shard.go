@@ -25,7 +25,7 @@ type Shard struct {
 	// CommittedBy is the commit time of the next entry, as an offset from the start of the history. Set it before calling Apply.
 	CommittedBy time.Duration
 
-	// Parent is the shard that this one was split from, at log index Born. It is nil for the initial shards.
+	// Parent is the shard that this one was split from, at log index SplitIndex. It is nil for the initial shards.
 	Parent     *Shard
 	SplitIndex uint64
 	Children   []*Shard

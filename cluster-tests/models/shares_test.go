@@ -14,7 +14,7 @@ func TestSharesReportTypesBelowFivePercent(t *testing.T) {
 
 	shares.Add(OpCounts{"large": 1, "enough": 25, "small": 49})
 	if got, want := shares.Underrepresented(types), []string{"small", "absent"}; !slices.Equal(got, want) {
-		t.Errorf("Lacking() = %q, want %q", got, want)
+		t.Errorf("Underrepresented() = %q, want %q", got, want)
 	}
 
 	if table, want := shares.Table(), "| small | 49 | 4.9 % |"; !strings.Contains(table, want) {

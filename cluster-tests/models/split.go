@@ -12,10 +12,10 @@ import (
 )
 
 // Divider is implemented by models that support shard splits. To remain an independent reference, it must not use the state
-// machine's Slot, Touches or Inherit.
+// machine's Slot, CallSlots or Inherit.
 type Divider interface {
 	// Divide moves the state of all slots >= at to a new model. moved reports whether a key that was passed to
-	// Moment.ScheduleSweep now belongs to the child.
+	// ExecContext.ScheduleSweep now belongs to the child.
 	Divide(at uint16) (child Model, moved func(key string) bool)
 	// CommandSlots returns the slots that a shard must have to execute a command.
 	CommandSlots(call fsm.Call) []uint16

@@ -38,7 +38,7 @@ func (j *CheckResult) Vacuous() (what []string) {
 
 // Violation describes a violated guarantee.
 type Violation struct {
-	Kind   string // a Broken constant, or a kind defined by package check or by a data type
+	Kind   string // a Kind constant, or a kind defined by package check or by a data type
 	Detail string
 	Op     *history.Op // nil if the violation involves more than one operation
 }
@@ -69,7 +69,7 @@ func Violationf(kind, format string, args ...any) Violation {
 }
 
 // Bounds is the allowed range of a sum. An acknowledged operation raises both bounds; an operation with an unknown outcome
-// raises only Most.
+// raises only Max.
 type Bounds struct{ Min, Max uint64 }
 
 // Contains reports whether n is in the range.

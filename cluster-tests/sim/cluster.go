@@ -45,7 +45,7 @@ type Options struct {
 	// Checksum is how often replicas compare their states, 5 s by default. A comparison writes the state to disk, so
 	// with frequent ones a crash loses less.
 	Checksum time.Duration
-	// Faults names the faults to inject; nil means all. Pause is the longest interval between two faults, 25 s by default.
+	// Faults names the faults to inject; nil means all. FaultInterval is the longest interval between two faults, 25 s by default.
 	Faults        []string
 	FaultInterval time.Duration
 	// Types are the data types that clients use; nil means all.WithoutFlags.

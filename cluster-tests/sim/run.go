@@ -32,7 +32,7 @@ type Report struct {
 	Moved              int            // operations that a shard rejected as moved
 	Checked            int            // responses compared with the models
 	LeaseDecisions     int            // decisions from leases that were compared with the leases
-	ByType             map[string]int // of Checked and Lent, by data type
+	ByType             map[string]int // of Checked and LeaseDecisions, by data type
 	Examined           map[string]int // what the data types' own checks examined
 	TimesChecked       int            // responses whose shard time was compared with the true time
 	// ExpectedTimeSkews counts the responses whose wrong shard time is explained by a leader that had logged that its clock is wrong.
@@ -45,8 +45,8 @@ type Report struct {
 	RestoredRows int
 	// MessageFaults counts the messages that the network dropped, duplicated or delayed.
 	MessageFaults uint64
-	history       []history.Op // for Sample
-	workloads     models.Loads // for Sample
+	history       []history.Op // for CheckLinearizability
+	workloads     models.Loads // for CheckLinearizability
 	// Violations lists the violated guarantees. Each names the check that found it.
 	Violations []check.Violation
 }

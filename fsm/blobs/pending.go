@@ -42,7 +42,7 @@ func Pending(r message.Reader, account string) (int64, error) {
 	return row.GetBytes(), err
 }
 
-// LoadPending implements fsm.Type.Load for the keys with PendingPrefix. Only the source shard's heir adds the totals, so that they are
+// LoadPending implements fsm.Type.Load for the keys with PendingPrefix. Only the shard with OwnsFirstSlot adds the totals, so that they are
 // counted once.
 func LoadPending(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	part, err := pending.Decode(value)

@@ -7,10 +7,10 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// maxListedBytes is the response size at which a shard stops adding rows to a Listed.
+// maxListedBytes is the response size at which a shard stops adding rows to a ListResponse.
 const maxListedBytes = 1 << 20
 
-// ListRequest is the request of a Listing. It selects the first Limit rows with keys in [Lower, Upper).
+// ListRequest is the request of a ListQuery. It selects the first Limit rows with keys in [Lower, Upper).
 type ListRequest struct {
 	Lower, Upper string
 	Limit        int
@@ -31,7 +31,7 @@ func (r *ListRequest) Decode(b []byte) error {
 	return d.Finish("range of keys")
 }
 
-// ListResponse is the response of a Listing.
+// ListResponse is the response of a ListQuery.
 type ListResponse struct {
 	Rows []ListRow
 	// More is true if the range has further rows in this shard.

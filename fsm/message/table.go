@@ -78,7 +78,7 @@ func (t Table[T, P]) Put(tx *fsm.Tx, k string, m P) {
 }
 
 // GetNoCopy returns the row with key k without copying it, or nil if there is none. Unlike Get, it also returns an expired
-// row. A command that modifies the row must pass it to Keep, and a query must not modify it.
+// row. A command that modifies the row must pass it to PutNoCopy, and a query must not modify it.
 func (t Table[T, P]) GetNoCopy(r Reader, k string) (P, error) {
 	row, err := ReadRow(r, t.key(k), decode[T, P])
 	if err != nil || row == nil {

@@ -23,7 +23,7 @@ func (c *Conn) CheckOnline() error {
 	return nil
 }
 
-// WaitOnline waits until Offline returns nil. It returns false if ctx ends or c is closed first.
+// WaitOnline waits until CheckOnline returns nil. It returns false if ctx ends or c is closed first.
 func (c *Conn) WaitOnline(ctx context.Context) bool {
 	select {
 	case <-c.online:

@@ -33,7 +33,7 @@ const (
 	// ReplaySafe is for idempotent writes that no later write reverses, so that even a delayed duplicate is harmless. A slow call is
 	// always hedged.
 	ReplaySafe
-	// ExpensiveReplaySafe is like Lasting, but a slow call is hedged only if its node fails a health check.
+	// ExpensiveReplaySafe is like ReplaySafe, but a slow call is hedged only if its node fails a health check.
 	ExpensiveReplaySafe
 )
 

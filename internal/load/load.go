@@ -12,10 +12,10 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// OpFunc executes one operation. caller is from 0 to Load.Concurrency-1, and key from 0 to Load.Keys-1.
+// OpFunc executes one operation. caller is from 0 to Workload.Concurrency-1, and key from 0 to Workload.Keys-1.
 type OpFunc func(ctx context.Context, caller, key int) error
 
-// Workload describes a workload. By default it is a closed loop: each caller, a goroutine, starts its next operation when the
+// Workload describes the load to generate. By default it is a closed loop: each caller, a goroutine, starts its next operation when the
 // previous one returns.
 type Workload struct {
 	Concurrency, Keys int
@@ -35,13 +35,13 @@ type Workload struct {
 // Result is the result of a run. It does not include operations that started during the warm-up.
 type Result struct {
 	Ops, Errors, Unknown     uint64
-	Duration                 time.Duration // shorter than Load.Duration if ctx ended the run
+	Duration                 time.Duration // shorter than Workload.Duration if ctx ended the run
 	PerSecond                float64
 	P50, P95, P99, P999, Max time.Duration
 	SampleError              error // one of the errors
 }
 
-// Run generates the load until Load.Duration has passed or ctx ends.
+// Run generates the load until Workload.Duration has passed or ctx ends.
 func (l Workload) Run(ctx context.Context, do OpFunc) Result {
 	begin := time.Now()
 	latencies := make([]histogram, min(l.Concurrency, maxHistograms))

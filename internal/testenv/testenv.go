@@ -26,7 +26,7 @@ func SkipMissing(t testing.TB, what string) {
 	t.Skipf("%s is not installed", what)
 }
 
-// RequireBinary calls Missing unless a program is in the PATH.
+// RequireBinary calls SkipMissing unless a program is in the PATH.
 func RequireBinary(t testing.TB, name string) {
 	t.Helper()
 	if _, err := exec.LookPath(name); err != nil {

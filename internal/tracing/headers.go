@@ -16,13 +16,13 @@ func parse(traceparent string) trace.SpanContext {
 }
 
 const (
-	// callersHeader carries the trace ID and span ID of each of the Callers in a peer RPC.
+	// callersHeader carries the trace ID and span ID of each of the ParentSpans in a peer RPC.
 	callersHeader = "holdfast-callers-bin"
 	traceIDBytes  = len(trace.TraceID{})
 	callerBytes   = traceIDBytes + len(trace.SpanID{})
 )
 
-// Inject returns a context whose outgoing metadata propagates the Callers of ctx to another node.
+// Inject returns a context whose outgoing metadata propagates the ParentSpans of ctx to another node.
 func (t *Tracer) Inject(ctx context.Context) context.Context {
 	var b []byte
 	for _, c := range t.ParentSpans(ctx) {
@@ -37,7 +37,7 @@ func (t *Tracer) Inject(ctx context.Context) context.Context {
 	return metadata.AppendToOutgoingContext(ctx, callersHeader, string(b))
 }
 
-// Extract returns a context with the callers that another node has sent.
+// Extract returns a context with the parent spans that another node has sent.
 func (t *Tracer) Extract(ctx context.Context) context.Context {
 	if t == nil {
 		return ctx

@@ -1,6 +1,6 @@
 // Package tracing records the OpenTelemetry spans of a node. docs/operations/tracing.md lists them.
 //
-// A frame or log entry batches many requests, so a context carries a list of parent spans (Callers) instead of one current
+// A frame or log entry batches many requests, so a context carries a list of parent spans ([ParentSpans]) instead of one current
 // span. Each step of the work is recorded once under each parent.
 //
 // Spans contain only fixed names and numbers. In particular, they omit error messages, which may quote user data.
@@ -15,7 +15,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 )
 
-// MaxParentSpans limits the number of Callers in a context and the number of span links of an entry.
+// MaxParentSpans limits the number of ParentSpans in a context and the number of span links of an entry.
 const MaxParentSpans = 128
 
 const (
@@ -36,7 +36,7 @@ func New(requests, steps trace.TracerProvider) *Tracer {
 	return &Tracer{requests.Tracer(scope), steps.Tracer(scope)}
 }
 
-// ParentSpans are the parent spans of a piece of work: one for each sampled request that the work serves.
+// ParentSpans holds the parent spans of a piece of work: one for each sampled request that the work serves.
 type ParentSpans []trace.SpanContext
 
 type callersKey struct{}
@@ -49,7 +49,7 @@ func (c ParentSpans) Context(ctx context.Context) context.Context {
 	return context.WithValue(ctx, callersKey{}, c[:min(len(c), MaxParentSpans)])
 }
 
-// ParentSpans returns the callers of a context. They must not be changed.
+// ParentSpans returns the parent spans of a context. They must not be changed.
 func (t *Tracer) ParentSpans(ctx context.Context) ParentSpans {
 	if t == nil {
 		return nil
@@ -61,7 +61,7 @@ func (t *Tracer) ParentSpans(ctx context.Context) ParentSpans {
 // Step is a part of the work, with a span for each caller. It is nil if there are no callers.
 type Step []trace.Span
 
-// StartStep starts a span with the given name and shard under each of the Callers in ctx.
+// StartStep starts a span with the given name and shard under each of the ParentSpans in ctx.
 func (t *Tracer) StartStep(ctx context.Context, name string, shard uint32) Step {
 	var s Step
 	for _, caller := range t.ParentSpans(ctx) {

@@ -84,7 +84,7 @@ type Gossip struct {
 	close      func() error
 }
 
-// LeaderAnnouncement is a leader announcement: NodeID is the leader of Group in Term.
+// LeaderAnnouncement announces that NodeID is the leader of Group in Term.
 type LeaderAnnouncement struct {
 	Group  uint32 `json:"g"`
 	Term   uint64 `json:"t"`
@@ -538,7 +538,7 @@ func (d *delegate) MergeRemoteState(b []byte, _ bool) {
 	}
 }
 
-// announcement is a queued broadcast of a Lead. A newer announcement for the same group replaces it.
+// announcement is a queued broadcast of a LeaderAnnouncement. A newer announcement for the same group replaces it.
 type announcement struct {
 	name string
 	msg  []byte

@@ -16,8 +16,8 @@ type MissingMember struct {
 	Proof     []byte `json:"p"` // proves that the sender knows the join secret
 }
 
-// message is the wire format of both kinds of user message. Older versions, which know only Lead, decode the other kind
-// as a Lead of term 0 and ignore it.
+// message is the wire format of both kinds of user message. Older versions, which know only LeaderAnnouncement, decode the other kind
+// as a LeaderAnnouncement of term 0 and ignore it.
 type message struct {
 	LeaderAnnouncement
 	Missed *MissingMember `json:"missed,omitempty"`

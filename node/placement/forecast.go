@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// DryRun is a dry run: it applies change to a copy of the topology and returns the steps that would follow if all of
+// DryRun applies change to a copy of the topology and returns the steps that would follow if all of
 // them succeeded.
 func DryRun(t *catalog.Topology, v View, change func(*catalog.Topology)) []Step {
 	next := *t
@@ -43,7 +43,7 @@ func DryRun(t *catalog.Topology, v View, change func(*catalog.Topology)) []Step 
 	return all
 }
 
-// maxForecastSteps bounds the length of a forecast. It is more than the largest cluster needs.
+// maxForecastSteps bounds the length of a dry run. It is more than the largest cluster needs.
 const maxForecastSteps = 3 * catalog.MaxShards * catalog.MaxReplicas
 
 // applyStep changes t as if the step had completed.

@@ -154,7 +154,7 @@ type LeaderBalancer struct {
 	leaderCount map[string]int // number of shards that each node currently leads
 }
 
-// NewLeaderBalancer returns the Leadership for the node self. leader returns the current leader of a shard, or "".
+// NewLeaderBalancer returns the LeaderBalancer for the node self. leader returns the current leader of a shard, or "".
 func NewLeaderBalancer(t *catalog.Topology, self string, leader func(shard uint32) string) *LeaderBalancer {
 	l := &LeaderBalancer{t: t, nodes: nodesByID(t), self: self, preferred: PreferredLeaders(t), leaderCount: make(map[string]int, len(t.Nodes))}
 	for shard, node := range l.preferred {

@@ -212,7 +212,7 @@ func TestLeadersAreSpreadOverActiveNodes(t *testing.T) {
 	}
 }
 
-// The forecast of a drain shows whether the node becomes empty.
+// The dry run of a drain shows whether the node becomes empty.
 func TestForecast(t *testing.T) {
 	topology := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 3}, Nodes: nodes("a", "b", "c", "d"), Shards: shards("a b c", "b c d")}
 	drain := func(t *catalog.Topology) { t.Nodes[2].State = catalog.Draining }

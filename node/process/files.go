@@ -27,7 +27,7 @@ func checkFiles(limit, nodes int, log *slog.Logger) error {
 type fileBudget struct {
 	tables           int // open tables of each of the two databases
 	grpc, http, peer int // busy connections
-	foreign          int // open connections of all foreign protocols
+	foreign          int // open connections of all third-party protocols
 }
 
 // minTables is the minimum that Pebble needs, and maxTables is enough for databases of any size.

@@ -30,7 +30,7 @@ func openPorts(ctx context.Context, cfg *Config, g *guard, files fileBudget) (po
 		if err != nil {
 			return ports, &ListenError{Name: l.Name, Addr: l.Addr, Err: err}
 		}
-		if l.ThirdParty == nil { // a foreign port is protected later, because that needs the node's keys
+		if l.ThirdParty == nil { // a third-party port is protected later, because that needs the node's keys
 			socket = g.protect(l.Name, socket, files.http)
 		}
 		ports = append(ports, &port{Listener: l, socket: socket})
@@ -73,7 +73,7 @@ func (p *Process) Addr(name string) string {
 	return ""
 }
 
-// CloseThirdPartyServers stops the servers of foreign protocols. It is the first step of Close.
+// CloseThirdPartyServers stops the servers of third-party protocols. It is the first step of Close.
 func (p *Process) CloseThirdPartyServers(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, foreignShutdownTimeout)
 	defer cancel()

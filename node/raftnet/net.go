@@ -117,7 +117,7 @@ var (
 	// ErrStaleDataDir means that a peer has seen a newer state of this node's data directory, so the directory is an
 	// outdated copy.
 	ErrStaleDataDir = errors.New("raftnet: the data directory is an older copy")
-	// ErrRejected is returned (wrapped) by an NonMemberHandler to reject a call, and by Call if the peer rejected the call.
+	// ErrRejected is returned (wrapped) by a NonMemberHandler to reject a call, and by Call if the peer rejected the call.
 	ErrRejected = errors.New("raftnet: rejected")
 	// ErrNoMethod is returned (wrapped) by Call if the peer has no handler for the method.
 	ErrNoMethod = errors.New("raftnet: no such method")

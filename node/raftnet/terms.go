@@ -26,7 +26,7 @@ const maxQueries = 1 << 17
 // that is not running there. Leaders use it to confirm their leadership before a linearizable read.
 //
 // The request uses the control connection and bypasses the groups' main loops, so a slow disk does not delay reads. The
-// response also carries the peer's wall clock; see Clock.
+// response also carries the peer's wall clock; see PeerTime.
 func (n *Net) ConfirmTerms(ctx context.Context, nodeID string, queries []TermQuery) ([]uint64, error) {
 	if len(queries) > maxQueries {
 		return nil, fmt.Errorf("%w: %d term queries", errTooLarge, len(queries))

@@ -116,7 +116,7 @@ func (s *store) Split(split kv.Split) error {
 }
 
 // reserveChild is called before a Split entry is applied. It returns a nil release if this replica will not create the child's
-// state; see Children.Reserve.
+// state; see SplitHooks.Reserve.
 func (g *Group) reserveChild(l *raft.Log) (release func(), _ error) {
 	e, err := fsm.DecodeEntry(l.Data)
 	if err != nil {

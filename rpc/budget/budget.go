@@ -1,5 +1,5 @@
 // Package budget divides a node's memory for in-flight requests fairly among the accounts that send them. Each request or
-// stream holds a Claim, and reserves memory on it before allocating.
+// stream holds a Reservation, and reserves memory on it before allocating.
 //
 // An account's usage may not exceed the memory that remains free. A single account can therefore use half of the budget, two
 // accounts a third each, and some memory is always left for a newcomer. This is the dynamic threshold of Choudhury and
@@ -8,7 +8,7 @@
 // All public accounts together count as one account, limited to a third of the budget, and divide that pool by the same
 // rule. When the pool is full, requests that are only waiting for their clients are evicted; see evict.go.
 //
-// One mutex per Budget guards the budget and all its claims.
+// One mutex per Budget guards the budget and all its reservations.
 package budget
 
 import (
@@ -43,8 +43,8 @@ type Budget struct {
 	mu          sync.Mutex
 	total       pool
 	public      pool                      // the part of total that public accounts use
-	shares      map[access.Account]*share // only accounts that have claims
-	waiting     []*waiter                 // oldest claim first
+	shares      map[access.Account]*share // only accounts that have reservations
+	waiting     []*waiter                 // oldest reservation first
 	lastClaimID uint64
 	rejected    uint64
 
@@ -92,7 +92,7 @@ type share struct {
 	account       access.Account
 	claims        int
 	waiting       int
-	heldByWaiters int64 // the part of used that belongs to claims with a waiting reservation
+	heldByWaiters int64 // the part of used that belongs to reservations with a waiting Reserve call
 }
 
 // waiter is a reservation that is waiting for memory.
@@ -155,11 +155,11 @@ type Reservation struct {
 	ended   bool
 
 	client *clientState // nil unless the request can be evicted
-	// evicted is set once the request has been evicted. The claim then holds nothing, and every reservation fails.
+	// evicted is set once the request has been evicted. The reservation then holds nothing, and every attempt to reserve fails.
 	evicted bool
 }
 
-// NewReservation returns an empty claim for an account. The caller must call End.
+// NewReservation returns an empty reservation for an account. The caller must call Release.
 func (b *Budget) NewReservation(account access.Account) *Reservation {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -167,7 +167,7 @@ func (b *Budget) NewReservation(account access.Account) *Reservation {
 	return &Reservation{budget: b, share: b.join(account), id: b.lastClaimID}
 }
 
-// Account returns the account that the claim counts against. It is the zero value for a nil claim.
+// Account returns the account that the reservation counts against. It is the zero value for a nil reservation.
 func (c *Reservation) Account() access.Account {
 	if c == nil {
 		return access.Account{}
@@ -177,7 +177,7 @@ func (c *Reservation) Account() access.Account {
 	return c.share.account
 }
 
-// Sibling returns another empty claim of the same account. The caller must call End.
+// Sibling returns another empty reservation of the same account. The caller must call Release.
 func (c *Reservation) Sibling() *Reservation {
 	if c == nil {
 		return nil
@@ -185,7 +185,7 @@ func (c *Reservation) Sibling() *Reservation {
 	return c.budget.NewReservation(c.Account())
 }
 
-// join adds a claim to an account's share, creating the share if necessary. The caller must hold b.mu.
+// join adds a reservation to an account's share, creating the share if necessary. The caller must hold b.mu.
 func (b *Budget) join(account access.Account) *share {
 	s := b.shares[account]
 	if s == nil {
@@ -197,7 +197,7 @@ func (b *Budget) join(account access.Account) *share {
 	return s
 }
 
-// leave releases the claim's memory and removes the claim from its share. The caller must hold the budget's mutex.
+// leave releases the reservation's memory and removes the reservation from its share. The caller must hold the budget's mutex.
 func (c *Reservation) leave() {
 	c.add(-c.held)
 	c.addLasting(-c.lasting)
@@ -207,8 +207,8 @@ func (c *Reservation) leave() {
 	}
 }
 
-// MoveTo transfers the claim to another account, once its request has been authenticated. The claim must not have a waiting
-// reservation.
+// MoveTo transfers the reservation to another account, once its request has been authenticated. The reservation must not have a waiting
+// Reserve call.
 func (c *Reservation) MoveTo(account access.Account) {
 	if !c.lock() {
 		return
@@ -221,7 +221,7 @@ func (c *Reservation) MoveTo(account access.Account) {
 	c.add(held)
 }
 
-// Release releases all memory of the claim. It may be called more than once.
+// Release releases all memory of the reservation. It may be called more than once.
 func (c *Reservation) Release() {
 	if !c.lock() {
 		return
@@ -282,7 +282,7 @@ func (c *Reservation) TryReserveOptional(n int64) error {
 	return nil
 }
 
-// TryReserveLongLived reserves n more bytes that a stream holds until its claim ends. It returns ErrFull instead of waiting. Such
+// TryReserveLongLived reserves n more bytes that a stream holds until its reservation ends. It returns ErrFull instead of waiting. Such
 // reservations share two thirds of the budget by the dynamic threshold, so that idle streams cannot starve requests.
 func (c *Reservation) TryReserveLongLived(n int64) error {
 	if !c.lock() {
@@ -304,7 +304,7 @@ func (c *Reservation) TryReserveLongLived(n int64) error {
 }
 
 // Reserve reserves n more bytes. It waits for them for up to two seconds or until ctx is done, and then returns ErrFull. If the
-// claim would exceed the maximum for a single request, Reserve returns an error with the code fsm.Invalid.
+// reservation would exceed the maximum for a single request, Reserve returns an error with the code fsm.Invalid.
 func (c *Reservation) Reserve(ctx context.Context, n int64) error {
 	w, err := c.enqueue(n)
 	if w == nil {
@@ -371,7 +371,7 @@ func (c *Reservation) enqueue(n int64) (*waiter, error) {
 	return w, nil
 }
 
-// lock acquires the budget's mutex and returns true. If the claim is nil or has ended, it returns false without the mutex.
+// lock acquires the budget's mutex and returns true. If the reservation is nil or has ended, it returns false without the mutex.
 func (c *Reservation) lock() (locked bool) {
 	if c == nil {
 		return false
@@ -385,7 +385,7 @@ func (c *Reservation) lock() (locked bool) {
 	return true
 }
 
-// add adjusts the usage of the claim, its account and its pools by n bytes. The caller must hold the budget's mutex.
+// add adjusts the usage of the reservation, its account and its pools by n bytes. The caller must hold the budget's mutex.
 func (c *Reservation) add(n int64) {
 	if c.evicted {
 		return
@@ -399,7 +399,7 @@ func (c *Reservation) add(n int64) {
 	}
 }
 
-// addLasting marks n of the claim's bytes as a stream's long-lived reservation.
+// addLasting marks n of the reservation's bytes as long-lived memory of a stream.
 func (c *Reservation) addLasting(n int64) {
 	c.lasting += n
 	c.share.lasting += n
@@ -433,7 +433,7 @@ func (b *Budget) fitsLasting(s *share, n int64) bool {
 	return b.total.fitsLasting(&s.memoryUse, n)
 }
 
-// mayExceed reports whether a waiter may exceed its account's share. This prevents a deadlock in which waiting claims hold
+// mayExceed reports whether a waiter may exceed its account's share. This prevents a deadlock in which waiting reservations hold
 // the whole share, and none of them can finish and release memory.
 func (b *Budget) mayExceed(w *waiter) bool {
 	s := w.claim.share
@@ -443,7 +443,7 @@ func (b *Budget) mayExceed(w *waiter) bool {
 	return s.requestBytes()-s.heldByWaiters <= guaranteedBytes && b.total.used+w.bytes <= b.total.size
 }
 
-// grantWaiters wakes the waiters whose reservations now fit, oldest claim first.
+// grantWaiters wakes the waiters whose amounts now fit, oldest reservation first.
 func (b *Budget) grantWaiters() {
 	for i := 0; i < len(b.waiting); {
 		w := b.waiting[i]
@@ -470,12 +470,12 @@ func (b *Budget) removeWaiter(i int) {
 
 type claimKey struct{}
 
-// NewContext returns a context that carries a claim.
+// NewContext returns a context that carries a reservation.
 func NewContext(ctx context.Context, c *Reservation) context.Context {
 	return context.WithValue(ctx, claimKey{}, c)
 }
 
-// FromContext returns the claim in ctx, or nil.
+// FromContext returns the reservation in ctx, or nil.
 func FromContext(ctx context.Context) *Reservation {
 	c, _ := ctx.Value(claimKey{}).(*Reservation)
 	return c

@@ -17,7 +17,7 @@ const (
 	size = 240 * mib
 )
 
-// fill reserves step bytes at a time for a principal until a reservation fails. It returns the claim and the bytes reserved.
+// fill reserves step bytes at a time for a principal until that fails. It returns the reservation and the bytes reserved.
 func fill(b *Budget, principal string, step int64) (c *Reservation, total int64) {
 	c = b.NewReservation(access.Account{Name: principal})
 	for c.TryReserve(step) == nil {
@@ -107,7 +107,7 @@ func TestGrowingClaimsDoNotDeadlock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
 		claims := make([]*Reservation, 20)
-		for i := range claims { // create all claims first, or an early reservation would succeed without waiting
+		for i := range claims { // create all reservations first, or an early Reserve would succeed without waiting
 			claims[i] = b.NewReservation(access.Account{Name: "shop"})
 			claims[i].ForceReserve(5 * mib)
 		}
@@ -167,7 +167,7 @@ func TestIdleStreamsDoNotStarveRequestsOfSameAccount(t *testing.T) {
 		t.Errorf("%d streams were admitted, want a third of the budget", len(streams))
 	}
 	if err := b.NewReservation(access.Account{Name: "shop"}).TryReserve(4 << 20); err != nil {
-		t.Errorf("Try(4 MiB) = %v, want nil", err)
+		t.Errorf("TryReserve(4 MiB) = %v, want nil", err)
 	}
 
 	for _, c := range streams {
@@ -187,7 +187,7 @@ func TestStreamsOfManyAccountsDoNotStarveRequests(t *testing.T) {
 	}
 
 	if err := b.NewReservation(access.Account{Name: "shop"}).TryReserve(MaxSmallReservation); err != nil {
-		t.Errorf("Try(Small) = %v, want nil", err)
+		t.Errorf("TryReserve(MaxSmallReservation) = %v, want nil", err)
 	}
 	if err := b.NewReservation(access.Account{Name: "shop"}).Reserve(t.Context(), 8<<20); err != nil {
 		t.Errorf("Reserve(8 MiB) = %v, want nil", err)

@@ -25,9 +25,9 @@ const (
 // clientState is the state of an evictable request. The budget's mutex guards it.
 type clientState struct {
 	interrupt context.CancelFunc
-	// blocked is the number of response writes and Claim.MarkIdle calls in progress.
+	// blocked is the number of response writes and Reservation.MarkIdle calls in progress.
 	blocked int
-	// busy is the number of calls of Claim.MarkBusy that have not been resumed.
+	// busy is the number of calls of Reservation.MarkBusy that have not been resumed.
 	busy int
 	// receiving is true while the body is being read, from the first read until EOF or an error.
 	receiving bool
@@ -53,7 +53,7 @@ func (cl *clientState) resetTimers() {
 	cl.progressAt = cl.receivingSince
 }
 
-// fitOrEvict reports whether a claim may grow by n bytes. For a public claim, it evicts other requests if that is necessary
+// fitOrEvict reports whether a reservation may grow by n bytes. For a public reservation, it evicts other requests if that is necessary
 // and allowed. The caller must hold b.mu.
 func (b *Budget) fitOrEvict(c *Reservation, n int64) bool {
 	if c.evicted {
@@ -80,8 +80,8 @@ func (b *Budget) retryEviction(w *waiter) {
 	}
 }
 
-// victimFor returns the claim that c should evict to get n bytes, or nil. Among those it may evict, it picks the oldest
-// claim of the account with the highest usage.
+// victimFor returns the reservation that c should evict to get n bytes, or nil. Among those it may evict, it picks the oldest
+// reservation of the account with the highest usage.
 func (b *Budget) victimFor(c *Reservation, n int64) *Reservation {
 	if !c.share.account.Public {
 		return nil
@@ -100,7 +100,7 @@ func (b *Budget) victimFor(c *Reservation, n int64) *Reservation {
 	return victim
 }
 
-// isEvictedBefore orders victims: claims of the account with the highest usage first, and then the oldest claim.
+// isEvictedBefore orders victims: reservations of the account with the highest usage first, and then the oldest reservation.
 func (c *Reservation) isEvictedBefore(other *Reservation) bool {
 	if c.share.used != other.share.used {
 		return c.share.used > other.share.used
@@ -136,7 +136,7 @@ func (b *Budget) evict(c *Reservation) {
 	b.evicted++
 	c.client.interrupt()
 
-	// Fail the claim's own waiting reservations. Other waiters are not woken, so that the freed memory goes to the request
+	// Fail the reservation's own waiting Reserve calls. Other waiters are not woken, so that the freed memory goes to the request
 	// that caused the eviction.
 	for i, w := range slices.Backward(b.waiting) {
 		if w.claim == c {
@@ -147,10 +147,10 @@ func (b *Budget) evict(c *Reservation) {
 	}
 }
 
-// Attach ties a claim to its HTTP request, and returns the writer and request to pass to the handler. The request's context
-// carries the claim. The caller must call detach before returning to the HTTP server.
+// Attach ties a reservation to its HTTP request, and returns the writer and request to pass to the handler. The request's context
+// carries the reservation. The caller must call detach before returning to the HTTP server.
 //
-// While the claim is public, the request can be evicted whenever it is waiting for its client. Its context is then canceled,
+// While the reservation is public, the request can be evicted whenever it is waiting for its client. Its context is then canceled,
 // and its reads and writes fail with ErrFull.
 func (c *Reservation) Attach(w http.ResponseWriter, r *http.Request) (_ http.ResponseWriter, _ *http.Request, detach func()) {
 	ctx := NewContext(r.Context(), c)

@@ -16,7 +16,7 @@ import (
 
 func public(name any) access.Account { return access.Account{Name: fmt.Sprint(name), Public: true} }
 
-// fillPublic reserves step bytes for one new public account after another until the pool is full, and calls each with every claim.
+// fillPublic reserves step bytes for one new public account after another until the pool is full, and calls each with every reservation.
 func fillPublic(b *Budget, step int64, each func(*Reservation)) {
 	for i := int64(0); i < b.public.size/step-1; i++ {
 		c := b.NewReservation(public(i))

@@ -18,7 +18,7 @@ const readTimeout = time.Minute
 
 var errSlow = errors.New("the body did not arrive within a minute")
 
-// ReadAll reads a body of at most maxBytes. It reserves memory on the claim in ctx as its buffer grows, so a sender cannot tie up
+// ReadAll reads a body of at most maxBytes. It reserves memory on the reservation in ctx as its buffer grows, so a sender cannot tie up
 // much more memory than it has sent. copies is the number of bytes to reserve per byte of buffer, which covers the caller's decoded
 // copies. ReadAll fails if the body is still arriving after a minute.
 func ReadAll(ctx context.Context, from io.Reader, maxBytes, copies int) ([]byte, error) {

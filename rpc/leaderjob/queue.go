@@ -19,7 +19,7 @@ const (
 // Queue is a keyed work queue. It never processes the same key concurrently, and runs no goroutines while idle.
 type Queue struct {
 	ctx context.Context
-	// work processes a key and returns the delay until the key must be processed again, or Done.
+	// work processes a key and returns the delay until the key must be processed again, or NoRequeue.
 	work func(ctx context.Context, key string) (time.Duration, error)
 	wg   sync.WaitGroup
 

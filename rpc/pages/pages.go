@@ -70,7 +70,7 @@ type pendingItem[T any] struct {
 	done       chan<- error
 }
 
-// New returns a Collector. encode returns the command that appends the values to a partition as one page. The caller must call Close.
+// New returns a Batcher. encode returns the command that appends the values to a partition as one page. The caller must call Close.
 func New[T any](n serve.Node, encode func(partition string, values []T) fsm.Call) *Batcher[T] {
 	c := &Batcher[T]{node: n, encode: encode, queues: make(map[string]*queue[T]), byShard: make(map[uint32][]*queue[T])}
 	c.ctx, c.stop = context.WithCancel(context.Background())

@@ -30,7 +30,7 @@ type AuditGetter struct {
 	List protoreflect.Name
 }
 
-// WithAuditDiff returns a copy of o whose audit diff is computed by reading the target with the given method; see Getter.
+// WithAuditDiff returns a copy of o whose audit diff is computed by reading the target with the given method; see AuditGetter.
 // Operations that announce a change.Plan do not need it.
 func (o Op) WithAuditDiff(method string) Op {
 	o.getter = AuditGetter{Method: method}

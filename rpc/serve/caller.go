@@ -45,10 +45,10 @@ type Caller struct {
 	// returns the stored result of a call that an earlier attempt has executed.
 	Idempotent bool
 	// IsRetry reports whether the idempotency key has been seen before. It can be a false positive if the key's shard
-	// split during the first attempt. It is always false for an operation in a frame, and in the result of Part.
+	// split during the first attempt. It is always false for an operation in a frame, and in the result of ForItem.
 	IsRetry bool
 	// Propose executes one command in a group. id must be unique among the request's calls to that group, and the same
-	// on every attempt. Use Only to extract the result.
+	// on every attempt. Use SingleResult to extract the result.
 	Propose func(ctx context.Context, group uint32, id CallID, call fsm.Call) (fsm.FrameOutcome, error)
 
 	key   string // result of IdempotencyKey
@@ -57,7 +57,7 @@ type Caller struct {
 
 // ForItem returns the Caller for item i of a batch request whose items are executed independently. If the batch is retried
 // with the same idempotency key, each item takes effect once. If c has no idempotency key, which includes the Caller of
-// an operation in a frame, ForItem returns Anonymous(n).
+// an operation in a frame, ForItem returns NonIdempotentCaller(n).
 func (c Caller) ForItem(n Node, i int) Caller {
 	if c.key == "" {
 		return NonIdempotentCaller(n)
@@ -75,11 +75,11 @@ type CallID struct {
 	// with the same Number and different nonzero choices, only the first is executed; the others fail with fsm.Conflict.
 	Choice uint64
 	// ReplayOnly fetches the stored result of an earlier attempt without executing the call. If there is none, the outcome
-	// is fsm.Expired. Only a Caller with a stable identity honors it; one from Anonymous executes the call.
+	// is fsm.Expired. Only a Caller with a stable identity honors it; one from NonIdempotentCaller executes the call.
 	ReplayOnly bool
 }
 
-// deadline returns the deadline for the call's frame. For Recall it is long past: a shard looks for a stored result
+// deadline returns the deadline for the call's frame. For ReplayOnly it is long past: a shard looks for a stored result
 // before it checks the deadline, so it either returns that result or rejects the frame.
 func (id CallID) deadline(normal fsm.Time) fsm.Time {
 	if id.ReplayOnly {
@@ -100,7 +100,7 @@ type RequestIdentity struct {
 	rule      *Rule
 }
 
-// IdentityOf returns the Who of a plain call, which is a unary gRPC or REST request.
+// IdentityOf returns the RequestIdentity of a plain call, which is a unary gRPC or REST request.
 func IdentityOf(ctx context.Context) RequestIdentity {
 	rule, _ := ctx.Value(ruleKey{}).(*Rule)
 	return RequestIdentity{Key: IdempotencyKey(ctx), Principal: access.From(ctx), rule: rule}
@@ -170,7 +170,7 @@ func WithIdentity(ctx context.Context, w RequestIdentity) context.Context {
 }
 
 // CallerOf returns the Caller for the request req. The identity comes from the request's frame if it arrived in one,
-// and otherwise from its idempotency key. With neither, the result is Anonymous(n).
+// and otherwise from its idempotency key. With neither, the result is NonIdempotentCaller(n).
 //
 // For a request with an idempotency key, CallerOf first records the key and a fingerprint of req in a shard, which
 // costs one more Raft commit. It returns an fsm.Conflict error if the key was used for a different request, before any

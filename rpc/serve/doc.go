@@ -33,7 +33,7 @@
 //     and sequence number, so nothing more is needed.
 //   - A handled operation from an SDK may call other shards, so it has only a no-op placeholder in the SDK's frame. Its
 //     commands are proposed as separate frames, whose client ID is a hash of the SDK's client ID, the shard, the sequence
-//     number and the operation's position in the frame ([Framed]).
+//     number and the operation's position in the frame ([FrameCaller]).
 //   - For a plain call with an Idempotency-Key header, the client ID is a hash of the key. The key is scoped to the principal
 //     if the principal has a credential, and is ignored if the principal is read-only ([IdempotencyKey]). Before any command is
 //     proposed, a fingerprint of the request is stored in the shard that the key hashes to, so that reusing the key for a
@@ -41,7 +41,7 @@
 //     (see fsm.Op.IsEssential) that a shard admits beyond its limit on records gets only the default retention (see
 //     fsm.Frame.Retention).
 //   - A plain call without a key has no identity that outlasts the attempt. If the client sends it again, it is executed again
-//     ([Anonymous]).
+//     ([NonIdempotentCaller]).
 //
 // Direct and planned operations get all of this automatically. The function of a handled operation runs again on every
 // retry, and only its commands are deduplicated. It must therefore obtain a [Caller] from [CallerOf], send its commands

@@ -164,14 +164,14 @@ func (f *StatusError) GRPCStatus() *status.Status { return f.status }
 
 func (f *StatusError) Unwrap() error { return f.error }
 
-// StatusOf wraps err in a Failure, whose status has the code, reason and retry information of the error's Kind. It
+// StatusOf wraps err in a StatusError, whose status has the code, reason and retry information of the error's Kind. It
 // returns err unchanged if it is nil or already has a status.
 func StatusOf(err error) error {
 	if err == nil {
 		return nil
 	}
 
-	// A wrapped status counts only if it is a Failure. Any other one describes a different RPC, such as a call to another node.
+	// A wrapped status counts only if it is a StatusError. Any other one describes a different RPC, such as a call to another node.
 	var failure *StatusError
 	_, hasStatus := err.(interface{ GRPCStatus() *status.Status }) //nolint:errorlint // deliberately does not unwrap
 	if hasStatus || errors.As(err, &failure) {

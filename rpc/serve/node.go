@@ -21,7 +21,7 @@ const CatalogGroup = 0
 //
 // Do, Propose and Query send their calls to the group's leader, on whichever node it is, and forward calls whose slots
 // have moved in a split (see Router). Their errors wrap those of package fsm. A nil error does not mean that the calls
-// succeeded: check the outcome and each result, for example with Only.
+// succeeded: check the outcome and each result, for example with SingleResult.
 type Node interface {
 	// ShardOf returns the group for a routing key. ok is false until the topology is known.
 	ShardOf(routingKey string) (group uint32, ok bool)
@@ -135,7 +135,7 @@ func IsPublic(ctx context.Context) bool {
 		return p.Public
 	}
 
-	// The node's background work has no principal either, but unlike a request it has no memory claim.
+	// The node's background work has no principal either, but unlike a request it has no memory reservation.
 	return budget.FromContext(ctx).Account().Public
 }
 

@@ -133,7 +133,7 @@ func ExecuteDirect[R any, PR messageOf[R], Q any, PQ Request[Q]](ctx context.Con
 
 // Planned declares an operation that consists of a single Step, which plan builds from the request, for example by
 // looking up a setting, generating a token or encrypting data. plan runs again on every retry, but if an earlier
-// attempt was executed, the step receives that attempt's result; see Done.Replayed.
+// attempt was executed, the step receives that attempt's result; see StepResult.Replayed.
 func Planned[Q any, P messageOf[Q]](method string, number uint8, role Access, class AuditClass, plan func(P, RequestIdentity) (Step, error)) Op {
 	o := Op{Method: method, Number: number, Access: role, Audit: class}
 	return planned(o, plan)

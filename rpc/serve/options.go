@@ -35,7 +35,7 @@ func OptionsOf[O Options](env Env, defaults func() O) O {
 }
 
 // Listener declares a port of a data type. The node opens the port and adds TLS and the limits for unauthenticated
-// clients. Exactly one of Public, Foreign and Signed is set.
+// clients. Exactly one of Public, ThirdParty and Signed is set.
 type Listener struct {
 	// Name is the name of the flag that sets Addr. It also identifies the listener in --plaintext, in metrics and in
 	// the line that the server prints when it is ready.
@@ -60,7 +60,7 @@ type SignedPort struct {
 	Signature func(r *http.Request, body func() ([]byte, error)) (*access.Signature, error)
 	// Handle handles an authenticated request. The principal is in the request's context.
 	Handle func(Local, http.ResponseWriter, *http.Request) error
-	// Reject writes the response for an error, whether it comes from Respond or from the node.
+	// Reject writes the response for an error, whether it comes from Handle or from the node.
 	Reject func(http.ResponseWriter, error)
 }
 

@@ -77,7 +77,7 @@ type stepBatch struct {
 	steps    []framedStep
 }
 
-// framedStep is the state of one operation between Prepare and Finish or Complete.
+// framedStep is the state of one operation between Prepare and FastPath or SlowPath.
 type framedStep struct {
 	Step
 	op          *operation
@@ -110,7 +110,7 @@ func (b *stepBatch) Prepare(i int, number uint32, request []byte, w RequestIdent
 		}
 	}
 
-	// A handled operation puts only a no-op placeholder into the frame. It runs in Complete, once the frame has been
+	// A handled operation puts only a no-op placeholder into the frame. It runs in SlowPath, once the frame has been
 	// executed.
 	if o.plan == nil {
 		s.Step = Step{SlowPath: func(ctx context.Context, _ StepResult) (proto.Message, error) {

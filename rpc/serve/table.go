@@ -421,7 +421,7 @@ func (t *Table) Redeem(ctx context.Context, area access.Area, ticket string) (*a
 
 // Run executes a step outside a frame and returns its response. A query is read linearizably. A command is proposed
 // through CallerOf(ctx, n, req) with CallID number 1, so a request must not run two commands in the same shard this
-// way: the shard would treat the second as a retry of the first. step.Finish must not be nil.
+// way: the shard would treat the second as a retry of the first. step.FastPath must not be nil.
 func Run(ctx context.Context, n Node, req proto.Message, step Step, typeID uint8) (proto.Message, error) {
 	group := step.Shard
 	if group == 0 {

@@ -239,19 +239,19 @@ type Step struct {
 	Slot uint16
 	// Shard, if nonzero, is the ID of the shard to send the step to.
 	Shard uint32
-	// Call is the command or query. Its Type defaults to the operation's data type. It is fsm.Noop if Finish or
-	// Complete produces the response without calling the shard.
+	// Call is the command or query. Its Type defaults to the operation's data type. It is fsm.Noop if FastPath or
+	// SlowPath produces the response without calling the shard.
 	Call fsm.Call
-	// FastPath is the fast path for converting the shard's result into the response. It must not block, because for a frame it
+	// FastPath converts the shard's result into the response. It must not block, because for a frame it
 	// runs in the shard's callback. If it is nil, the result body is the encoded response.
 	FastPath func(StepResult) (proto.Message, error)
-	// SlowPath, if set, is the slow path for producing the response, and may block. By default, it is called instead of
-	// Finish in two cases. The first is that the step was not executed (see Done.Executed), usually because the operation is
+	// SlowPath, if set, produces the response, and may block. By default, it is called instead of
+	// FastPath in two cases. The first is that the step was not executed (see StepResult.Executed), usually because the operation is
 	// slow or needs other shards and so has no Call. The second is that the result was replayed, which lets an operation
 	// build a new response if the lost one contained secrets.
 	SlowPath func(context.Context, StepResult) (proto.Message, error)
 	// NeedsSlowPath, if set, chooses between the two paths instead of the default rule. It reports whether the result needs more
-	// work: Complete is called if so, and Finish otherwise. If Call touches several slots, NeedsSlowPath must handle fsm.Moved,
+	// work: SlowPath is called if so, and FastPath otherwise. If Call touches several slots, NeedsSlowPath must handle fsm.Moved,
 	// which means that a split has put them in different shards.
 	NeedsSlowPath func(StepResult) bool
 }
@@ -282,7 +282,7 @@ func (d StepResult) Err() error {
 	return d.Result.Err()
 }
 
-// needsComplete reports whether Complete must be called instead of Finish. The decision is based on the result rather than the
+// needsComplete reports whether SlowPath must be called instead of FastPath. The decision is based on the result rather than the
 // request, because a retry may be planned under different policies while the outcome of the first attempt still stands.
 func (s *Step) needsComplete(d StepResult) bool {
 	if s.NeedsSlowPath != nil {
@@ -292,20 +292,20 @@ func (s *Step) needsComplete(d StepResult) bool {
 }
 
 // Batch converts one data type's operations in a frame into calls, and their results into responses. Package rpc/frames uses
-// it in this order: Prepare for each operation, then the frame is executed, then Finish for each operation that was prepared
-// successfully, then Complete for those that Finish deferred. Only Complete may be called concurrently.
+// it in this order: Prepare for each operation, then the frame is executed, then FastPath for each operation that was prepared
+// successfully, then SlowPath for those that FastPath deferred. Only SlowPath may be called concurrently.
 type Batch interface {
 	// Prepare decodes operation i of the frame and returns its call for the frame's shard. It returns fsm.Noop if the
 	// response is already known or the operation needs other shards. If HasSplit is true for the frame's shard, the
-	// call may touch slots of another shard; it is then forwarded before Finish is called.
+	// call may touch slots of another shard; it is then forwarded before FastPath is called.
 	Prepare(i int, number uint32, request []byte, w RequestIdentity) (fsm.Call, error)
 	// FastPath appends the encoded response of operation i to dst. It must not block. If the response needs blocking work,
-	// FastPath returns later = true instead, and the caller must call Complete.
+	// FastPath returns later = true instead, and the caller must call SlowPath.
 	FastPath(dst []byte, i int, d StepResult) (response []byte, later bool, err error)
-	// SlowPath returns the response of an operation that Finish has deferred, for example because it is slow or needs other
+	// SlowPath returns the response of an operation that FastPath has deferred, for example because it is slow or needs other
 	// shards. It may block.
 	SlowPath(ctx context.Context, i int, d StepResult) (proto.Message, error)
-	// Release returns the batch to its pool, after which it must not be used. If Complete was called, Release is not, and the batch
+	// Release returns the batch to its pool, after which it must not be used. If SlowPath was called, Release is not, and the batch
 	// is left to the garbage collector.
 	Release()
 }

@@ -74,7 +74,7 @@ type Pair struct{ Key, Value []byte }
 // Split describes how the rows of a shard (the parent) are divided between that shard and a new one (the child).
 type Split struct {
 	Child  uint32 // group ID of the new shard
-	At     uint16 // the slot that is passed to Divide
+	At     uint16 // the slot that is passed to DivideFunc
 	Divide DivideFunc
 	// Lower is written to the parent and Upper to the child, atomically with the split.
 	Lower, Upper []Pair

@@ -12,7 +12,7 @@ import (
 var ErrCorrupt = errors.New("corrupt data")
 
 // Decoder reads values that were encoded with the Append functions of encoding/binary and of this package. Errors are
-// sticky: after a failure every read returns a zero value, so callers need to check only once, with End or Bad.
+// sticky: after a failure every read returns a zero value, so callers need to check only once, with Finish or Failed.
 type Decoder struct {
 	b   []byte
 	bad bool

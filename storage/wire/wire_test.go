@@ -43,7 +43,7 @@ func TestDecodingReturnsWhatWasEncoded(t *testing.T) {
 			t.Errorf("the rest is %v, want the bytes 8 and 9", d.Rest())
 		}
 		if err := d.Finish("it"); !errors.Is(err, ErrCorrupt) {
-			t.Errorf("End with two unread bytes: error %v, want ErrCorrupt", err)
+			t.Errorf("Finish with two unread bytes: error %v, want ErrCorrupt", err)
 		}
 		if string(d.Bytes(2)) != "\x08\x09" || d.Failed() || d.Finish("it") != nil {
 			t.Errorf("at the end: %v", d.Finish("it"))
@@ -78,7 +78,7 @@ func TestADecoderDoesNotRecoverFromAFailure(t *testing.T) {
 
 			d.Skip([]byte("\x01more")) // must not reset the failure
 			if err := d.Finish("it"); !errors.Is(err, ErrCorrupt) {
-				t.Errorf("End: error %v, want ErrCorrupt", err)
+				t.Errorf("Finish: error %v, want ErrCorrupt", err)
 			}
 		})
 	}

@@ -117,7 +117,7 @@ func TestSlowAndStalledDisksDelayWrites(t *testing.T) {
 		}
 
 		if n := d.DelayedWrites(); n != 0 {
-			t.Errorf("Delayed() on a healthy disk = %d, want 0", n)
+			t.Errorf("DelayedWrites() on a healthy disk = %d, want 0", n)
 		}
 
 		d.Slow(time.Second)
@@ -154,7 +154,7 @@ func TestSlowAndStalledDisksDelayWrites(t *testing.T) {
 			t.Errorf("StoreLog during overlapping stalls took %v, want 3s", took)
 		}
 		if n := d.DelayedWrites(); n != 3 {
-			t.Errorf("Delayed() = %d, want 3", n)
+			t.Errorf("DelayedWrites() = %d, want 3", n)
 		}
 	})
 }

@@ -65,7 +65,7 @@ func TestLostReportsMissingDurableData(t *testing.T) {
 
 	closeLog()
 	if lost := d.DurabilityViolations(); len(lost) > 0 {
-		t.Fatalf("Lost() = %v, want none", lost)
+		t.Fatalf("DurabilityViolations() = %v, want none", lost)
 	}
 
 	_, closeLog = openLog(t, d, vfs.NewMem()) // on an empty disk, everything is lost
@@ -74,7 +74,7 @@ func TestLostReportsMissingDurableData(t *testing.T) {
 	text := errors.Join(d.DurabilityViolations()...).Error()
 	for _, what := range []string{"term 3 was stored", "the vote {3 n1/1} was stored", "entries up to 4 were stored"} {
 		if !strings.Contains(text, what) {
-			t.Errorf("Lost() does not mention %q: %s", what, text)
+			t.Errorf("DurabilityViolations() does not mention %q: %s", what, text)
 		}
 	}
 }
@@ -132,6 +132,6 @@ func TestDurableRecordsIndexBeforeReturning(t *testing.T) {
 	}
 
 	if lost := d.DurabilityViolations(); len(lost) > 0 {
-		t.Errorf("Lost() returned %d errors, want none; first: %v", len(lost), lost[0])
+		t.Errorf("DurabilityViolations() returned %d errors, want none; first: %v", len(lost), lost[0])
 	}
 }

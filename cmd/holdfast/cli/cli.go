@@ -1,5 +1,5 @@
 // Package cli contains what all commands share: flags, connections, output and errors. Most commands make a single gRPC call. They
-// are declared as a Verb, from which this package derives the arguments, flags and output table by protobuf reflection.
+// are declared as an RPCCommand, from which this package derives the arguments, flags and output table by protobuf reflection.
 package cli
 
 import (

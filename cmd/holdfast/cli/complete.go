@@ -25,7 +25,7 @@ type NameCompletion struct {
 	Flags []string
 }
 
-// RegisterCompletion sets up shell completion for top and its subcommands. Entries whose Below is outside top contribute only their Flags.
+// RegisterCompletion sets up shell completion for top and its subcommands. Entries whose Parent is outside top contribute only their Flags.
 // Later entries override earlier ones. It panics if a command, a method or a field does not exist.
 func (c *CLI) RegisterCompletion(top *cobra.Command, all []NameCompletion) {
 	for _, n := range all {

@@ -34,7 +34,7 @@ func (c *CLI) withTimeout(ctx context.Context, timeout time.Duration, do func(co
 	return WithExitCode(errors.Join(do(ctx, cl), cl.Close()))
 }
 
-// Dial connects to the cluster. It is for commands that make several calls or long ones; other commands use With.
+// Dial connects to the cluster. It is for commands that make several calls or long ones; other commands use WithClient.
 func (c *CLI) Dial(ctx context.Context) (*client.Client, error) {
 	if len(c.Addrs) == 0 {
 		return nil, UsageErrorf("--addr is empty: use HOST:PORT, or omit the flag for %s", strings.Join(defaultAddrs(), ","))

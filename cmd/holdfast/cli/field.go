@@ -46,7 +46,7 @@ func newField(m protoreflect.Message, name string) *field {
 	return &field{FieldDescriptor: d, message: m}
 }
 
-// flagName returns the name of the flag for the field, see Verb.
+// flagName returns the name of the flag for the field, see RPCCommand.
 func (f *field) flagName() string {
 	name := strings.TrimSuffix(string(f.Name()), "_ms")
 	if event, ok := strings.CutSuffix(name, "_at"); ok {

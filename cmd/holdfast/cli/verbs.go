@@ -52,7 +52,7 @@ type RPCCommand struct {
 	Wait time.Duration
 }
 
-// CommandGroup returns a command with a subcommand for each verb.
+// CommandGroup returns a command with a subcommand for each RPCCommand.
 func (c *CLI) CommandGroup(use, short string, verbs ...RPCCommand) *cobra.Command {
 	parent := &cobra.Command{Use: use, Short: short}
 	var examples []string
@@ -147,7 +147,7 @@ func (c *CLI) printResponse(v *RPCCommand, response proto.Message, list string) 
 	return c.PrintValue(json.RawMessage(b), t)
 }
 
-// AddFlags adds flags that set the fields of a request. Verb.Flags describes the map.
+// AddFlags adds flags that set the fields of a request. RPCCommand.Flags describes the map.
 func AddFlags(cmd *cobra.Command, request proto.Message, flags map[string]string) {
 	for key, help := range flags {
 		path, name, _ := strings.Cut(key, " as ")
@@ -235,7 +235,7 @@ func messageTable(response []byte, list string, columns []string) (*Table, error
 		for i, name := range columns {
 			values := row.(map[string]any)
 			cells[i] = fieldText(name, values[name])
-			if encoded, _ := values[name+"_base64"].(string); encoded != "" { // bytes that Verb.Rewrite cannot show as JSON
+			if encoded, _ := values[name+"_base64"].(string); encoded != "" { // bytes that RPCCommand.Rewrite cannot show as JSON
 				cells[i] = "base64:" + encoded
 			}
 		}

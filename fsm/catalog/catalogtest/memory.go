@@ -194,7 +194,7 @@ func (v *view) Delete(key []byte) {
 	}
 }
 
-// count counts a write toward Memory.Writes. Keys that begin with 0 belong to fsm.Machine and are not counted.
+// count counts a write toward MemoryStore.Writes. Keys that begin with 0 belong to fsm.Machine and are not counted.
 func (v *view) count(key []byte) {
 	if key[0] != 0 {
 		v.writes++

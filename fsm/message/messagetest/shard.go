@@ -27,11 +27,11 @@ type Shard struct {
 	Now fsm.Time
 	// Level is the feature level of the next entries, by default fsm.Level.
 	Level int
-	// LegacyRows is set by Moves to ask the test to write rows in the older format that lacks the slot, if the data type
+	// LegacyRows is set by TestRowMigration to ask the test to write rows in the older format that lacks the slot, if the data type
 	// can read that format.
 	LegacyRows bool
 	// HasCalendarRows is set if some rows are tied to a calendar date. They are kept until that date even if shard time is rewound,
-	// so Moves only checks that they expire then.
+	// so TestRowMigration only checks that they expire then.
 	HasCalendarRows bool
 	// Recoveries is what fsm.Tx.Recoveries returns for the next entries. It can only grow.
 	Recoveries uint64

@@ -48,7 +48,7 @@ func rowSlot(key, _ []byte) (slot uint16, ok bool) {
 // inherit leaves all totals with the parent of a split.
 func inherit(_, _ []byte) ([]byte, bool) { return nil, false }
 
-// load implements fsm.Type.Load. Only the source shard's heir adds the totals, so that they are counted once.
+// load implements fsm.Type.Load. Only the shard with OwnsFirstSlot adds the totals, so that they are counted once.
 func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	if blobs.Owns(key) {
 		return blobs.Load(tx, key, value)

@@ -96,7 +96,7 @@ func (r *Registers) add(mark uint32) {
 	r[i] = max(r[i], byte(mark&MaxRank))
 }
 
-// addMark adds a visitor's Mark to a sketch. A sparse sketch is a sorted list with the highest mark of each register.
+// addMark adds a visitor's VisitorMark to a sketch. A sparse sketch is a sorted list with the highest mark of each register.
 func addMark(s *pb.Sketch, mark uint32) {
 	if len(s.Registers) > 0 {
 		(*Registers)(s.Registers).add(mark)

@@ -40,7 +40,7 @@ const (
 // Level is the feature level in which metrics were added.
 const Level = 11
 
-// A metric is compacted when the total Weight of its open pages reaches CompactionThreshold, and rejects new pages at MaxWeight.
+// A metric is compacted when the total CompactionCost of its open pages reaches CompactionThreshold, and rejects new pages at MaxWeight.
 const CompactionThreshold, MaxWeight = 16 << 20, 128 << 20
 
 // CompactionCost returns the cost of compacting a page, in bytes: its size plus a fixed overhead for reading its row.

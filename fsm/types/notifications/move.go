@@ -156,7 +156,7 @@ func isValidJob(j *state.Job, key string) bool {
 	return j.Plan != nil && len(j.Id) == JobIDSize && key == string(j.Id) && j.Audience.GetPages() <= MaxPages
 }
 
-// loadTotals adds a source shard's totals to this shard's. When a source's rows go to several shards, only the one with from.Heir
+// loadTotals adds a source shard's totals to this shard's. When a source's rows go to several shards, only the one with from.OwnsFirstSlot
 // set does so, so that the totals are counted once.
 func loadTotals(tx *fsm.Tx, table message.Table[state.Totals, *state.Totals], from fsm.Origin, key string, value []byte) error {
 	part, err := table.Decode(value)

@@ -15,7 +15,7 @@ const (
 	EventCreated EventKind = 1
 	EventEnded   EventKind = 2 // Event.Reason says why
 	EventChanged EventKind = 3 // cached data about the session is out of date
-	EventMarked  EventKind = 4 // Mark holds the risk signal
+	EventMarked  EventKind = 4 // Signal holds the risk signal
 )
 
 // Event notifies a shard's watchers of a change to a session. Events are delivered in log order.

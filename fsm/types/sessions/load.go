@@ -79,7 +79,7 @@ func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	return nil
 }
 
-// loadCounts adds the source shard's created and ended totals, if this shard is its heir (see fsm.Origin). loadRow counts active
+// loadCounts adds the source shard's created and ended totals, if this shard owns its first slot (see fsm.Origin). loadRow counts active
 // sessions as it loads them.
 func loadCounts(tx *fsm.Tx, from fsm.Origin, value []byte) error {
 	source, err := decodeCounts(value)

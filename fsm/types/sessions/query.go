@@ -390,7 +390,7 @@ func history(v *fsm.View, req *ListRequest) (*InfoPage, error) {
 
 // ScanRequest reads the live sessions of a shard, up to Limit at a time.
 type ScanRequest struct {
-	After Key // zero for the first page, then Infos.Next
+	After Key // zero for the first page, then InfoPage.Next
 	Limit uint32
 }
 

@@ -40,7 +40,7 @@ func (req *RefreshRequest) Append(dst []byte) []byte {
 	return binary.AppendVarint(dst, int64(req.FirstAttemptAt))
 }
 
-// hasOptionalFields reports whether Grace or Again is set. They are encoded only in that case.
+// hasOptionalFields reports whether Grace or FirstAttemptAt is set. They are encoded only in that case.
 func (req *RefreshRequest) hasOptionalFields() bool {
 	return req.Grace != [numKinds]fsm.Millis{} || req.FirstAttemptAt != 0
 }

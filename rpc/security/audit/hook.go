@@ -54,7 +54,7 @@ type pendingChange struct {
 func (s *service) Intercepts(op serve.Info) bool { return op.Audit != serve.Traffic }
 
 // shouldRecord reports whether a call is audited. The node's own calls are usually steps of other calls, so they are skipped unless
-// c.Own is set.
+// c.Internal is set.
 func (s *service) shouldRecord(ctx context.Context, c *serve.Call) bool {
 	return s.Node.Topology() != nil && (c.Internal || access.From(ctx).Name != access.NodeName)
 }

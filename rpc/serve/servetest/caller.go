@@ -35,7 +35,7 @@ type Client struct {
 	ctx     context.Context
 }
 
-// As returns a Caller that acts as p. Requests sent through the Cluster itself have full permissions.
+// As returns a Client that acts as p. Requests sent through the Cluster itself have full permissions.
 func (c *Cluster) As(p *access.Principal) Client {
 	return Client{serve.Local{Table: c.Conn.Table, Default: p}, c, access.With(c.t.Context(), p)}
 }

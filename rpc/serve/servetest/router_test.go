@@ -121,7 +121,7 @@ func TestIdempotencyKeyIsRecordedInItsCurrentShard(t *testing.T) {
 
 		for _, want := range []bool{false, true} {
 			if c, err := serve.CallerOf(ctx, w, &pb.Op{}); err != nil || c.IsRetry != want {
-				t.Errorf("got Repeated %v, %v; want %v", c.IsRetry, err, want)
+				t.Errorf("got IsRetry %v, %v; want %v", c.IsRetry, err, want)
 			}
 			w.PublishTopology()
 		}

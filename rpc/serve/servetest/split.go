@@ -18,7 +18,7 @@ func (c *Cluster) Shard(id uint32) *Shard {
 }
 
 // Split splits a shard in the middle of its slots and returns the child's ID. The node's topology stays stale until a call
-// gets fsm.Moved and refreshes it, or the test calls Publish.
+// gets fsm.Moved and refreshes it, or the test calls PublishTopology.
 func (c *Cluster) Split(shard uint32) (child uint32) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -61,7 +61,7 @@ func (s *Shard) split(at uint16) (child uint32) {
 	return child
 }
 
-// Topology returns the node's view of the topology, which is Map until the node learns of a split.
+// Topology returns the node's view of the topology, which is InitialTopology until the node learns of a split.
 func (c *Cluster) Topology() *catalog.Topology {
 	if t := c.topology.Load(); t != nil {
 		return t
@@ -97,7 +97,7 @@ func (c *Cluster) PublishTopology() {
 	c.notify()
 }
 
-// CatchUp calls Publish if the group has split.
+// CatchUp calls PublishTopology if the group has split.
 func (c *Cluster) CatchUp(_ context.Context, group uint32) error {
 	if known, ok := serve.SlotsOf(c, group); !ok || !c.Shard(group).Machine.Applied().LastSplit.Slots().Covers(known) {
 		c.PublishTopology()

@@ -54,7 +54,7 @@ type cachedAgent struct {
 	agent  Agent
 }
 
-// Open returns a Reader that finds countries in a MaxMind database. If the path is empty, all countries are unknown.
+// Open returns a Classifier that finds countries in a MaxMind database. If the path is empty, all countries are unknown.
 func Open(geoipPath string) (*Classifier, error) {
 	r := new(Classifier)
 	if geoipPath == "" {

@@ -14,7 +14,7 @@ const (
 	// leaseGracePeriod is how long woken workers have to lease their tasks, before other workers are woken for the same
 	// tasks.
 	leaseGracePeriod = 20 * time.Millisecond
-	// minPollInterval is the minimum interval between two calls to Look for the same queue and filter.
+	// minPollInterval is the minimum interval between two calls to PollFunc for the same queue and filter.
 	minPollInterval = time.Millisecond
 	// maxEntries limits the total length of all wait lists. A waiter counts once for each queue that it waits on.
 	maxEntries = 200_000
@@ -28,8 +28,8 @@ var (
 	ErrFull   = errors.New("too many workers are waiting")
 )
 
-// PollFunc is the callback with which a Room polls for work. It returns how many tasks a worker with the given filter could lease
-// from queue now. If again is nonzero, the Room polls again after that delay even without a call to Changed, for example
+// PollFunc is the callback with which a Set polls for work. It returns how many tasks a worker with the given filter could lease
+// from queue now. If again is nonzero, the Set polls again after that delay even without a call to Notify, for example
 // because a delayed task becomes due.
 type PollFunc func(ctx context.Context, queue, filter string) (tasks int, again time.Duration)
 
@@ -74,7 +74,7 @@ func (r *Set) Close() {
 	r.serving.Wait()
 }
 
-// Notify signals that the result of Look may have changed for queue. It does not block.
+// Notify signals that the result of PollFunc may have changed for queue. It does not block.
 func (r *Set) Notify(queue string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

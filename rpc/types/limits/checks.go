@@ -116,7 +116,7 @@ func (b *checkBatch) Prepare(i int, number uint32, request []byte, w serve.Reque
 	}
 
 	// The check has limits in other shards, has no limits, or was rejected. A no-op keeps its position in the frame.
-	// Finish handles the last two cases, and Complete the first.
+	// FastPath handles the last two cases, and SlowPath the first.
 	return fsm.Noop(), nil
 }
 

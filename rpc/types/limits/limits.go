@@ -248,7 +248,7 @@ func (l *service) status(req *pb.LimitStatusRequest, w serve.RequestIdentity) (s
 }
 
 // queryStep returns the step for Peek or Status. If all limits are in one shard, the query can travel in a frame for that
-// shard. Otherwise, or if a split separates them, Complete queries each shard.
+// shard. Otherwise, or if a split separates them, SlowPath queries each shard.
 func (l *service) queryStep(p *plan, w serve.RequestIdentity, respond func(decision) proto.Message) serve.Step {
 	step := serve.Step{SlowPath: func(ctx context.Context, _ serve.StepResult) (proto.Message, error) {
 		d, err := l.queryParts(ctx, p)

@@ -27,7 +27,7 @@ func step(slot uint16, op uint8, req proto.Message) (serve.Step, error) {
 	return serve.Step{Slot: slot, Call: fsm.Call{Type: queues.TypeID, Op: op, Body: body}}, err
 }
 
-// stepTo builds the step for a command or query, and sets its Finish to decode the result and convert it with toResponse.
+// stepTo builds the step for a command or query, and sets its FastPath to decode the result and convert it with toResponse.
 func stepTo[R any, P message.Pointer[R]](slot uint16, op uint8, req proto.Message, toResponse func(P, serve.StepResult) proto.Message) (serve.Step, error) {
 	s, err := step(slot, op, req)
 	s.FastPath = func(d serve.StepResult) (proto.Message, error) {

@@ -10,7 +10,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// maxSteps bounds the number of compactions per call, so that Deleted returns even if keys are deleted continuously.
+// maxSteps bounds the number of compactions per call, so that CompactTombstones returns even if keys are deleted continuously.
 const maxSteps = 256
 
 // minBytes is the total size of tables and blob files below which reclaiming is not worthwhile: the flush starts a new

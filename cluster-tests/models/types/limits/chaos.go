@@ -34,7 +34,7 @@ const (
 // resourceCounted has a limit that is never reached, so its counters include every check.
 const resourceCounted = "counted"
 
-// resourceOverload is the resource that Press uses. Its limit never denies, and its counters are not checked.
+// resourceOverload is the resource that HitHotKey uses. Its limit never denies, and its counters are not checked.
 const resourceOverload = "crowded"
 
 // resourceCrossShard has one policy by client and one by address, so a check must take tokens from counters in two shards

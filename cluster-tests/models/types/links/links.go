@@ -336,7 +336,7 @@ func (m *model) backfill(_ *models.ExecContext, req *pb.Backfill) (*pb.Head, err
 	return &pb.Head{LastId: m.lastID, Revision: m.revision}, nil
 }
 
-// byKey returns the link for a key that touch passed to Expire, or nil.
+// byKey returns the link for a key that touch passed to ScheduleSweep, or nil.
 func (m *model) byKey(key string) *pb.Link {
 	id, _ := strconv.ParseUint(key, 10, 64)
 	return m.links[id]

@@ -249,7 +249,7 @@ func (s *model) touch(m *models.ExecContext, req *sessions.TouchRequest) result 
 }
 
 // exchange trades a refresh token for new tokens. Reusing a refresh token after its grace period ends the session, unless
-// req.Again marks the request as a retry.
+// req.FirstAttemptAt marks the request as a retry.
 func (s *model) exchange(m *models.ExecContext, req *sessions.RefreshRequest) (result, fsm.Code) {
 	sess := s.activeSession(req.Session, m.Now)
 	if sess != nil && sess.family != req.Family && slices.Contains(sess.exchanged, req.Family) {

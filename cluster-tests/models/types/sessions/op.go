@@ -8,7 +8,7 @@ import (
 // sessionsName is the data type of operations on sessions.
 const sessionsName = "sessions"
 
-// Op is the Input of an operation on sessions. The Output is an Answer, except for KindWatch.
+// Op is the Input of an operation on sessions. The Output is a Response, except for KindWatch.
 type Op struct {
 	Kind string `json:"kind"`
 	User string `json:"user,omitempty"`
@@ -85,7 +85,7 @@ type Response struct {
 	// EndReason is why the session has ended, and Device the device on which it began.
 	EndReason string `json:"ended,omitempty"`
 	Device    string `json:"device,omitempty"`
-	// SessionIDs holds session IDs. Devices and Ends are parallel to it and hold each session's device and end reason.
+	// SessionIDs holds session IDs. Devices and EndReasons are parallel to it and hold each session's device and end reason.
 	SessionIDs []string `json:"list,omitempty"`
 	Devices    []string `json:"devices,omitempty"`
 	EndReasons []string `json:"ends,omitempty"`
@@ -94,7 +94,7 @@ type Response struct {
 // isActive reports whether the response to a KindGet is a session that has not ended.
 func (a Response) isActive() bool { return a.Found && a.EndReason == "" }
 
-// Values of Answer.Reason that the checks treat specially.
+// Values of Response.Reason that the checks treat specially.
 const (
 	reasonEnded  = "ended"
 	reasonReused = "refresh_reuse"

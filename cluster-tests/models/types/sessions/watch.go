@@ -27,7 +27,7 @@ func (e Event) String() string {
 	return fmt.Sprintf("%s %q of session %s at entry %d, %d", e.Kind, e.Reason, e.Session, e.Index, e.At)
 }
 
-// WatchedEvent is an event that a watch received from a shard. Seen is the history time of its arrival.
+// WatchedEvent is an event that a watch received from a shard. ReceivedAt is the history time of its arrival.
 type WatchedEvent struct {
 	ReceivedAt time.Duration `json:"seen_ns"`
 	Shard      uint32        `json:"shard"`

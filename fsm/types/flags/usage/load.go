@@ -52,7 +52,7 @@ func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	return message.ErrUnknownKey
 }
 
-// loadRun merges a run's row from a source shard into this shard. Only one target shard (from.Heir) adds the source's totals,
+// loadRun merges a run's row from a source shard into this shard. Only one target shard (from.OwnsFirstSlot) adds the source's totals,
 // so that they are counted once. Every target records the order of the source's arms, which loadUnit needs.
 func loadRun(tx *fsm.Tx, from fsm.Origin, key string, value []byte) error {
 	source, sourceErr := runs.Decode(value)

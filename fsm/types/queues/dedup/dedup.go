@@ -45,7 +45,7 @@ func Retain(tx *fsm.Tx, slot uint16, p *pb.Parent) error {
 	return nil
 }
 
-// Release drops a reference added by Hold, and deletes the output with the last reference.
+// Release drops a reference added by Retain, and deletes the output with the last reference.
 func Release(tx *fsm.Tx, slot uint16, p *pb.Parent) error {
 	k := key(slot, p)
 	switch h, err := holders.GetNoCopy(tx, k); {

@@ -82,7 +82,7 @@ func TestWithLeavesEarlierSetsUnchanged(t *testing.T) {
 					t.Errorf("All: got %v, want %v", got, want[1:])
 				}
 				if got := set.Dependents(Name{Segment, "s"}); !slices.EqualFunc(got, want, hasKey) {
-					t.Errorf("Users: got %v, want %v", got, want)
+					t.Errorf("Dependents: got %v, want %v", got, want)
 				}
 			}
 		})

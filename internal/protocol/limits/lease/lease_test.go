@@ -383,7 +383,7 @@ func TestNowNeverWaits(t *testing.T) {
 			t.Errorf("without a lease: got %+v, want no decision", d)
 		}
 		if time.Since(begin) != 0 {
-			t.Error("Now waited for the shard")
+			t.Error("TryTake waited for the shard")
 		}
 
 		time.Sleep(20 * time.Millisecond) // the requested lease has arrived

@@ -29,7 +29,7 @@ func Normalize(value string) string {
 	return hashedForm(value)
 }
 
-// Client normalizes a client name as Fit does. It also hashes the name "*", which policy assignments reserve for all
+// Client normalizes a client name as Normalize does. It also hashes the name "*", which policy assignments reserve for all
 // clients.
 func Client(name string) string {
 	if name == wildcard {

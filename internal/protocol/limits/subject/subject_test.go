@@ -11,7 +11,7 @@ import (
 func TestValidValuesAreUnchanged(t *testing.T) {
 	for _, v := range []string{"", "alice", "/api/orders?x=1", "é😀", strings.Repeat("a", subject.MaxBytes)} {
 		if got := subject.Normalize(v); got != v {
-			t.Errorf("Fit(%q) = %q, want it unchanged", v, got)
+			t.Errorf("Normalize(%q) = %q, want it unchanged", v, got)
 		}
 	}
 }
@@ -22,19 +22,19 @@ func TestInvalidValuesAreReplaced(t *testing.T) {
 	for _, v := range []string{long, long + "x", "a\x00", "a\xff", "a\xfe", "a?\x00", strings.Repeat("\xff", 10_000)} {
 		got := subject.Normalize(v)
 		if len(got) > subject.MaxBytes || !utf8.ValidString(got) || strings.Contains(got, "\x00") || got == v {
-			t.Errorf("Fit(%.20q) = %q, want another valid value", v, got)
+			t.Errorf("Normalize(%.20q) = %q, want another valid value", v, got)
 		}
 		if got != subject.Normalize(v) {
-			t.Errorf("Fit(%.20q) returns different values", v)
+			t.Errorf("Normalize(%.20q) returns different values", v)
 		}
 		if other, taken := seen[got]; taken {
-			t.Errorf("Fit returns the same value for %.20q and %.20q", v, other)
+			t.Errorf("Normalize returns the same value for %.20q and %.20q", v, other)
 		}
 		seen[got] = v
 	}
 
 	if got := subject.Normalize(long); !strings.HasPrefix(got, "/login/é/login/") {
-		t.Errorf("Fit of a long path = %q, want it to keep the prefix", got)
+		t.Errorf("Normalize of a long path = %q, want it to keep the prefix", got)
 	}
 	if got := subject.Client("*"); got == "*" || subject.Normalize("*") != "*" {
 		t.Errorf("Client(*) = %q, want another value", got)

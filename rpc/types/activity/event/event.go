@@ -159,7 +159,7 @@ func FlushCost(rawSize int) int { return rawSize + 256 }
 // EncodePage returns the page for events that Append has encoded.
 func (c *Codec) EncodePage(raw []byte) []byte { return c.encoder.EncodeAll(raw, []byte{pageFormat}) }
 
-// DecodePage appends the events of a page, and returns its Weight.
+// DecodePage appends the events of a page, and returns its FlushCost.
 func (c *Codec) DecodePage(events []Event, page []byte) (_ []Event, weight int, _ error) {
 	if len(page) == 0 || page[0] != pageFormat {
 		return nil, 0, errDamaged

@@ -178,7 +178,7 @@ func (b *Batch) StartSeries(all []Label) {
 	b.grow(seriesCost + len(b.labels) - begin)
 }
 
-// StartSeriesFromLabels starts a new series like Series, but takes Prometheus labels.
+// StartSeriesFromLabels starts a new series like StartSeries, but takes Prometheus labels.
 func (b *Batch) StartSeriesFromLabels(all labels.Labels) {
 	list := make([]Label, 0, all.Len())
 	all.Range(func(l labels.Label) { list = append(list, Label{[]byte(l.Name), []byte(l.Value)}) })

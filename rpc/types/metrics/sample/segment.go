@@ -77,7 +77,7 @@ func (b *Builder) Add(id uint64, column Column, samples []Sample) error {
 	return nil
 }
 
-// Finish moves the last segment to Full.
+// Finish moves the last segment to Finished.
 func (b *Builder) Finish() {
 	if b.open != nil {
 		b.Finished = append(b.Finished, b.open)

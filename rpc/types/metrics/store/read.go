@@ -38,7 +38,7 @@ func newReading(req *state.List, listed *state.Listed, meter Meter) *SeriesData 
 	return &SeriesData{listed: listed, req: req, meter: meter, series: make(map[uint64]*seriesData)}
 }
 
-// Read returns a Reading of the given series. listed is the result of Segments for req, which must set WithSources.
+// Read returns a SeriesData of the given series. listed is the result of Segments for req, which must set WithSources.
 func (s *Store) Read(ctx context.Context, req *state.List, listed *state.Listed, ids []uint64, meter Meter) (*SeriesData, error) {
 	const seriesCost = 256
 	if err := meter(seriesCost * len(ids)); err != nil {

@@ -39,7 +39,7 @@ func checkDay(t *testing.T, day time.Time, zone *time.Location) {
 		}
 
 		if first, last := Instants(wallClock, zone); !first.Equal(wantFirst) || !last.Equal(wantLast) {
-			t.Fatalf("Moments(%v, %v) = %v, %v, want %v, %v", wallClock, zone, first, last, wantFirst, wantLast)
+			t.Fatalf("Instants(%v, %v) = %v, %v, want %v, %v", wallClock, zone, first, last, wantFirst, wantLast)
 		}
 	}
 }

@@ -19,7 +19,7 @@ type Flags struct {
 	Addr string
 	// JobSize is Options.MaxJobSize.
 	JobSize int
-	// KeyFile and Open are described in serve.ThirdPartyPort.
+	// KeyFile and Open are described in serve.ThirdPartyPort, as KeyFile and AllowRemote.
 	KeyFile string
 	Open    bool
 }

@@ -28,7 +28,7 @@ type Phrase struct {
 	Score   int32
 }
 
-// forms yields the normal forms of the phrase and its aliases, each with its byte offset in Normal + Aliases.
+// forms yields the normal forms of the phrase and its aliases, each with its byte offset in Normalized + Aliases.
 func (p *Phrase) forms() iter.Seq2[int, string] {
 	return func(yield func(int, string) bool) {
 		at := len(p.Normalized)

@@ -101,7 +101,7 @@ func FuzzAnyTextHasAFormThatIsFoundFromItsBeginning(f *testing.F) {
 
 		starts := slices.Collect(MatchOffsets(form))
 		if form != "" && (len(starts) == 0 || starts[0] != 0 || starts[len(starts)-1] >= len(form)) {
-			t.Errorf("Starts = %v for %q, want offsets within the form, beginning with 0", starts, form)
+			t.Errorf("MatchOffsets = %v for %q, want offsets within the form, beginning with 0", starts, form)
 		}
 
 		if sound := AppendPhoneticKey(nil, form); !utf8.Valid(sound) {

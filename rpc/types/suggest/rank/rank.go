@@ -40,7 +40,7 @@ func NewUser(categories, recent []string) User {
 type Query struct {
 	View   *corpus.View
 	Trends *Trends
-	// Rules must be the result of In for View.
+	// Rules must be the result of Resolve for View.
 	Rules *Rules
 	User  User
 	// Forms has the normal forms of the text and of its alternatives, apart from empty ones.

@@ -13,7 +13,7 @@ import (
 )
 
 // app is a web application with logins. It returns status 500 for store errors. A request to /slow loads its session and
-// saves it only when the test sends to goOn.
+// saves it only when the test sends to resume.
 type app struct {
 	*httptest.Server
 	entered, resume chan struct{}

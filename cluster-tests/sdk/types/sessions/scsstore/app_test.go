@@ -19,7 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/scsstore"
 )
 
-// app is a web application with logins. A request to /slow stays in its handler until the test sends to goOn.
+// app is a web application with logins. A request to /slow stays in its handler until the test sends to resume.
 type app struct {
 	*httptest.Server
 	manager *scs.SessionManager

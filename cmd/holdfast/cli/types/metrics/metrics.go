@@ -67,7 +67,7 @@ func requireClear(parent *cobra.Command) {
 	}
 }
 
-// newGroup returns a command group. A verb with a bare method name inherits --database; a verb with a fully qualified method name
+// newGroup returns a command group. A command with a bare method name inherits --database; one with a fully qualified method name
 // does not.
 func (c *commands) newGroup(use, short string, verbs ...cli.RPCCommand) *cobra.Command {
 	for i, v := range verbs {

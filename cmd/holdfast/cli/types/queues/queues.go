@@ -56,7 +56,7 @@ func mergeFlags(groups ...flags) flags {
 	return all
 }
 
-// newGroup returns a command group whose verbs call the queue services. Their output renders payloads as the REST API does.
+// newGroup returns a command group whose subcommands call the queue services. Their output renders payloads as the REST API does.
 func newGroup(c *cli.CLI, use, short string, verbs ...cli.RPCCommand) *cobra.Command {
 	for i := range verbs {
 		verbs[i].Method = "holdfast.queues.v1." + verbs[i].Method
